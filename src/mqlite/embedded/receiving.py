@@ -1,9 +1,12 @@
 """Runs receives on a database that this process has opened.
 
 A receive *claims* messages: it runs a transaction that leases them to the receiver. A *long poll*
-is a receive that waits if the queue is empty. It registers a *waiter* with the store (the database
-backend), and sleeps on that waiter. A commit that adds messages wakes the waiter, and the long poll
-claims again.
+is a receive that waits if the queue is empty. It has three steps:
+
+1. Claim. If that finds no messages, it still returns the queue's id.
+2. Register a *waiter* for that id with the store (the database backend). From now on, a commit that
+   adds messages wakes the waiter. Claim again, in case a message arrived before the registration.
+3. Sleep on the waiter, and claim after each wake-up, until there are messages or the time is up.
 
 Claimed messages may never reach the receiver, for example after Ctrl-C. The claim is then undone:
 the messages return to their queue, and the delivery is not counted.
@@ -47,8 +50,149 @@ class MessageClaimer:
         self.store = store
         self._clock = store.clock
         self._last_emptied_queue: dict[str, int] = {}
-        """The queue that the last long poll left empty, as `{name: id}`; see `receive`. There is at
-        most one entry. A dict lets a thread match the name and take the id in one atomic `pop`."""
+        """The queue that the last long poll left empty, as `{name: id}`. The next long poll of that
+        queue skips step 1, which would probably find nothing.
+
+        There is at most one entry. It is a dict so that a thread can take it with an atomic `pop`.
+        """
+
+    def receive(
+        self, request: Receive, long_polls: LongPollStopper, deliver: Callable[[ClaimedMessages], T]
+    ) -> T:
+        """Claims messages, passes them to `deliver`, and returns its result. If the queue is empty,
+        waits until a message arrives, the wait time ends, or `long_polls` is stopped. Raises
+        Closed if the database is closed.
+
+        An interrupt such as Ctrl-C undoes the claim, even if it arrives inside `deliver`. Two
+        callbacks pass the claimed messages to `cleanup` for that purpose:
+
+        - `on_claimed` runs just before the claim commits.
+        - `on_abandoned` runs if the claim has committed, but this thread has stopped waiting.
+        """
+        self.store.start()
+        cleanup = _ReceiveCleanup(self)
+        operation = self._build_claim(request, on_claimed=cleanup.record_claim)
+        try:
+            deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))
+            is_long_poll = deadline != 0
+            queue_id = self._last_emptied_queue.pop(request.queue, None) if is_long_poll else None
+            if not queue_id:
+                # Step 1: claim, and learn the queue's id.
+                claimed = self.store.run(operation, on_abandoned=cleanup.try_undo_claim)
+                if (
+                    not is_long_poll
+                    or self._ms_to_wait(claimed, deadline) <= 0
+                    or long_polls.is_stopped
+                ):
+                    return deliver(set_visible_times(request, claimed))
+                queue_id = claimed.queue_id
+
+            # This loop repeats only if the queue is deleted and recreated, which changes its id.
+            while True:
+                # Step 2: register a waiter, and claim before sleeping.
+                waiter = ThreadWaiter(self.store.waiters, self._clock, queue_id)
+                cleanup.waiter = waiter
+                self.store.waiters.add_receiver(waiter)
+                long_polls.add(waiter.event)  # so that stopping the long polls ends the sleep
+                claimed = self.store.run(operation, on_abandoned=cleanup.try_undo_claim)
+
+                # Step 3: sleep and claim in turn, until there are messages or the time is up.
+                while (remaining_ms := self._ms_to_wait(claimed, deadline)) > 0:
+                    queue_was_recreated = claimed.queue_id != waiter.queue_id
+                    if queue_was_recreated or long_polls.is_stopped:
+                        break
+                    waiter.wait(self._clock.now() + remaining_ms)
+                    claimed = self.store.run(operation, on_abandoned=cleanup.try_undo_claim)
+
+                long_polls.discard(waiter.event)
+                self.store.waiters.unregister(waiter)
+                if not claimed.has_more:
+                    self._last_emptied_queue = {request.queue: claimed.queue_id}
+                if self._ms_to_wait(claimed, deadline) <= 0 or long_polls.is_stopped:
+                    return deliver(set_visible_times(request, claimed))
+                queue_id = claimed.queue_id  # the id of the recreated queue
+        except BaseException:
+            if cleanup.waiter is not None or cleanup.claimed:
+                # Clean up in another thread, where a second interrupt cannot stop the work.
+                # Unlike `Thread.start`, this C call cannot be interrupted halfway.
+                _thread.start_new_thread(run_in_new_thread, (cleanup.run,))
+                try_acquire(cleanup.finished, CLEANUP_TIMEOUT_S)  # waits for the cleanup
+            if cleanup.waiter is not None:
+                long_polls.discard(cleanup.waiter.event)
+            raise
+
+    async def receive_async(
+        self,
+        request: Receive,
+        long_polls: LongPollStopper,
+        reserve_memory: ReserveMemory | None = None,
+        *,
+        remote: bool = False,
+    ) -> ClaimedMessages:
+        """The async version of `receive`. Canceling the task undoes the claim.
+
+        Only the broker, mqlite's HTTP server, passes `reserve_memory` and `remote`. `_build_claim`
+        explains both.
+        """
+        wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
+        operation = self._build_claim(request, reserve_memory, remote=remote)
+        claimed = await self.claim_async(operation, wait_ms, long_polls)
+        is_mergeable = operation.merge_spec is not None
+        if reserve_memory is not None and is_mergeable and claimed:
+            # A mergeable claim (see `_build_claim`) does not call `reserve_memory` itself, so
+            # reserve the memory for its one message here.
+            try:
+                reserve_memory(size_of(claimed[0]))
+            except BaseException:
+                self.undo_claim(claimed)
+                raise
+        return set_visible_times(request, claimed)
+
+    def submit_claim(
+        self,
+        request: Receive,
+        reserve_memory: ReserveMemory | None,
+        result_sink: ResultSink,
+        is_only_request: bool,
+    ) -> None:
+        """Starts a claim for an HTTP client, and returns immediately. The store passes the result
+        or error to `result_sink`. The claim does not wait if the queue is empty.
+
+        Pass `is_only_request=True` if no other request is expected in this iteration of the event
+        loop. The store may then run the claim on the calling thread, which is faster.
+        """
+        operation = self._build_claim(request, reserve_memory, remote=True)
+        self.store.submit(operation, result_sink, is_only_request=is_only_request)
+
+    async def claim_async(
+        self, operation: Operation[ClaimedMessages], wait_ms: int, long_polls: LongPollStopper
+    ) -> ClaimedMessages:
+        """Runs a claim operation, and repeats it at each wake-up until it finds messages or
+        `wait_ms` have passed."""
+        claim = partial(self.store.run_async, operation, on_abandoned=self.undo_claim)
+        deadline = self._deadline(wait_ms)
+        claimed = await claim()  # step 1
+        # As in `receive`, the outer loop is step 2, and the inner loop is step 3.
+        while deadline and self._ms_to_wait(claimed, deadline) > 0 and not long_polls.is_stopped:
+            with (
+                self.store.waiters.register_task(claimed.queue_id) as waiter,
+                long_polls.waiting(waiter.event),
+            ):
+                claimed = await claim()
+                while (remaining_ms := self._ms_to_wait(claimed, deadline)) > 0:
+                    queue_was_recreated = claimed.queue_id != waiter.queue_id
+                    if long_polls.is_stopped or queue_was_recreated:
+                        break
+                    await waiter.wait(self._clock.now() + remaining_ms)
+                    claimed = await claim()
+        return claimed
+
+    def undo_claim(self, claimed: ClaimedMessages) -> None:
+        """Undoes a committed claim whose messages will not reach the receiver. Call it once per
+        claim, from any thread. It also works while the database is closing."""
+        undo_operation = undo_claims.make_undo_operation(claimed)
+        if undo_operation is not None:
+            self.store.submit_cleanup(undo_operation)
 
     def _build_claim(
         self,
@@ -98,140 +242,6 @@ class MessageClaimer:
         claim.claim_queue_name = request.queue
         return claim
 
-    def receive(
-        self, request: Receive, long_polls: LongPollStopper, deliver: Callable[[ClaimedMessages], T]
-    ) -> T:
-        """Claims messages, passes them to `deliver`, and returns its result. If the queue is empty,
-        waits until a message arrives, the wait time ends, or `long_polls` is stopped. Raises
-        Closed.
-
-        Wherever this call is interrupted, even inside `deliver`, the claim is undone.
-        """
-        self.store.start()
-        cleanup = _ReceiveCleanup(self)
-        operation = self._build_claim(request, on_claimed=cleanup.record_claim)
-        try:
-            deadline = self._deadline(min(request.wait_time_ms, MAX_WAIT_MS))  # 0 for no wait
-            # Step 1: claim. Even an empty result has the queue's id, which a waiter needs. A long
-            # poll skips this step if the previous one left this queue empty. The id is then known,
-            # and the claim would probably find nothing.
-            queue_id = self._last_emptied_queue.pop(request.queue, None) if deadline else None
-            if not queue_id:
-                # If this thread is interrupted while the store runs the claim, the store passes the
-                # claimed messages to `on_abandoned` instead of returning them.
-                claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
-                if (
-                    not deadline
-                    or self._ms_to_wait(claimed, deadline) <= 0
-                    or long_polls.is_stopped
-                ):
-                    return deliver(set_visible_times(request, claimed))
-                queue_id = claimed.queue_id
-
-            while True:
-                # Step 2: register a waiter, and claim before sleeping. A message that arrived
-                # before the registration would not wake the waiter.
-                waiter = ThreadWaiter(self.store.waiters, self._clock, queue_id)
-                cleanup.waiter = waiter
-                self.store.waiters.add_receiver(waiter)
-                long_polls.add(waiter.event)
-                claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
-
-                # Step 3: sleep and claim in turn, until there are messages or the time is up.
-                while (remaining_ms := self._ms_to_wait(claimed, deadline)) > 0:
-                    if claimed.queue_id != waiter.queue_id or long_polls.is_stopped:
-                        break
-                    waiter.wait(self._clock.now() + remaining_ms)
-                    claimed = self.store.run(operation, on_abandoned=cleanup.undo_claim_once)
-                long_polls.discard(waiter.event)
-                self.store.waiters.unregister(waiter)
-                if not claimed.has_more:
-                    self._last_emptied_queue = {request.queue: claimed.queue_id}
-                if self._ms_to_wait(claimed, deadline) <= 0 or long_polls.is_stopped:
-                    return deliver(set_visible_times(request, claimed))
-                # The queue was deleted and created again. Repeat from step 2 with its new id.
-                queue_id = claimed.queue_id
-        except BaseException:
-            if cleanup.waiter is not None or cleanup.claimed:
-                # Clean up in another thread, where a second interrupt cannot stop the work.
-                # Unlike `Thread.start`, this C call cannot be interrupted halfway.
-                _thread.start_new_thread(run_in_new_thread, (cleanup.run,))
-                try_acquire(cleanup.finished, CLEANUP_TIMEOUT_S)
-            if cleanup.waiter is not None:
-                long_polls.discard(cleanup.waiter.event)
-            raise
-
-    async def receive_async(
-        self,
-        request: Receive,
-        long_polls: LongPollStopper,
-        reserve_memory: ReserveMemory | None = None,
-        *,
-        remote: bool = False,
-    ) -> ClaimedMessages:
-        """The async version of `receive`. Canceling the task undoes the claim.
-
-        Only the broker, mqlite's HTTP server, passes `reserve_memory` and `remote`. `_build_claim`
-        explains both.
-        """
-        wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
-        operation = self._build_claim(request, reserve_memory, remote=remote)
-        claimed = await self.claim_async(operation, wait_ms, long_polls)
-        if reserve_memory is not None and operation.merge_spec is not None and claimed:
-            # A claim with a `merge_spec` may share its transaction with other claims. Such a claim
-            # takes one message and never calls `reserve_memory`, so reserve the memory here.
-            try:
-                reserve_memory(size_of(claimed[0]))
-            except BaseException:
-                self.undo_claim(claimed)
-                raise
-        return set_visible_times(request, claimed)
-
-    def submit_claim(
-        self,
-        request: Receive,
-        reserve_memory: ReserveMemory | None,
-        result_sink: ResultSink,
-        is_only_request: bool,
-    ) -> None:
-        """Starts a claim for an HTTP client, and returns immediately. The store passes the result
-        or error to `result_sink`. The claim does not wait if the queue is empty.
-
-        Pass `is_only_request=True` if no other request is expected in this iteration of the event
-        loop. The store may then run the claim on the calling thread, which is faster.
-        """
-        operation = self._build_claim(request, reserve_memory, remote=True)
-        self.store.submit(operation, result_sink, is_only_request=is_only_request)
-
-    async def claim_async(
-        self, operation: Operation[ClaimedMessages], wait_ms: int, long_polls: LongPollStopper
-    ) -> ClaimedMessages:
-        """Runs a claim operation, and repeats it at each wake-up until it finds messages or
-        `wait_ms` have passed."""
-        claim = partial(self.store.run_async, operation, on_abandoned=self.undo_claim)
-        deadline = self._deadline(wait_ms)
-        claimed = await claim()
-        # These loops are steps 2 and 3 of `receive`.
-        while deadline and self._ms_to_wait(claimed, deadline) > 0 and not long_polls.is_stopped:
-            with (
-                self.store.waiters.register_task(claimed.queue_id) as waiter,
-                long_polls.waiting(waiter.event),
-            ):
-                claimed = await claim()
-                while (remaining_ms := self._ms_to_wait(claimed, deadline)) > 0:
-                    if long_polls.is_stopped or claimed.queue_id != waiter.queue_id:
-                        break
-                    await waiter.wait(self._clock.now() + remaining_ms)
-                    claimed = await claim()
-        return claimed
-
-    def undo_claim(self, claimed: ClaimedMessages) -> None:
-        """Undoes a committed claim whose messages will not reach the receiver. Call it once per
-        claim, from any thread. It also works while the database is closing."""
-        undo_operation = undo_claims.make_undo_operation(claimed)
-        if undo_operation is not None:
-            self.store.submit_cleanup(undo_operation)
-
     def _deadline(self, wait_ms: int) -> int:
         """Returns the deadline of a wait in milliseconds of `Clock.elapsed`, or 0 for no wait."""
         return self._clock.elapsed() + wait_ms if wait_ms > 0 else 0
@@ -256,7 +266,7 @@ def set_visible_times(request: Receive, claimed: ClaimedMessages) -> ClaimedMess
 
 
 class _ReceiveCleanup:
-    """What an interrupted receive must release: its claimed messages, and its waiter.
+    """Releases the claimed messages and the waiter of an interrupted receive.
 
     Do not store the claim's `Operation` here. The operation already refers to this object, and the
     reference cycle would keep the messages in memory until the next garbage collection.
@@ -265,7 +275,7 @@ class _ReceiveCleanup:
     __slots__ = (
         "_claimer",
         "_receiver_thread_id",
-        "_unused_undo",
+        "_undo_if_not_taken",
         "claimed",
         "finished",
         "waiter",
@@ -279,7 +289,7 @@ class _ReceiveCleanup:
         when Ctrl-C can arrive."""
         self.finished.acquire()
         self._receiver_thread_id = threading.get_ident()
-        self._unused_undo = [claimer.undo_claim]
+        self._undo_if_not_taken = [claimer.undo_claim]
         """Holds the undo function until a thread takes it with an atomic `pop`. Other threads then
         find the list empty, so the claim is undone only once."""
         self._claimer = claimer
@@ -289,15 +299,16 @@ class _ReceiveCleanup:
         never gets the result."""
         self.claimed = claimed
 
-    def undo_claim_once(self, claimed: ClaimedMessages) -> None:
-        """Undoes the claim, at most once. After an interrupt, both the store and `run` might call
-        this."""
-        # Do nothing on the thread that called `receive`. A second Ctrl-C could stop that thread
-        # between the `pop` and the undo, and the messages would stay leased. `run` undoes the claim
-        # instead, on a separate thread.
+    def try_undo_claim(self, claimed: ClaimedMessages) -> None:
+        """Undoes the claim, except in two cases:
+
+        - Another thread was first. After an interrupt, both the store and `run` may call this.
+        - This is the receiver's own thread. A second Ctrl-C could stop it between the `pop` and the
+          undo, and the messages would stay leased. So the undo is left to `run`.
+        """
         if claimed and threading.get_ident() != self._receiver_thread_id:
             with suppress(IndexError):
-                undo_claim = self._unused_undo.pop()
+                undo_claim = self._undo_if_not_taken.pop()
                 undo_claim(claimed)
 
     def run(self) -> None:
@@ -307,6 +318,6 @@ class _ReceiveCleanup:
             if self.waiter is not None:
                 self._claimer.store.waiters.unregister(self.waiter, failed=True)
             if self.claimed is not None:
-                self.undo_claim_once(self.claimed)
+                self.try_undo_claim(self.claimed)
         finally:
             self.finished.release()

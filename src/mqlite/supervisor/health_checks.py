@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _MIN_AGE_TO_CHECK_MS: Final = 25
-"""Most checks skip younger assignments, because quick jobs end before they reach this age."""
+"""An assignment counts as *old* from this age. Most checks skip the younger ones, because quick
+jobs end before they get old."""
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
 _ABOUT_TO_TIME_OUT_MS: Final = 1000
@@ -58,18 +59,12 @@ class ChildHealthChecker:
         The individual checks never end the process. They only retire the child or set a time for
         killing it. The last step, `_exit_or_kill_if_due`, ends the process.
         """
-        # The assignments are in the order in which they were sent, so the old ones come first.
-        old_assignments = [
-            *takewhile(
-                lambda assignment: now - assignment.sent_at_ms >= _MIN_AGE_TO_CHECK_MS,
-                child.assignments.values(),
-            )
-        ]
+        old_assignments = _old_enough_to_check(child, now)
         self._sync_starts_and_leases(child, old_assignments, now)
-        # To save time, list the running handlers only if an assignment is old enough, or if the
-        # child has stopped taking new work. Otherwise the checks below act as if none were running.
-        needs_handler_checks = old_assignments or not child.available
-        running = child.running_assignments() if needs_handler_checks else []
+        # A child that accepts work, and has no old assignments, is idle or running quick jobs. To
+        # save time, its handlers are not checked.
+        is_keeping_up = not old_assignments and child.available
+        running = [] if is_keeping_up else child.running_assignments()
         self._check_overdue_handlers(child, running, now)
         if self._max_memory_bytes and running:
             self._check_memory(child, running, now)
@@ -92,54 +87,53 @@ class ChildHealthChecker:
             batch = assignment.batch
             self._pool.record_start_if_started(assignment)
             child.shared_slots.set_lease_deadline(assignment.slot_index, lease_deadline(batch))
-            if assignment.grace_deadline_ms == NEVER and is_canceled_or_expired(batch):
+            has_grace_deadline = assignment.grace_deadline_ms != NEVER
+            if not has_grace_deadline and is_canceled_or_expired(batch):
                 # The batch's `lane` holds the state and settings of its queue.
                 assignment.grace_deadline_ms = now + batch.lane.settings.grace_ms
 
     def _check_overdue_handlers(
         self, child: ChildHandle, running: list[Assignment], now: int
     ) -> None:
-        """Retires a child that has overdue handlers, and schedules its kill. If those handlers stop
-        before then, the kill is canceled."""
+        """Schedules a kill if the child has overdue handlers. If they have stopped after all,
+        cancels the kill that an earlier check has scheduled."""
         overdue = [assignment for assignment in running if assignment.is_overdue(now)]
         if overdue:
-            other_running = [assignment for assignment in running if assignment not in overdue]
-            reason = describe_overdue(child, overdue, now)
-            has_unstarted = len(child.assignments) > len(running)
-            # `retire` also takes back the unstarted assignments, for another child to run. So call
-            # it even for a retired child, if that child still has some.
-            if not child.retired or has_unstarted:
-                self._child_control.retire(child, reason)
-            self._schedule_kill(child, overdue, other_running, reason, now)
+            self._retire_and_schedule_kill(child, running, overdue, now)
         child.record_overdue_or_cancel_kill(
-            bool(overdue), may_cancel_kill=not self._child_control.killing_for_shutdown
+            is_overdue=bool(overdue), may_cancel_kill=not self._child_control.killing_for_shutdown
         )
 
-    def _schedule_kill(
-        self,
-        child: ChildHandle,
-        overdue: list[Assignment],
-        other_running: list[Assignment],
-        reason: str,
-        now: int,
+    def _retire_and_schedule_kill(
+        self, child: ChildHandle, running: list[Assignment], overdue: list[Assignment], now: int
     ) -> None:
-        """Decides when to kill a child, which is the only way to stop its overdue handlers.
+        """Arranges to kill the child, which is the only way to stop its overdue handlers.
 
         The kill also ends the child's other work, so it is immediate only if there is none. Each
         check calls this method again, and the earliest scheduled time applies.
         """
-        # Record whether the kill endangers a healthy handler. If so, a job that timed out here gets
-        # an isolated child for its retries.
-        child.overdue_handler_affected_others |= any(
-            _runs_normally(assignment, now) for assignment in other_running
-        )
-        if not other_running:
-            # The child may have an assignment that `retire` could not take back, for example
-            # because its handler has just started. In that case, a later check decides.
-            has_only_overdue_work = len(child.assignments) == len(overdue)
-            if has_only_overdue_work:
-                child.schedule_kill(now, reason)
-            return
+        other_running = [assignment for assignment in running if assignment not in overdue]
+        reason = describe_overdue(child, overdue, now)
+        has_unstarted = len(child.assignments) > len(running)
+        # `retire` also takes back the unstarted assignments, for another child to run. So call it
+        # even for a retired child, if that child still has some.
+        if not child.retired or has_unstarted:
+            self._child_control.retire(child, reason)
+        if other_running:
+            self._schedule_delayed_kill(child, other_running, reason, now)
+        elif len(child.assignments) == len(overdue):  # all its work is overdue
+            child.schedule_kill(now, reason)
+        # Otherwise `retire` could not take an assignment back, for example because its handler has
+        # just started. A later check then decides.
+
+    def _schedule_delayed_kill(
+        self, child: ChildHandle, other_running: list[Assignment], reason: str, now: int
+    ) -> None:
+        """Schedules a kill that leaves time for the handlers that are not overdue."""
+        if any(_runs_normally(assignment, now) for assignment in other_running):
+            # The kill endangers a healthy job. To keep that from happening again, this flag makes a
+            # job that timed out here run its retries in an isolated child.
+            child.overdue_handler_affected_others = True
         # Waiting for the other handlers is useless if the overdue one has locked the database.
         # Finding that out can take seconds, so do it only once, and on another thread.
         was_overdue_at_last_check = child.has_overdue_handler
@@ -176,7 +170,8 @@ class ChildHealthChecker:
             child.shared_slots.memory_bytes_at_start(assignment.slot_index)
             for assignment in running
         )
-        bytes_in_new_child = child.initial_memory_bytes + used_bytes - bytes_before_jobs
+        growth_bytes = used_bytes - bytes_before_jobs
+        bytes_in_new_child = child.initial_memory_bytes + growth_bytes
         grace_ms = max(assignment.batch.lane.settings.grace_ms for assignment in running)
         child.schedule_kill_if_over_memory(
             now, used_bytes, bytes_in_new_child, self._max_memory_bytes, grace_ms
@@ -191,7 +186,7 @@ class ChildHealthChecker:
             assignment
             for assignment in assignments
             if now - assignment.sent_at_ms > _START_TIMEOUT_MS
-            and assignment.slot_index in child.assignments
+            and assignment.slot_index in child.assignments  # `retire` has not taken it back
         ]
         if batches := self._pool.revoke_unstarted(late):
             child.record_stall(now)  # the child gets no new work until it responds
@@ -222,6 +217,11 @@ class ChildHealthChecker:
             if child.hello is not None:
                 log.warning("killing process %d: %s", child.process.pid, child.kill_reason)
             child.process.kill()
+
+
+def _old_enough_to_check(child: ChildHandle, now: int) -> list[Assignment]:
+    oldest_first = child.assignments.values()
+    return [*takewhile(lambda each: now - each.sent_at_ms >= _MIN_AGE_TO_CHECK_MS, oldest_first)]
 
 
 def _runs_normally(assignment: Assignment, now: int) -> bool:

@@ -10,7 +10,12 @@ the application's handlers. This module runs in the supervisor.
 3. The child reports an outcome for each message, such as "complete" or "retry". The pool passes the
    outcomes to the dispatcher, which writes them to the database.
 
-If a batch fails because its child has died, `fail_attempt` takes care of the outcomes.
+A child that dies reports no outcomes. Whether and when to retry its messages may depend on the
+application's callbacks, such as `retry_delay`, and only children load the application. The batch is
+then an *undecided failure*: the pool sends it to the main child, just to have those callbacks run.
+
+Each queue has a *lane*, which holds its settings and counters. `batch.lane` is that of the batch's
+queue.
 """
 
 from __future__ import annotations
@@ -42,7 +47,7 @@ if TYPE_CHECKING:
     from mqlite.receiver.tracebacks import ExceptionDetails
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""How long to wait for another child to decide the outcomes of a dead child's batch."""
+"""How long an undecided failure waits for a child. After that, the callbacks are skipped."""
 _TIMEOUT_ACK_MS: Final = 1000
 """How long a child may take to acknowledge that a handler has timed out. A child that stays silent
 is assumed to be stuck in a C call that holds the GIL."""
@@ -70,9 +75,9 @@ class ChildPool:
     def __init__(self, mq: BaseMQ, first_hello: protocol.Hello, shared: SharedByPools) -> None:
         self.mq = mq
         self.first_hello = first_hello
-        """The application's queues and options. Each child reports them in a `Hello` after it has
-        loaded the application. This is the `Hello` of the first child."""
+        """The application's queues and options, as the first child reported them at its startup."""
         self.shared = shared
+        """The state that all pools of the worker share."""
         self.lock = new_rlock()
         self.waiting_for_main: deque[Batch] = deque()
         """The batches that have yet to be sent to the main child."""
@@ -82,7 +87,7 @@ class ChildPool:
         """The batches that have been sent to a child. An `Assignment` names the child and the
         batch's *slot*: an entry in shared memory, where the child records the handler's start."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
-        """The batches that have failed in a dead child. Another child must decide the outcomes."""
+        """The batches whose child has died, and whose outcomes another child must decide."""
         self._now = mq.clock.elapsed
         pool_settings = first_hello.pool
         self._max_running = pool_settings.max_running or _UNLIMITED
@@ -90,8 +95,7 @@ class ChildPool:
         self._queues_with_failure_callbacks = {
             handler.queue for handler in first_hello.queues if handler.failures_need_application
         }
-        """The queues where application code decides the outcome of a failed attempt."""
-        # A *lane* holds one queue's settings and counters. `batch.lane` is that of a batch's queue.
+        """The queues where application code decides what happens to a failed message."""
         lanes = [self._new_lane(handler) for handler in first_hello.queues]
         self.lane_group = LaneGroup(lanes, pool_settings, self)
         """The dispatcher's state for this pool."""
@@ -133,7 +137,8 @@ class ChildPool:
             else:
                 self.waiting_for_main += batches
             self.assign_waiting_batches()
-            # If batches now wait inside the main child, the monitor starts to poll for its results.
+            # If the main child now has a backlog, the monitor starts to poll for its results. That
+            # costs less than being woken for each result.
             self.monitor.update_polling()
         if self.waiting_for_isolation:
             self.monitor.wake()  # so that it starts an isolated child
@@ -168,8 +173,8 @@ class ChildPool:
         return withdrawn
 
     def time_out(self, batch: Batch) -> None:
-        """Notifies the child that a batch has timed out. Sets two deadlines: one for the child to
-        acknowledge the timeout, and one for the handler to stop."""
+        """Asks the child to stop a handler that has run too long. Sets two deadlines: one for the
+        child to acknowledge the request, and one for the handler to stop (its grace period)."""
         with self.lock:
             assignment = self.assignments.get(batch)
             if assignment is None:
@@ -177,10 +182,10 @@ class ChildPool:
             started_at = assignment.child.shared_slots.started_at(assignment.slot_index)
             now = self._now()
             if not started_at or now < started_at + batch.timeout_ms:
-                # The timeout belongs to an earlier run of this batch. The pool has since sent the
-                # batch to a child again, and the new run has not timed out.
+                # The batch was requeued after the dispatcher began to time it, and its current run
+                # has not timed out.
                 return
-            # The attempt fails with this error even if the handler still returns.
+            # The batch fails with this error even if the handler still returns.
             batch.forced_error = batch.timeout_error()
             assignment.grace_deadline_ms = min(
                 assignment.grace_deadline_ms, now + batch.lane.settings.grace_ms
@@ -196,8 +201,8 @@ class ChildPool:
                 child.shared_slots.mark_draining()
 
     def interrupt_for_shutdown(self, batches: Collection[Batch]) -> bool:
-        """Makes each child cancel all its async handlers, so `batches` is not needed. Returns True,
-        which makes the dispatcher give the handlers time to end."""
+        """Makes each child cancel all its async handlers, not only those of `batches`. Returns
+        True, which makes the dispatcher give the handlers time to end."""
         with self.lock:
             for child in self.monitor.children:
                 self.monitor.send(child, protocol.CancelHandlerTasks())
@@ -232,7 +237,7 @@ class ChildPool:
         main_child = self.monitor.main_child
         if main_child is not None and not main_child.available:
             main_child = None  # it cannot take new work now
-        # Isolated children, and former main children that are finishing their last batches.
+        # The other children are isolated ones, and former main children that are finishing up.
         other_busy_children = [
             child
             for child in self.monitor.children
@@ -245,50 +250,50 @@ class ChildPool:
         if other_busy_children or self.waiting_for_isolation:
             self._assign_to_several_children(main_child)
         elif main_child is not None:
-            # Only the main child has work, so it can enforce the concurrency limits itself. Send it
-            # even the batches that cannot start yet.
-            count = min(
-                len(self.waiting_for_main),
-                main_child.remaining_batches,  # until it reaches --max-jobs-per-child
-                main_child.shared_slots.free_count,
-            )
-            self._send_batches(main_child, [self.waiting_for_main.popleft() for _ in range(count)])
+            self._assign_to_main_child_only(main_child)
+
+    def _assign_to_main_child_only(self, main_child: ChildHandle) -> None:
+        """Sends batches even if they cannot start yet. No other child has work, so the main child
+        can enforce the concurrency limits itself."""
+        count = min(
+            len(self.waiting_for_main),
+            main_child.remaining_batches,  # until it reaches --max-jobs-per-child
+            main_child.shared_slots.free_count,
+        )
+        self._send_batches(main_child, [self.waiting_for_main.popleft() for _ in range(count)])
 
     def _assign_to_several_children(self, main_child: ChildHandle | None) -> None:
         """Sends only the batches that fit the concurrency limits. Each child sees only its own
         batches, so the pool must enforce the limits while several children have work."""
-        # Count the assigned batches of each queue. Skip those with a `prior_failure`: they were
-        # sent only to have their outcomes decided, so no handler runs for them.
-        in_progress = Counter(
+        load_by_lane = Counter(
             batch.lane
             for batch, assignment in self.assignments.items()
-            if not assignment.prior_failure
+            if not assignment.prior_failure  # an undecided failure runs no handler
         )
         for child in self.monitor.children:
             if child.isolated and child.available and not child.assignments:
                 batches = self._pop_within_limits(
-                    self.waiting_for_isolation, in_progress, max_count=1
+                    self.waiting_for_isolation, load_by_lane, max_count=1
                 )
                 self._send_batches(child, batches)
         if main_child is not None:
             # Reserve capacity for the batches that still wait for an isolated child.
-            in_progress.update(batch.lane for batch in self.waiting_for_isolation)
+            load_by_lane.update(batch.lane for batch in self.waiting_for_isolation)
             batches = self._pop_within_limits(
-                self.waiting_for_main, in_progress, max_count=main_child.remaining_batches
+                self.waiting_for_main, load_by_lane, max_count=main_child.remaining_batches
             )
             self._send_batches(main_child, batches)
 
     def _pop_within_limits(
-        self, waiting: deque[Batch], in_progress: Counter[QueueLane], max_count: int
+        self, waiting: deque[Batch], load_by_lane: Counter[QueueLane], max_count: int
     ) -> list[Batch]:
-        """Removes and returns the waiting batches that fit the concurrency limits. `in_progress`
-        counts the batches of each queue, and this method adds the returned batches to the
-        counts."""
+        """Removes and returns the waiting batches that fit the concurrency limits. Also adds them
+        to `load_by_lane`, the number of batches that count towards each queue's limit."""
         popped: list[Batch] = []
-        max_count = min(max_count, self._max_running - in_progress.total())
+        max_count = min(max_count, self._max_running - load_by_lane.total())
         for batch in waiting:
-            if len(popped) < max_count and in_progress[batch.lane] < batch.lane.concurrency:
-                in_progress[batch.lane] += 1
+            if len(popped) < max_count and load_by_lane[batch.lane] < batch.lane.concurrency:
+                load_by_lane[batch.lane] += 1
                 popped.append(batch)
         for batch in popped:
             waiting.remove(batch)
@@ -337,9 +342,9 @@ class ChildPool:
         """Notifies the dispatcher, once, if shared memory shows that the handler has started."""
         shared_slots = assignment.child.shared_slots
         batch = assignment.batch
-        if batch.began_at is None and (
-            started_at := shared_slots.started_at(assignment.slot_index)
-        ):
+        if batch.began_at is not None:
+            return  # already reported
+        if started_at := shared_slots.started_at(assignment.slot_index):
             # Copy the job's options, which the child has written to the slot.
             batch.timeout_ms = shared_slots.timeout_ms(assignment.slot_index)
             batch.at_most_once = shared_slots.is_at_most_once(assignment.slot_index)
@@ -362,7 +367,7 @@ class ChildPool:
                 slots_by_child[assignment.child].append(assignment.slot_index)
         revoked_batches = []
         for child, slot_indexes in slots_by_child.items():
-            revoked_slots = child.shared_slots.revoke(slot_indexes)
+            revoked_slots = child.shared_slots.revoke(slot_indexes)  # omits any that just started
             for slot_index in revoked_slots:
                 revoked_batches.append(child.assignments[slot_index].batch)
                 self.unassign(child.assignments[slot_index])
@@ -396,10 +401,9 @@ class ChildPool:
     def fail_attempt(self, batch: Batch, error: Exception) -> None:
         """Fails an attempt whose child has died.
 
-        The outcomes may depend on the application's callbacks, such as `retry_delay`, and only
-        children load the application. The batch then waits in `undecided_failures` until the main
-        child has run the callbacks. It does not wait if none of its messages needs an outcome, or
-        if a shutdown has no time left.
+        If the queue has failure callbacks, the batch becomes an undecided failure, and waits for
+        the main child to run them. It does not wait if none of its messages needs an outcome, or if
+        a shutdown has no time left.
         """
         batch.ended_at = self._now()
         has_callbacks = batch.lane.queue in self._queues_with_failure_callbacks

@@ -11,8 +11,8 @@ In both cases this module *holds* the enqueue call in memory, and later *sends* 
 making the real call to mqlite:
 
 - Normally, a held call is sent when the transaction commits, and dropped when it rolls back.
-- A test may also wait for its jobs to run before it commits. Calls in a rollback fixture, or on a
-  plain `Connection`, are then sent early. A later rollback deletes the jobs that they created.
+- A test may wait for its jobs to run before it has committed. If it uses a rollback fixture or a
+  plain `Connection`, its calls are then sent early. A later rollback deletes their jobs.
 
 Two other kinds of call are held in the same way: signaling a job, and saving a job's progress.
 """
@@ -39,12 +39,16 @@ class _RollBackTrial(Exception):
 
 
 class HeldJobs:
-    """Holds a test's calls to mqlite until their SQLAlchemy transaction commits or rolls back."""
+    """Holds a test's calls to mqlite until their SQLAlchemy transaction commits or rolls back.
+
+    Each session or connection has a `HeldCallStack`. The stack has one level for the calls of the
+    transaction, and one for each open savepoint, so that a savepoint can be rolled back separately.
+    """
 
     def __init__(self, mq: Embedded) -> None:
         self._mq = mq
-        self._calls_by_session: dict[Any, HeldCallStack] = {}
-        self._calls_by_connection: dict[Any, HeldCallStack] = {}
+        self._stack_by_session: dict[Any, HeldCallStack] = {}
+        self._stack_by_connection: dict[Any, HeldCallStack] = {}
         self._listeners: list[tuple[Any, str, Callable[..., None]]] = []
         """The (target, event name, function) of each SQLAlchemy listener, for `close` to remove."""
         self._ids_by_fixture_connection: dict[Any, list[str]] = {}
@@ -74,33 +78,33 @@ class HeldJobs:
         method enqueues the jobs in a trial transaction, which it then rolls back. The trial first
         runs the earlier held calls that could affect the result.
         """
-        held = self._held_calls_of(_sync_session_or_connection(on))
+        stack = self._stack_of(_sync_session_or_connection(on))
         new_ids = {job.id for job in new_jobs}
         # A job with a `unique` key may duplicate any held job, and a job with `after` may wait for
         # any held job. For other jobs, only a held job with the same id affects the result.
         may_depend_on_any_held = any(job.unique or job.after for job in new_jobs)
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
-            for call in held.all_calls():
+            for call in stack.all_calls():
                 if call.is_sent:
                     continue
                 if may_depend_on_any_held or any(job.id in new_ids for job in call.jobs):
                     call.run_on(trial)
             enqueued = trial.enqueue_batch(new_jobs)
             raise _RollBackTrial
-        held.add(HeldCall(new_jobs))
+        stack.add(HeldCall(new_jobs))
         return enqueued
 
     def hold_request(self, on: Any, request: Request[T]) -> T:
         """Holds a call that signals a job or saves a job's progress. As in `hold_jobs`, the result
         or error comes from a trial transaction."""
-        held = self._held_calls_of(_sync_session_or_connection(on))
+        stack = self._stack_of(_sync_session_or_connection(on))
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
-            for call in held.all_calls():
+            for call in stack.all_calls():
                 if not call.is_sent:
                     call.run_on(trial)
             result = run_requests(trial, request)
             raise _RollBackTrial
-        held.add(HeldCall(jobs=[], request=request))
+        stack.add(HeldCall(jobs=[], request=request))
         return result
 
     def send_calls_early(self) -> None:
@@ -109,14 +113,14 @@ class HeldJobs:
         A test that uses either can read the rows that it has not committed yet, and expects to see
         its uncommitted jobs too. The calls of an ordinary session stay held.
         """
-        sessions = self._calls_by_session.values()
-        in_fixtures = [held for held in sessions if held.fixture_connection is not None]
-        for held in (*in_fixtures, *self._calls_by_connection.values()):
-            self._send_unsent(held, held.all_calls())
+        sessions = self._stack_by_session.values()
+        in_fixtures = [stack for stack in sessions if stack.fixture_connection is not None]
+        for stack in (*in_fixtures, *self._stack_by_connection.values()):
+            self._send_unsent(stack, stack.all_calls())
 
     def held_job_ids(self) -> list[str]:
         """Returns the ids of the jobs that are waiting for their session to commit."""
-        calls = [call for held in self._calls_by_session.values() for call in held.all_calls()]
+        calls = [call for stack in self._stack_by_session.values() for call in stack.all_calls()]
         return [job.id for call in calls if not call.is_sent for job in call.jobs]
 
     def close(self) -> None:
@@ -128,39 +132,32 @@ class HeldJobs:
         for job_ids in self._ids_by_fixture_connection.values():
             self._delete_jobs(job_ids)
 
-    def _held_calls_of(self, on: Any) -> HeldCallStack:
+    def _stack_of(self, on: Any) -> HeldCallStack:
         """Returns the held calls of a sync session or connection. On the first use of `on`, this
         also starts listening for its commits and rollbacks."""
         if hasattr(on, "get_bind"):  # a Session
             if not on.in_transaction():
                 on.begin()  # so that a rollback or `close` has a transaction to end
-            return self._calls_by_session.get(on) or self._watch_session(on)
-        if not hasattr(on, "get_nested_transaction"):  # not a Connection either
+            return self._stack_by_session.get(on) or self._watch_session(on)
+        if not _is_connection(on):
             raise InvalidArgument(
                 f"on= must be a Session or Connection of SQLAlchemy, got {type(on).__name__}"
             )
         if not on.in_transaction():
             on.begin()
-        return self._calls_by_connection.get(on) or self._watch_connection(on)
+        return self._stack_by_connection.get(on) or self._watch_connection(on)
 
     def _watch_session(self, session: Any) -> HeldCallStack:
-        """Creates a session's stack of held calls, which has a level for the transaction and for
-        each savepoint. Adds the listeners that keep the stack in step with the session."""
-        open_savepoints = 0
-        transaction = session.get_nested_transaction()
-        while transaction is not None:
-            if transaction.nested:  # SQLAlchemy calls a savepoint a nested transaction
-                open_savepoints += 1
-            transaction = transaction.parent
-        held = HeldCallStack(open_savepoints, _fixture_connection_of(session))
-        self._calls_by_session[session] = held
+        """Creates a session's stack, and adds listeners that keep it in step with the session."""
+        stack = HeldCallStack(_count_session_savepoints(session), _fixture_connection_of(session))
+        self._stack_by_session[session] = stack
         # The event `after_transaction_end` does not say whether the transaction committed. So the
         # event `after_commit`, which comes just before it, sets this flag.
         saw_commit = False
 
         def on_begin(_: Any, transaction: Any) -> None:
-            if transaction.nested:
-                held.push_savepoint()
+            if transaction.nested:  # SQLAlchemy calls a savepoint a nested transaction
+                stack.push_savepoint()
 
         def on_commit(_: Any) -> None:
             nonlocal saw_commit
@@ -174,35 +171,31 @@ class HeldJobs:
                 committed = saw_commit
                 saw_commit = False
                 # A committed savepoint returns no calls: they stay held in the enclosing level.
-                calls = held.pop_level(committed=committed)
-                self._send_or_undo(held, calls, committed=committed)
+                calls = stack.pop_level(committed=committed)
+                self._send_or_undo(stack, calls, committed=committed)
 
         self._listen(session, "after_transaction_create", on_begin)
         self._listen(session, "after_commit", on_commit)
         self._listen(session, "after_transaction_end", on_end)
-        return held
+        return stack
 
     def _watch_connection(self, connection: Any) -> HeldCallStack:
         """Like `_watch_session`, for a plain connection, which has different events."""
-        open_savepoints = 0
-        transaction = connection.get_nested_transaction()
-        while transaction is not None:
-            open_savepoints += 1
-            transaction = transaction._previous_nested
-        held = self._calls_by_connection[connection] = HeldCallStack(open_savepoints)
+        stack = HeldCallStack(_count_connection_savepoints(connection))
+        self._stack_by_connection[connection] = stack
 
         def on_end(*, committed: bool) -> None:
-            self._send_or_undo(held, held.pop_all(), committed=committed)
+            self._send_or_undo(stack, stack.pop_all(), committed=committed)
 
         def on_savepoint_rollback(*_: Any) -> None:
-            self._send_or_undo(held, held.pop_level(committed=False), committed=False)
+            self._send_or_undo(stack, stack.pop_level(committed=False), committed=False)
 
-        self._listen(connection, "savepoint", lambda *_: held.push_savepoint())
-        self._listen(connection, "release_savepoint", lambda *_: held.pop_level(committed=True))
+        self._listen(connection, "savepoint", lambda *_: stack.push_savepoint())
+        self._listen(connection, "release_savepoint", lambda *_: stack.pop_level(committed=True))
         self._listen(connection, "rollback_savepoint", on_savepoint_rollback)
         self._listen(connection, "commit", lambda *_: on_end(committed=True))
         self._listen(connection, "rollback", lambda *_: on_end(committed=False))
-        return held
+        return stack
 
     def _listen(self, target: Any, name: str, listener: Callable[..., Any]) -> None:
         from sqlalchemy import event
@@ -212,22 +205,24 @@ class HeldJobs:
         event.listen(target, name, listener, insert=True)
         self._listeners.append((target, name, listener))
 
-    def _send_or_undo(self, held: HeldCallStack, calls: list[HeldCall], *, committed: bool) -> None:
+    def _send_or_undo(
+        self, stack: HeldCallStack, calls: list[HeldCall], *, committed: bool
+    ) -> None:
         """After a commit, sends the calls. After a rollback, deletes the jobs of any calls that
         were sent early."""
         if committed:
-            self._send_unsent(held, calls)
+            self._send_unsent(stack, calls)
         else:
             self._delete_jobs([job_id for call in calls for job_id in call.enqueued_ids])
 
-    def _send_unsent(self, held: HeldCallStack, calls: list[HeldCall]) -> None:
+    def _send_unsent(self, stack: HeldCallStack, calls: list[HeldCall]) -> None:
         for call in calls:
             if not call.is_sent:
                 enqueued = call.run_on(self._mq)
                 call.enqueued_ids = [job.id for job in enqueued if not job.duplicate]
                 call.is_sent = True
-                if held.fixture_connection is not None:
-                    self._ids_to_roll_back(held.fixture_connection).extend(call.enqueued_ids)
+                if stack.fixture_connection is not None:
+                    self._ids_to_roll_back(stack.fixture_connection).extend(call.enqueued_ids)
 
     def _ids_to_roll_back(self, fixture_connection: Any) -> list[str]:
         """Returns the list of job ids that the fixture's rollback will delete. The first call for a
@@ -243,6 +238,30 @@ class HeldJobs:
         while ids:
             with suppress(NotFound):
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
+
+
+def _count_session_savepoints(session: Any) -> int:
+    count = 0
+    transaction = session.get_nested_transaction()
+    while transaction is not None:
+        if transaction.nested:
+            count += 1
+        transaction = transaction.parent
+    return count
+
+
+def _count_connection_savepoints(connection: Any) -> int:
+    count = 0
+    savepoint = connection.get_nested_transaction()
+    while savepoint is not None:
+        count += 1
+        savepoint = savepoint._previous_nested
+    return count
+
+
+def _is_connection(value: Any) -> bool:
+    """Whether the value, which must not be a `Session`, is a SQLAlchemy `Connection`."""
+    return hasattr(value, "get_nested_transaction")
 
 
 def _is_in_postgres_rollback_fixture(on: Any) -> bool:
@@ -264,13 +283,13 @@ def _fixture_connection_of(session: Any) -> Any:
     A fixture opens a connection, begins a transaction, and binds the session to that connection.
     So there is a fixture if the connection is in a transaction that the session will not commit.
     """
-    connection: Any = getattr(session, "bind", None)
-    is_connection = hasattr(connection, "get_nested_transaction")  # and not an Engine or None
-    if not is_connection or not connection.in_transaction():
+    connection: Any = getattr(session, "bind", None)  # may also be an Engine
+    if not _is_connection(connection) or not connection.in_transaction():
         return None
-    # SQLAlchemy has no public API that says whether the session will commit the transaction.
+    # SQLAlchemy has no public API that says whether the session will commit the transaction. So
+    # read its private record of the connections that the session has used.
     connection_entry = getattr(session.get_transaction(), "_connections", {}).get(connection)
-    if connection_entry is None:  # The session has not used the connection yet.
+    if connection_entry is None:  # not used yet, so the session did not begin the transaction
         return connection
     _, transaction, session_commits_it = connection_entry[:3]
     session_owns_transaction = transaction is connection.get_transaction() and session_commits_it

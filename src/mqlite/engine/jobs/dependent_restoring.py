@@ -51,30 +51,30 @@ RETAKE_KEYS: Final = Sql.write(
 )
 """Gives jobs their unique keys back, if the jobs are unfinished again. `forget_at` is 0 for an
 unfinished job. The `+ 0` stops the query planner from using an index on that column."""
+
 _RESTORED_STATE_SQL: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
+"""A message that is not due yet becomes 'scheduled'. Any other message becomes 'deferred', which
+hides it from receivers while its job waits for predecessors. The parameter is the current time."""
+_RESTORED_LINE_SQL: Final = "CASE WHEN ? = 1 THEN '' ELSE group_id END"
+"""The column `line` names the message's *FIFO group*: a set of messages that are delivered in
+order. The parameter is 1 for a `strict_fifo` queue, where all messages form one group, named ''."""
+_RESTORED_HEAD_SQL: Final = "CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END"
+"""The column `head` is 1 if no other message must be delivered first. A message in a FIFO group
+gets 0 until `fifo.correct_heads` runs. The parameter is again 1 for a `strict_fifo` queue."""
 RESTORE_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
         {columns.SENDER_COLUMN_LIST})
-    SELECT seq, ?, {_RESTORED_STATE_SQL}, CASE WHEN ? = 1 THEN '' ELSE group_id END,
-           CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
+    SELECT seq, ?, {_RESTORED_STATE_SQL}, {_RESTORED_LINE_SQL},
+           {_RESTORED_HEAD_SQL},
            visible_at, visible_at, enqueued_at, ttl_ms, 0,
-           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_finished AS f WHERE {_SEQ_IN_LIST}
+           (SELECT job.job_id FROM mqlite_jobs AS job WHERE job.seq = kept.seq),
+           {columns.SENDER_COLUMN_LIST}
+      FROM mqlite_finished AS kept WHERE {_SEQ_IN_LIST}
     RETURNING state, visible_at
 """)
-"""Copies kept messages back into their queue.
-
-A message that is not due yet becomes 'scheduled'. Any other message becomes 'deferred', which hides
-the message from receivers while its job waits for predecessors.
-
-The column `line` names the message's FIFO group: a set of messages that are delivered in order. In
-a `strict_fifo` queue, all messages form one group, named ''. The column `head` is 1 if no earlier
-message of the group has to be delivered first. A message in a group is inserted with `head` 0, and
-`fifo.correct_heads` later sets the right value.
-
-The parameters are `(queue_id, now, is_strict_fifo, is_strict_fifo, seqs_json)`.
-"""
+"""Copies kept messages back into their queue. The parameters are
+`(queue_id, now, is_strict_fifo, is_strict_fifo, seqs_json)`."""
 RESTORE_JOBS: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
@@ -101,11 +101,11 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
     The retried and restored jobs get their unique keys back, unless other jobs have taken the keys.
     """
     canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
-    # Lock the unique keys and FIFO groups first, and the rows of the predecessors last. Otherwise
-    # this transaction would keep a predecessor locked while it waits for a key or a group.
-    free_key_by_seq = yield from _lock_keys_and_find_free(
-        [*{*retried_seq_by_id.values(), *(dependent.seq for dependent in canceled)}]
-    )
+
+    # 1. Take the locks. The jobs' rows come last, so that this transaction does not keep a
+    # predecessor locked while it waits for a unique key or a FIFO group.
+    all_seqs = [*{*retried_seq_by_id.values(), *(dependent.seq for dependent in canceled)}]
+    free_key_by_seq = yield from _lock_keys_and_find_free(all_seqs)
     queues = yield from _lock_fifo_groups(canceled)
     phase_by_id: dict[str, str] = {}
     if any(dependent.message_is_kept for dependent in canceled):
@@ -113,12 +113,15 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         # Read the dependents again, because they may have changed before they were locked.
         canceled = yield from dependents.find_canceled_dependents(retried_seq_by_id)
 
+    # 2. Decide which jobs get their keys back, and which dependents to restore. If several jobs
+    # want the same key, the failed jobs come first, starting with the oldest.
     failed_seqs = {*retried_seq_by_id.values()} - {dependent.seq for dependent in canceled}
     key_owners = _KeyOwners(free_key_by_seq)
-    for seq in sorted(failed_seqs):  # failed jobs take their keys before dependents, oldest first
+    for seq in sorted(failed_seqs):
         key_owners.try_give_key_back(seq)
     restorable = _choose_restorable(canceled, queues, phase_by_id, key_owners)
 
+    # 3. Write these decisions to the database.
     yield from _restore_messages_and_jobs(restorable, queues)
     if owner_seqs := [*key_owners.seq_by_key.values()]:
         yield ExecuteMany(RETAKE_KEYS, [(json.dumps(owner_seqs),)])
@@ -149,17 +152,19 @@ def _choose_restorable(
     phase_by_id: dict[str, str],
     key_owners: _KeyOwners,
 ) -> list[CanceledDependent]:
-    """Returns the dependents to restore, and records them in `phase_by_id` and `key_owners`."""
+    """Returns the dependents to restore. Also gives them their keys in `key_owners`, and their new
+    phase in `phase_by_id`."""
     restorable = []
     for dependent in canceled:
         if not _can_run(dependent, queues.get(dependent.queue_id), phase_by_id):
             continue
         got_key_back = key_owners.try_give_key_back(dependent.seq)
-        if got_key_back or not _needs_its_key(dependent):
-            restorable.append(dependent)
-            # This job's own dependents come later in the list. They can run only if this job no
-            # longer counts as canceled.
-            phase_by_id[dependent.id] = "blocked"
+        if not got_key_back and _key_identifies_work(dependent):
+            continue  # the job that now has the key does this work
+        restorable.append(dependent)
+        # This job's own dependents come later in the list. They can run only if this job no longer
+        # counts as canceled.
+        phase_by_id[dependent.id] = "blocked"
     return restorable
 
 
@@ -232,16 +237,15 @@ def _can_run(
         return False
     if dependent.is_failure_handler:
         # At least one predecessor must have failed, or be unfinished and so still able to fail.
-        return bool(predecessor_phases - {"completed", "canceled"})
+        return any(phase not in ("completed", "canceled") for phase in predecessor_phases)
     return predecessor_phases.isdisjoint(("failed", "canceled"))
 
 
-def _needs_its_key(dependent: CanceledDependent) -> bool:
-    """Whether the dependent must stay canceled if another job has taken its unique key.
+def _key_identifies_work(dependent: CanceledDependent) -> bool:
+    """Whether every job with this dependent's key does the same work after the same predecessors.
 
-    A dependent's key ends with a digest (a hash) of its predecessors. So a job with the same key
-    does the same work after the same jobs, and restoring the dependent would repeat that work. This
-    does not apply to a dependent without a key, or to a key from mqlite 0.2, which has no digest.
+    That is normally true, because the key ends with a digest (a hash) of the predecessors. It is
+    false if the dependent has no key, or a key from mqlite 0.2, which has no digest.
     """
     return DIGEST_SEPARATOR in dependent.former_key
 
@@ -276,15 +280,13 @@ def _restore_messages_and_jobs(
 
 def _update_blocked_jobs(restored: Sequence[CanceledDependent]) -> OperationSteps[None]:
     """Recounts how many predecessors each affected job still waits for, and cancels any job that
-    can never run. The affected jobs are:
-
-    1. The restored jobs.
-    2. The failure handlers that are waiting for a restored job.
-    """
+    can never run."""
+    # First the restored jobs themselves.
     canceled_messages, _ = yield from job_propagation.recount_predecessors(
         [job.seq for job in restored]
     )
     yield from removal.delete_canceled_job_messages(canceled_messages)
+    # Then the jobs that wait for them, such as their failure handlers.
     canceled_messages = yield from job_propagation.update_dependents([job.id for job in restored])
     yield from removal.delete_canceled_job_messages(canceled_messages)
 

@@ -8,13 +8,15 @@ If the new job is *debounced*, it also postpones the holder, so that a burst of 
 one run. It is too late for that once the holder has started or has waited its maximum time. The new
 job is then stored after all, and *supersedes* the holder, which is not retried if it fails.
 
-Several jobs can thus have the same key, but the column `unique_key` allows each value only once per
-queue. The key is stored in these forms, which sort in this order and can be read as ranges:
+A *dependent* is a job that runs after other jobs, its *predecessors*. A report after job A does not
+duplicate a report after job B, so a dependent's key includes a digest (hash) of the predecessors.
+
+The column `unique_key` allows each value only once per queue. It stores the key in one of three
+forms. They sort in this order, so a query can select them by range:
 
 1. "report", normally.
-2. "report<tab><job id>", if another job already has the value "report".
-3. "report<newline><digest>", for a *dependent*: a job that runs after other jobs, its predecessors.
-   The digest is a hash of their ids, so a report after job A does not duplicate one after job B.
+2. "report<tab><job id>", if "report" is taken, for example by a superseded job.
+3. "report<newline><digest>", for a dependent.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -45,26 +47,26 @@ from mqlite.engine.steps import (
 from mqlite.types.jobs import OutJob
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-_SELECT_HOLDERS_IN_RANGE: Final = """
-    SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
-            SELECT n.seq FROM mqlite_jobs AS n
-             WHERE n.debounce_key = ?2 AND n.debounce_key <> '' AND n.queue_id = ?1 AND n.seq > j.seq
-             ORDER BY n.seq LIMIT 1) IS NULL
-      FROM mqlite_jobs AS j
+_IS_READY: Final = "waiting_for = 0"
+"""The SQL condition that a job is *ready*: it has no predecessor left to wait for."""
+_IS_CURRENT: Final = """(
+            SELECT later.seq FROM mqlite_jobs AS later
+             WHERE later.debounce_key = ?2 AND later.debounce_key <> '' AND later.queue_id = ?1
+               AND later.seq > holder.seq
+             ORDER BY later.seq LIMIT 1) IS NULL"""
+"""The SQL condition that `holder` is *current*: no later job with the key `?2` supersedes it."""
+_SELECT_HOLDERS_IN_RANGE: Final = f"""
+    SELECT seq, job_id, unique_key, enqueued_at, {_IS_READY} AND {_IS_CURRENT}
+      FROM mqlite_jobs AS holder
      WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
 """
 """Selects the fields of `KeyHolder` for each job of the queue `?1` whose stored key is at least
-`?2` and less than `?3`.
+`?2` and less than `?3`. `seq` is the job's sequence number, which is higher for newer jobs.
 
-The last column is the field `is_ready_and_current`. It is true if both of these conditions hold:
-
-- The job is *ready*: it waits for no predecessor (`waiting_for = 0`).
-- The job has not been superseded: the subquery finds no later debounced job `n` with the same key.
+The conditions `<> ''` let the database use its indexes, which omit the jobs without a key.
 """
 SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
-SELECT_READY_DEPENDENT: Final = Sql.no_lock(
-    f"{_SELECT_HOLDERS_IN_RANGE} AND waiting_for = 0 LIMIT 1"
-)
+SELECT_READY_DEPENDENT: Final = Sql.no_lock(f"{_SELECT_HOLDERS_IN_RANGE} AND {_IS_READY} LIMIT 1")
 """Like `SELECT_HOLDERS`, but selects at most one job, which must be ready."""
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
@@ -121,17 +123,18 @@ class KeyHolderLookup:
         """Returns the stored job that this job duplicates, or None."""
         if job.debounce_ms:
             holder = self._holder_to_postpone(job, key)
-            return holder if holder and holder.seq in self.payload_id_by_unstarted_seq else None
+            is_unstarted = holder is not None and holder.seq in self.payload_id_by_unstarted_seq
+            return holder if is_unstarted else None
         return self._newest_holder(key) or self._ready_dependents.get(key)
 
     def _newest_holder(self, key: UniqueKey) -> KeyHolder | None:
         return max(self._holders.get(key, ()), default=None)  # holders compare by sequence number
 
     def _holder_to_postpone(self, job: OutJob, key: UniqueKey) -> KeyHolder | None:
-        """Returns the newest holder of a debounced job's key, or None if the key has no holder.
+        """Returns the holder that a debounced job should try to postpone: the newest one, if any.
 
-        Also returns None if the holder has waited its maximum time (`max_debounce_ms`), so that its
-        message is not locked. A stream of new jobs could otherwise keep workers from receiving it.
+        Returns None if that holder has already waited its maximum time (`max_debounce_ms`). Its
+        message must then stay unlocked, or a stream of new jobs could keep workers from taking it.
         """
         holder = self._newest_holder(key)
         if not holder:
@@ -151,19 +154,19 @@ class KeyHolderLookup:
         """
         pending = [job for job in jobs if job.unique]
         batch_ids = {job.id for job in jobs}
-        original_ids: dict[str, str] = {}  # by the id of the duplicate
-        while True:
-            this_round: dict[str, tuple[OutJob, UniqueKey]] = {}
-            for job in pending:
-                # A job's key is known once each predecessor in `job.after` is either outside this
-                # batch, or has turned out to duplicate a stored job.
-                if all(id_ in original_ids or id_ not in batch_ids for id_ in job.after):
-                    predecessor_ids = [original_ids.get(id_, id_) for id_ in job.after]
-                    this_round[job.id] = job, self.key_of(job, predecessor_ids)
-            if not this_round:
-                return
-            yield from self._read_and_lock([*this_round.values()])
-            for job, key in this_round.values():
+        original_ids: dict[str, str] = {}  # maps a duplicate's id to its original's id
+
+        def is_key_known(job: OutJob) -> bool:
+            """Whether each predecessor is outside this batch, or duplicates a stored job."""
+            return all(id_ in original_ids or id_ not in batch_ids for id_ in job.after)
+
+        while this_round := {job.id: job for job in pending if is_key_known(job)}:
+            jobs_with_keys = []
+            for job in this_round.values():
+                predecessor_ids = [original_ids.get(id_, id_) for id_ in job.after]
+                jobs_with_keys.append((job, self.key_of(job, predecessor_ids)))
+            yield from self._read_and_lock(jobs_with_keys)
+            for job, key in jobs_with_keys:
                 if original := self.original_of(job, key):
                     original_ids[job.id] = original.id
             pending = [job for job in pending if job.id not in this_round]
@@ -171,22 +174,19 @@ class KeyHolderLookup:
     def _read_and_lock(
         self, jobs_with_keys: Sequence[tuple[OutJob, UniqueKey]]
     ) -> OperationSteps[None]:
-        """Reads the holders of these keys, and takes the locks that are needed for writing.
-
-        1. Read without locks, to find the duplicates that are not debounced. These write nothing.
-        2. Lock the keys of all other jobs, which will be inserted or will postpone a holder.
-        3. Lock the messages of the holders that will be postponed.
-        """
+        """Reads the holders of these keys, and takes the locks that are needed for writing."""
+        # A duplicate that is not debounced writes nothing. Find those first, without any lock.
         yield from self._read_holders([key for job, key in jobs_with_keys if not job.debounce_ms])
         keys_to_write = [
             key for job, key in jobs_with_keys if job.debounce_ms or not self.original_of(job, key)
         ]
         if not keys_to_write:
             return
-        # Read the holders once the keys are locked. Some of these keys were already read above, but
-        # another transaction may have inserted a holder since then.
+        # The remaining jobs will be inserted, or will postpone a holder, so lock their keys. Read
+        # again under the lock, because another transaction may have inserted a holder meanwhile.
         yield lock_keys_statement(keys_to_write)
         yield from self._read_holders(keys_to_write)
+        # Lock the messages of the holders to postpone, so that no worker starts them meanwhile.
         to_postpone = [
             self._holder_to_postpone(job, key) for job, key in jobs_with_keys if job.debounce_ms
         ]
@@ -210,16 +210,15 @@ class KeyHolderLookup:
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
                 self.taken_keys.add(key)
-            # If the new job has no predecessors, two kinds of holder cannot be its original:
-            # - A superseded job, because a later job has taken its place.
-            # - A dependent that still waits. (mqlite 0.2 stored dependents without a digest, so
-            #   they can be in this range.)
-            new_job_has_predecessors = DIGEST_SEPARATOR in key_text
-            if not new_job_has_predecessors:
-                holders = [holder for holder in holders if holder.is_ready_and_current]
-                if not holders:
-                    unheld_keys.append(key)
-            self._holders[key] = holders
+            new_job_is_dependent = DIGEST_SEPARATOR in key_text
+            if new_job_is_dependent:
+                self._holders[key] = holders
+                continue
+            # A plain job does not duplicate a superseded job, or a dependent that still waits. (The
+            # range can contain dependents, because mqlite 0.2 stored their keys without a digest.)
+            self._holders[key] = [holder for holder in holders if holder.is_ready_and_current]
+            if not self._holders[key]:
+                unheld_keys.append(key)
         if unheld_keys:
             yield from self._read_ready_dependents(unheld_keys)
 

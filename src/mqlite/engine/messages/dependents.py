@@ -9,14 +9,16 @@ later *restore* B, that is, undo the cancellation. The user has two ways to run 
 - A *retry* puts A back into its queue, and also restores B.
 - A *redrive* only puts A back into its queue. B stays canceled.
 
-After a redrive, the application may enqueue a new job to do B's work: a *replacement*. Suppose that
-A then fails again, and the user retries A. This retry must not restore B, or the work would be done
-twice.
+Combining the two could run B's work twice:
+
+1. The user redrives A, and B stays canceled.
+2. The application enqueues a new job to do B's work: a *replacement*.
+3. A fails again, and the user retries it. This retry must not restore B.
 
 A job counts as B's replacement if it has the same task and queue as B, shares a predecessor with B,
-and was enqueued after the redrive. To check the last condition, the redrive *marks* B's kept
-message: it stores the newest job's sequence number (`seq`) in the column `redriven_after`. If that
-number is 40, only jobs from 41 on can be replacements.
+and was enqueued after the redrive. Jobs have increasing sequence numbers (`seq`), so the redrive
+records the highest number so far in B's kept message, as `redriven_after`. If that number is 40,
+only jobs from 41 on can be replacements.
 
 The generators yield SQL statements, which the store (the database backend) runs.
 """
@@ -41,38 +43,39 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
 _DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
 """The start of the error text of a job that was canceled because of a predecessor."""
-_IS_CANCELED_IN_WORKFLOWS: Final = """
-    j.workflow IN (SELECT value FROM json_each(?)) AND j.followed + j.step > 0
-    AND j.phase || '' = 'canceled'
+_HAS_DEPENDENT_OR_PREDECESSOR: Final = "job.followed + job.step > 0"
+"""`followed` is 1 if the job has a dependent, and `step` is above 0 if it has a predecessor. The
+index on `workflow` contains only such jobs, so a query needs this condition to use the index."""
+_IS_CANCELED_IN_WORKFLOWS: Final = f"""
+    job.workflow IN (SELECT value FROM json_each(?)) AND {_HAS_DEPENDENT_OR_PREDECESSOR}
+    AND job.phase || '' = 'canceled'
 """
-"""The SQL condition that the job `j` is canceled and belongs to one of the given workflows.
-
-The column `followed` is 1 if the job has a dependent. The column `step` is above 0 if the job has a
-predecessor. The index on `workflow` contains only the jobs with `followed + step > 0`, so a query
-must include that condition to use the index.
-"""
+"""The SQL condition that `job` is canceled and belongs to one of the given workflows."""
 
 
 def _kept_message_sql(column: str) -> str:
-    """Returns SQL for a column of the kept message of the job `j`, or NULL if none is kept. Kept
+    """Returns SQL for a column of the kept message of `job`, or NULL if none is kept. Kept
     messages are the rows of `mqlite_finished` with the reserved queue id 0."""
     return (
-        f"(SELECT f.{column} FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)"
+        f"(SELECT kept.{column} FROM mqlite_finished AS kept"
+        " WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0)"
     )
 
 
 SELECT_WORKFLOWS: Final = Sql.no_lock("""
-    SELECT workflow FROM mqlite_jobs AS j WHERE job_id IN (SELECT value FROM json_each(?)) AND (
+    SELECT workflow FROM mqlite_jobs AS job WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         phase = 'canceled' OR (
-            SELECT d.job_id FROM mqlite_dependencies AS d WHERE d.after_id = j.job_id LIMIT 1) IS NOT NULL)
+            SELECT link.job_id FROM mqlite_dependencies AS link
+             WHERE link.after_id = job.job_id LIMIT 1) IS NOT NULL)
 """)
 """Selects the workflow of each given job that is canceled or has a dependent."""
 SELECT_CANCELED_DEPENDENTS: Final = Sql.no_lock(f"""
-    SELECT j.step, j.seq, j.job_id, j.queue_id, j.if_failed, j.limit_key, j.former_key,
+    SELECT job.step, job.seq, job.job_id, job.queue_id, job.if_failed, job.limit_key,
+           job.former_key,
            coalesce({_kept_message_sql("group_id")}, ''), {_kept_message_sql("redriven_after")}
-      FROM mqlite_jobs AS j
+      FROM mqlite_jobs AS job
      WHERE {_IS_CANCELED_IN_WORKFLOWS} AND ({_kept_message_sql("seq")} IS NOT NULL
-            OR (j.attempts = 0 AND j.error LIKE '{_DEPENDENT_ERROR_PREFIX}%'))
+            OR (job.attempts = 0 AND job.error LIKE '{_DEPENDENT_ERROR_PREFIX}%'))
 """)
 """Selects the canceled dependents in the given workflows, with the fields of `CanceledDependent`.
 
@@ -80,32 +83,35 @@ A canceled dependent is normally recognized by its kept message. mqlite 0.2 did 
 so the query also accepts a job that never ran and whose error names a predecessor.
 """
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
-    SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE {_IS_CANCELED_IN_WORKFLOWS}
+    SELECT job.job_id, link.after_id FROM mqlite_jobs AS job
+     CROSS JOIN mqlite_dependencies AS link ON link.job_id = job.job_id
+     WHERE {_IS_CANCELED_IN_WORKFLOWS}
 """)
 """Selects a pair (job's id, predecessor's id) for each dependency of a canceled job in the given
 workflows."""
 SELECT_REPLACED: Final = Sql.no_lock(f"""
-    SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?)) AND (
-        SELECT n.seq FROM mqlite_dependencies AS d
-         CROSS JOIN mqlite_dependencies AS e ON e.after_id = d.after_id
-         CROSS JOIN mqlite_jobs AS n ON n.job_id = e.job_id
-         WHERE d.job_id = j.job_id AND n.seq + 0 > {_kept_message_sql("redriven_after")}
-           AND n.queue_id + 0 = j.queue_id AND n.subject = j.subject AND n.if_failed = j.if_failed
+    SELECT job.job_id FROM mqlite_jobs AS job
+     WHERE job.seq IN (SELECT value FROM json_each(?)) AND (
+        SELECT new_job.seq FROM mqlite_dependencies AS link
+         CROSS JOIN mqlite_dependencies AS new_link ON new_link.after_id = link.after_id
+         CROSS JOIN mqlite_jobs AS new_job ON new_job.job_id = new_link.job_id
+         WHERE link.job_id = job.job_id
+           AND new_job.seq + 0 > {_kept_message_sql("redriven_after")}
+           AND new_job.queue_id + 0 = job.queue_id
+           AND new_job.subject = job.subject
+           AND new_job.if_failed = job.if_failed
          LIMIT 1) IS NOT NULL
 """)
-"""Selects those of the given dependents that have a replacement. In the SQL:
+"""Selects those of the given dependents that have a replacement, `new_job`.
 
-- `j` is the canceled dependent.
-- `n` is the new job. It was enqueued after the redrive, with the same queue and task (`subject`)
-  as `j`. Either both jobs run only after a failure (`if_failed`), or neither does.
-- `d` links `j` to a predecessor, and `e` links `n` to the same predecessor.
+The joins find the jobs that share a predecessor with `job`. The column `subject` is a job's task,
+and `if_failed` is 1 for a job that runs only when a predecessor fails.
 """
 MARK_LEFT_CANCELED: Final = Sql.write("""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
 """)
-"""Marks the kept messages of the given dependents with the highest sequence number of any job."""
+"""Records a redrive in the kept messages of the given dependents."""
 
 
 class RestoreOutcome(NamedTuple):
@@ -134,8 +140,12 @@ class CanceledDependent(msgspec.Struct):
     was canceled."""
     group_id: str
     redriven_after: int | None
-    """The highest sequence number that existed when a redrive left this job canceled. It is 0 if
-    there was no such redrive, and None if the job has no kept message."""
+    """One of three things:
+
+    - None, if the job has no kept message.
+    - 0, if no redrive has left the job canceled.
+    - Otherwise the highest sequence number of any job at the time of that redrive.
+    """
     predecessor_ids: list[str] = []
     is_replaced: bool = False
     """Whether this job has a replacement, or depends on a job that has a replacement."""
@@ -216,12 +226,12 @@ def _detect_replacements(
     """Sets `is_replaced` on each dependent that has a replacement, and on the jobs that depend on
     such a dependent. `requested_ids` are the jobs that the user has asked to run again, so this
     function does not look for their replacements."""
-    marked_seqs = [
+    seqs_to_check = [
         each.seq for each in dependents if each.was_left_canceled and each.id not in requested_ids
     ]
-    if not marked_seqs:
+    if not seqs_to_check:
         return
-    rows = yield Statement(SELECT_REPLACED, (json.dumps(marked_seqs),))
+    rows = yield Statement(SELECT_REPLACED, (json.dumps(seqs_to_check),))
     replaced_ids = {job_id for (job_id,) in rows}
     for dependent in dependents:
         follows_replaced_job = not replaced_ids.isdisjoint(dependent.predecessor_ids)
@@ -233,17 +243,17 @@ def _detect_replacements(
 def mark_dependents_left_canceled(
     job_ids: Collection[str], *, dry_run: bool = False
 ) -> OperationSteps[RestoreOutcome]:
-    """Returns the dependents whose work stays undone when these jobs are redriven.
+    """Records a redrive of these jobs in the kept messages of their canceled dependents, so that a
+    later retry can recognize replacements. A dry run records nothing.
 
-    Unless this is a dry run, it also marks the kept messages of the canceled dependents, so that a
-    later retry can recognize replacements.
+    Returns the dependents whose work stays undone.
     """
     found = yield from find_canceled_dependents(job_ids)
     dependents = [each for each in found if each.id not in job_ids]
-    unmarked_seqs = [
+    unrecorded_seqs = [
         each.seq for each in dependents if each.message_is_kept and not each.was_left_canceled
     ]
-    if unmarked_seqs and not dry_run:
-        yield ExecuteMany(MARK_LEFT_CANCELED, [(json.dumps(unmarked_seqs),)])
+    if unrecorded_seqs and not dry_run:
+        yield ExecuteMany(MARK_LEFT_CANCELED, [(json.dumps(unrecorded_seqs),)])
     still_canceled = [each.id for each in dependents if each.leaves_work_undone]
     return RestoreOutcome(restored=[], still_canceled=still_canceled)

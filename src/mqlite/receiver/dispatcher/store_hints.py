@@ -1,4 +1,4 @@
-"""Tells a worker which of its queues might have messages, and which of its jobs were canceled.
+"""Gives a worker *hints*: which queues might have messages, and which jobs were canceled.
 
 A worker's *dispatcher* receives messages for the handlers. Polling empty queues would waste work,
 so the dispatcher receives from a queue only after this module has marked the queue as *ready*.
@@ -31,25 +31,20 @@ if TYPE_CHECKING:
 
 _POLL_MS: Final = 50
 """The polling interval if the store is not notified of other processes' commits."""
-_MAX_QUEUES_WITHOUT_PRECHECK: Final = 2
-"""How many queues may be marked ready without a *precheck*: a single query that finds out which of
-the queues have messages. The precheck saves one receive request for each empty queue."""
+_MAX_UNFILTERED_QUEUES: Final = 2
+"""Before more queues than this are marked ready, one query finds out which of them have messages.
+That saves a receive request for each empty queue."""
 
 
 class StoreHints(QueueHints):
-    """Marks queues as ready to receive from, and leased messages as canceled.
-
-    To *claim* is to receive and lease messages, and a `Claim` is one such message.
+    """Marks queues as ready to receive from, and the worker's jobs as canceled.
 
     The base class provides these attributes:
 
     - `_lanes`: the dispatcher's state for each of the worker's queues, by queue name.
     - `_missing_queues`: the names of the worker's queues that do not exist.
-    - `_inflight`: tracks the ready queues, and the claims that the worker holds.
+    - `_inflight`: tracks the ready queues, and the messages that the worker holds (*claims*).
     - `_wait_ms`: how long to wait for a notification before polling all queues.
-    - `_has_received_jobs`: whether any message so far belonged to a job. Only a job can be canceled
-      while its handler runs.
-    - `_canceled_job_ids`: the ids of the canceled jobs, as last read from the database.
     """
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: TimerScheduler) -> None:
@@ -58,12 +53,13 @@ class StoreHints(QueueHints):
         self._missing_queues_timer = scheduler.add(self._check_missing_queues)
         self._fallback_timer = scheduler.add(self._check_all_queues)
         self._fallback_timer.schedule_by(mq.clock.elapsed() + self._wait_ms)
-        # The dispatcher sends its receive requests through `claim_handle`. From those requests,
-        # `_watcher` learns which queues to watch. It wakes the timer when a notification arrives.
+        # `_watcher` collects the store's notifications, and wakes the notification timer.
+        # `claim_handle` is a second handle on the database, through which the dispatcher receives.
+        # The two are linked: receiving from a queue makes `_watcher` watch that queue.
         self.claim_handle, self._watcher = mq._watch_queues(self._notification_timer.wake)
         self._must_read_cancellations = False
-        """Whether `_canceled_job_ids` may be out of date. The flag stays set until the ids have
-        been read successfully, so that a failed read is retried."""
+        """Whether a job may have been canceled since the canceled jobs were last read. The flag
+        stays set if a read fails, so that the read is retried."""
         self._stopped_claiming = False
 
     def _handle_notifications(self, now: int) -> None:
@@ -75,7 +71,7 @@ class StoreHints(QueueHints):
             self._watcher.stop_watching_queues()
         elif notified_queues := self._watcher.take_woken_queues():
             self._mark_ready(notified_queues)
-        if self._has_received_jobs:
+        if self._has_received_jobs:  # a plain message cannot be canceled while its handler runs
             # Ignore database errors here. The receive requests will fail too, and log the error.
             with suppress(MqliteError):
                 self._apply_cancellations()
@@ -86,21 +82,18 @@ class StoreHints(QueueHints):
             self._must_read_cancellations = True
         if not self._must_read_cancellations:
             return
-        # The base class checks newly received jobs against these ids, in case a job was canceled
-        # while its receive request was in progress. This thread sends those requests, so none is
-        # in progress now, and the old ids are no longer needed.
+        # Forget the ids from the previous read. They would only matter for jobs that a receive
+        # request is about to return. No request is in progress, because this thread sends them.
         self._canceled_job_ids = frozenset()
         if held_claims := self._inflight.held_claims():
             self._read_cancellations(self._mq, wait_ms=0)  # sets `_canceled_job_ids`
             self._mark_canceled(held_claims)
         self._must_read_cancellations = False
 
-    def _mark_ready(
-        self, queues: Collection[str], max_without_precheck: int = _MAX_QUEUES_WITHOUT_PRECHECK
-    ) -> None:
-        """Lets the dispatcher receive from these queues. If there are more than
-        `max_without_precheck`, one query first filters out the empty ones."""
-        if len(queues) > max_without_precheck:
+    def _mark_ready(self, queues: Collection[str], *, always_filter: bool = False) -> None:
+        """Lets the dispatcher receive from these queues. If there are many, or with
+        `always_filter`, one query first filters out the empty ones."""
+        if always_filter or len(queues) > _MAX_UNFILTERED_QUEUES:
             with suppress(MqliteError):  # the receive requests will report the error
                 queues = self._queues_worth_receiving(queues)
         self._inflight.mark_queues_ready(queues)
@@ -125,7 +118,7 @@ class StoreHints(QueueHints):
         """Checks whether the missing queues have been created, and schedules the next check."""
         if self._missing_queues and not self._stopped_claiming:
             self._missing_queues_timer.schedule_within_seconds(RECHECK_MS / 1000)
-            self._mark_ready([*self._missing_queues], max_without_precheck=0)
+            self._mark_ready([*self._missing_queues], always_filter=True)
 
     def _check_all_queues(self, now: int) -> int:
         """Checks all queues periodically, in case notifications are lost or never sent. Returns

@@ -18,9 +18,10 @@ the position in the index at which claims start to scan. For one priority:
 3. Further probes move the floors. Once the dead entries are gone, the floors are dropped.
 
 A message can become ready below a floor, if it is retried or if its sender commits late. Claims
-then miss the message until the next probe lowers the floor, and later messages overtake it. That
-cannot happen among messages that must stay in order (a FIFO group), because only the first of them
-is ever ready. In the SQL, "ready" is `state = 'active' AND head = 1`.
+then miss the message until the next probe lowers the floor, and later messages overtake it.
+
+Messages that must stay in order (a FIFO group) cannot overtake each other, because only the first
+of them, the *head*, is ever ready. So in the SQL, "ready" is `state = 'active' AND head = 1`.
 """
 
 from __future__ import annotations
@@ -85,31 +86,21 @@ _SELECT_FIRST_READY: Final = """
      ORDER BY priority DESC, sort_at, seq LIMIT 1
 """
 """Selects the first ready message of the queue `$1`. `{}` takes a further condition."""
-_PROBE_SQL: Final = f"""
-    SELECT {_ENTRIES_VISITED}, ARRAY(
-        WITH RECURSIVE firsts AS (
-            ({_SELECT_FIRST_READY.format("")})
-            UNION ALL
-            SELECT next.* FROM firsts, LATERAL ({_SELECT_FIRST_READY.format("AND priority < firsts.priority")}) AS next)
-        SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_MAX_PRIORITIES}), {_ENTRIES_VISITED}
+_SELECT_FIRST_OF_EACH_PRIORITY: Final = f"""
+    WITH RECURSIVE firsts AS (
+        ({_SELECT_FIRST_READY.format("")})
+        UNION ALL
+        SELECT next.* FROM firsts,
+               LATERAL ({_SELECT_FIRST_READY.format("AND priority < firsts.priority")}) AS next)
+    SELECT ARRAY[priority, sort_at, seq] FROM firsts LIMIT {_MAX_PRIORITIES}
 """
-"""The probe query. Its one row has three values:
-
-1. `_ENTRIES_VISITED` before the search.
-2. The first ready message of each priority. The recursion starts at the highest priority, and each
-   step finds the first message of the next lower one.
-3. `_ENTRIES_VISITED` after the search. The increase is roughly the number of dead entries.
-"""
-_READY_SCAN: Final = re.compile(
-    r"FROM \S+\.mqlite_messages(?: AS this)?\s+"
-    r"WHERE\s+(?P<conditions>queue_id = \$\d AND state = 'active' AND head = 1.*?)"
-    r"ORDER BY priority DESC, sort_at, seq\s+"
-    r"(?P<limit>LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
-    r"(?P<row_lock> FOR UPDATE SKIP LOCKED)?",
-    re.DOTALL,
+"""Starts with the queue's first ready message, which has the highest priority. Each step of the
+recursion adds the first ready message of the next lower priority."""
+_PROBE_SQL: Final = (
+    f"SELECT {_ENTRIES_VISITED}, ARRAY({_SELECT_FIRST_OF_EACH_PRIORITY}), {_ENTRIES_VISITED}"
 )
-"""Matches the part of a claim's SQL that scans the index, from FROM to LIMIT and an optional row
-lock. `rewrite_claim_with_floors` copies the named groups into the new scan."""
+"""Finds the first messages, and reads the count of visited entries before and after doing so. The
+search has to step over the dead entries, so the count grows by roughly their number."""
 
 Position = tuple[int, int]
 """A message's place in the index, among the messages of its priority. They are sorted by a time
@@ -135,7 +126,7 @@ class ScanRanges(NamedTuple):
     def from_floors(cls, floor_by_priority: dict[int, Position]) -> ScanRanges:
         """Builds ranges that cover all priorities, from the highest down. Each priority with a
         floor gets a range of its own. All other ranges are scanned from their beginning."""
-        ranges: list[tuple[int, int, int, int]] = []
+        ranges: list[tuple[int, int, int, int]] = []  # (highest, lowest, sort_at, seq)
         highest_uncovered = MAX_INT64
         for priority in sorted(floor_by_priority, reverse=True):
             if priority < highest_uncovered:
@@ -143,7 +134,23 @@ class ScanRanges(NamedTuple):
             ranges.append((priority, priority, *floor_by_priority[priority]))
             highest_uncovered = priority - 1
         ranges.append((highest_uncovered, -MAX_INT64, *_LOWEST_POSITION))
-        return cls(*map(format_array_literal, zip(*ranges, strict=True)))
+        values_per_field = zip(*ranges, strict=True)
+        return cls(*map(format_array_literal, values_per_field))
+
+
+_READY_SCAN: Final = re.compile(
+    r"FROM \S+\.mqlite_messages(?: AS this)?\s+"
+    r"WHERE\s+(?P<conditions>queue_id = \$\d AND state = 'active' AND head = 1.*?)"
+    r"ORDER BY priority DESC, sort_at, seq\s+"
+    r"(?P<limit>LIMIT (?:nullif\(.*?\)|[$\d]+(?: \+ 1)?))"
+    r"(?P<row_lock> FOR UPDATE SKIP LOCKED)?",
+    re.DOTALL,
+)
+"""Matches the part of a claim's SQL that scans the index, for example:
+
+    FROM "schema".mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
+    ORDER BY priority DESC, sort_at, seq LIMIT 1 FOR UPDATE SKIP LOCKED
+"""
 
 
 @cache
@@ -156,9 +163,10 @@ def rewrite_claim_with_floors(sql: str, parameter_count: int, schema: str) -> st
     """
     arrays = ", ".join(f"${parameter_count + number}::bigint[]" for number in range(1, 5))
     return _READY_SCAN.sub(
-        rf"""FROM unnest({arrays}) AS span (high, low, first_at, first_seq), LATERAL (
+        rf"""FROM unnest({arrays}) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM "{schema}".mqlite_messages
-             WHERE \g<conditions> AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+             WHERE \g<conditions> AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq \g<limit>\g<row_lock>) AS this \g<limit>""",
         sql,
     )
@@ -277,9 +285,9 @@ class FloorScanner:
         has_probed = floors.is_probe_due()
         if has_probed:
             floors.probe(run_probe_query)
-        while True:  # at most two scans, because a call probes at most once
+
+        def scan(ranges: ScanRanges | None) -> list[Row]:
             started = monotonic()
-            ranges = floors.ranges
             if ranges is None:
                 rows = run_query(sql, parameters)
             else:
@@ -287,11 +295,12 @@ class FloorScanner:
                 rows = run_query(sql_with_floors, (*parameters, *ranges))
             if statement not in _SCANS_THAT_CLAIM_NOTHING:
                 floors.record_claim(rows, monotonic() - started)
-            if rows or ranges is None:
-                return rows
-            # The scan started at the floors and found nothing, but a message may be below a floor.
-            # If a probe is allowed now, let it lower the floors, and scan again.
-            if has_probed or not floors.is_probe_due(after_empty_claim=True):
-                return rows
-            floors.probe(run_probe_query)
-            has_probed = True
+            return rows
+
+        ranges = floors.ranges  # read once, because another thread may change it
+        rows = scan(ranges)
+        may_have_missed_message = not rows and ranges is not None and not has_probed
+        if may_have_missed_message and floors.is_probe_due(after_empty_claim=True):
+            floors.probe(run_probe_query)  # lowers a floor if a message is below it
+            rows = scan(floors.ranges)
+        return rows

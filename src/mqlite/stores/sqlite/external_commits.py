@@ -9,10 +9,10 @@ The store (mqlite's database layer) needs to know about such a commit for two re
   when the application commits. So the send saves its effects as a row of `mqlite_effects`. This
   module later collects the committed rows, and the store carries out the effects.
 
-While collecting the rows, this module also warns of a bug in some SQLite versions, the *WAL-reset
-bug*. A checkpoint copies SQLite's write-ahead log (WAL) into the database file. With the bug, data
-can be lost if two connections both write and run checkpoints. To be safe, the application's
-connection must *delegate* checkpoints, which means that only mqlite runs them.
+This module also warns of the *WAL-reset bug* in some SQLite versions. The bug can lose data if two
+connections both write and run checkpoints, which copy the write-ahead log (WAL) into the database
+file. An application's connection is safe if it *delegates* checkpoints, that is, leaves them to
+mqlite. Each row of effects shows whether its connection does so.
 """
 
 from __future__ import annotations
@@ -57,12 +57,14 @@ class ExternalCommitWatcher:
         self, connection: sqlite3.Connection, name_cache: SqliteNameCache, logger: logging.Logger
     ) -> None:
         self.detection_count = 0
-        """How many checks have found a new commit. The first check always counts."""
+        """How many calls of `validate_name_cache` have found a new commit. The first call always
+        counts."""
         self.detections_applied_to_due_times = 0
-        """The value of `detection_count` when `WakeupRelay` last reset the store's *due times*.
+        """How many of those detections the store has reacted to, by resetting its maintenance
+        schedule (its *due times*). `WakeupRelay` updates this number.
 
-        The due times say when maintenance, such as expiring messages, must next run. Another
-        connection's commit may add such work, so they are unreliable while the two counts differ.
+        While it is behind `detection_count`, the schedule may lack work that another connection has
+        added, such as a message that will expire.
         """
         self.has_wal_reset_risk = False
         """Whether this watcher has logged the warning about the WAL-reset bug."""
@@ -80,27 +82,30 @@ class ExternalCommitWatcher:
         return monotonic() < self._last_commit_seen_at + _RECENT_COMMIT_S
 
     def validate_name_cache(self) -> bool:
-        """Returns True if the name cache is still current. Otherwise clears it and returns False.
-
-        This is also the check that detects commits: it increments `detection_count` if another
-        connection has committed since the last call.
-        """
+        """Checks for a new commit by another connection, and clears the name cache if it is
+        outdated. Returns True if the cache was still current."""
         [(data_version,)] = self._execute(_READ_DATA_VERSION).fetchall()
-        cache = self._name_cache
-        if data_version == self._data_version and not cache.may_be_stale:
+        has_new_commit = data_version != self._data_version
+        if not has_new_commit and not self._name_cache.may_be_stale:
             return True
-        # A process that changes a queue or topic writes a new *catalog version* to the database.
-        # It then copies that version to shared memory, which makes `may_be_stale` true here.
-        # Read the shared memory first, so that a change between our two reads is not missed.
-        cache.record_shared_version()
-        [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
-        cache_is_current = cache.adopt_version(catalog_version)
-        if data_version != self._data_version:
+        cache_is_current = self._compare_catalog_versions()
+        if has_new_commit:
             if self.detection_count:  # the first check only learns the current value
                 self._last_commit_seen_at = monotonic()
             self.detection_count += 1
             self._data_version = data_version
         return cache_is_current
+
+    def _compare_catalog_versions(self) -> bool:
+        """Returns whether the name cache matches the database. If not, clears the cache.
+
+        A process that changes a queue or topic writes a new *catalog version* to the database, and
+        then to shared memory. This method reads the two in the opposite order, so that a change
+        between the reads is not missed.
+        """
+        self._name_cache.record_shared_version()
+        [(catalog_version,)] = self._execute(SELECT_VERSION).fetchall()
+        return self._name_cache.adopt_version(catalog_version)
 
     def collect_effects_operation(self, *, is_application_commit: bool) -> Operation[int]:
         """Returns a database operation that collects up to `MAX_EFFECT_ROWS` rows of effects.
@@ -135,8 +140,8 @@ class ExternalCommitWatcher:
             self._warn_once_of_wal_reset_bug()
 
     def _warn_unless_any_connection_delegates(self) -> None:
-        """Handles an application's commit that left no row to check for the prefix. The commit is
-        assumed to be safe if at least one connection is known to delegate checkpoints."""
+        """Handles an application's commit that left no row of effects. Nothing shows whether its
+        connection delegates checkpoints, so assume that it does if any connection is known to."""
         if not (self._saw_delegating_connection or has_configured_connection()):
             self._warn_once_of_wal_reset_bug()
 

@@ -42,27 +42,37 @@ def install_lock_wrapper(
     - mqlite's automatic setup passes an `alias_context`. Its `mode` applies only if the project has
       made no explicit choice.
     """
-    mode_is_explicit = alias_context is None
-    wrapper = find_lock_wrapper(django_connection)
-    if wrapper is None:
-        wrapper = WriteLockWrapper()
-        # Put the wrapper at the front of the list. The application may be inside a
-        # `with connection.execute_wrapper(...)` block, which removes the last entry when it exits.
-        django_connection.execute_wrappers.insert(0, wrapper)
-        django_connection.create_cursor = partial(
-            _create_buffered_cursor, django_connection, django_connection.create_cursor
-        )
-    wrapper.alias_context = alias_context or wrapper.alias_context
-    if mode_is_explicit or not wrapper.mode_is_explicit:
+    wrapper = find_lock_wrapper(django_connection) or _add_wrapper(django_connection)
+    if alias_context is None:  # the project's explicit choice
         wrapper.mode = mode
-        wrapper.mode_is_explicit = mode_is_explicit
-    if wrapper.effective_mode(django_connection) == "first_write":
-        # Suppress Django's own BEGIN. The wrapper sends one before the first write.
+        wrapper.mode_is_explicit = True
+    else:
+        wrapper.alias_context = alias_context
+        if not wrapper.mode_is_explicit:
+            wrapper.mode = mode
+    _patch_for_mode(django_connection, wrapper.effective_mode(django_connection))
+
+
+def _add_wrapper(django_connection: Any) -> WriteLockWrapper:
+    wrapper = WriteLockWrapper()
+    # Put the wrapper at the front of the list. The application may be inside a
+    # `with connection.execute_wrapper(...)` block, which removes the last entry when it exits.
+    django_connection.execute_wrappers.insert(0, wrapper)
+    django_connection.create_cursor = partial(
+        _create_buffered_cursor, django_connection, django_connection.create_cursor
+    )
+    return wrapper
+
+
+def _patch_for_mode(django_connection: Any, mode: AtomicLock | None) -> None:
+    """Overrides the Django methods that the mode "first_write" needs to change."""
+    if mode == "first_write":
+        # This Django method sends BEGIN. Disable it, because the wrapper sends BEGIN later.
         django_connection._start_transaction_under_autocommit = lambda: None
         # Let the wrapper detect `select_for_update`, which needs the lock as a write does.
         django_connection.ops.compiler = partial(_get_compiler_class, django_connection.ops)
     else:
-        # An earlier call may have suppressed Django's own BEGIN. Undo that.
+        # The mode may have been "first_write" before, so let Django send BEGIN again.
         vars(django_connection).pop("_start_transaction_under_autocommit", None)
 
 
@@ -80,18 +90,18 @@ def holds_write_lock(django_connection: Any) -> bool:
     raw_connection = django_connection.connection
     if wrapper is None or not raw_connection.in_transaction:
         return False
-    # Django's option `transaction_mode` chooses the kind of BEGIN. Every kind but DEFERRED takes
-    # the write lock immediately.
-    django_mode = getattr(django_connection, "transaction_mode", None)
-    if django_mode:
-        begin_took_lock = django_mode != "DEFERRED"
-    else:
-        begin_took_lock = wrapper.mode == "first_write"  # this mode sends BEGIN IMMEDIATE
     return (
-        begin_took_lock
-        or wrapper.took_lock
+        _begin_takes_lock(django_connection, wrapper)
+        or wrapper.took_lock  # in the mode "first_query"
         or raw_connection.total_changes != wrapper.total_changes_at_begin  # it has written
     )
+
+
+def _begin_takes_lock(django_connection: Any, wrapper: WriteLockWrapper) -> bool:
+    """Whether the connection uses BEGIN IMMEDIATE or BEGIN EXCLUSIVE, which take the write lock."""
+    if django_mode := getattr(django_connection, "transaction_mode", None):
+        return bool(django_mode != "DEFERRED")
+    return wrapper.mode == "first_write"  # this mode's delayed BEGIN is IMMEDIATE
 
 
 def has_transaction_without_writes(django_connection: Any) -> bool:

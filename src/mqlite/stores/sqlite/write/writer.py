@@ -1,22 +1,20 @@
 """Gives a SQLite store's only writing connection to one thread at a time.
 
-Two locks guard a write. *The mutex*, `Writer.mutex`, keeps out this process's other threads.
-SQLite's *write lock* keeps out other connections. This module manages the mutex. Its holder calls
-a `Committer`, which takes the write lock and runs the transaction.
+A write needs two locks. *The mutex*, `Writer.mutex`, keeps out this process's other threads, and is
+managed here. SQLite's *write lock* keeps out other connections. The `Committer` takes that lock
+when it runs a transaction.
 
-If the mutex is free, a caller runs its operation (one unit of database work) on its own thread.
-Otherwise the caller wraps the operation in a `Ticket`, and adds the ticket to a queue, the
-`Backlog`. A background thread, the *writer thread*, takes a *group* of tickets from the backlog and
-commits them in one transaction. It stores each operation's outcome in its ticket.
+A caller's operation (one unit of database work) normally runs in one of two places:
+
+- On the caller's own thread, if the mutex is free and no other caller is waiting.
+- Otherwise on a background thread, the *writer thread*. The caller puts the operation in a
+  `Ticket`, adds the ticket to a queue (the `Backlog`), and waits. The writer thread commits a group
+  of tickets in one transaction, and stores each result in its ticket.
 
 The mutex must be released even after an *interrupt*: an exception from a signal handler, such as
-KeyboardInterrupt. Python may run a signal handler right after `mutex.acquire(False)` returns,
-before the `try` that would release the mutex. The code avoids that gap in two ways:
-
-- It writes `(acquired,) = map(mutex.acquire, _NON_BLOCKING)`. That makes the same call, but Python
-  runs no signal handler right after unpacking a `map`.
-- It acquires the mutex inside the `try`, through a `LockHandle`. The cleanup code then releases the
-  mutex only if the handle's `held` is true.
+KeyboardInterrupt. The usual `acquire()` followed by `try` is not enough, because the interrupt can
+arrive between the two. One remedy is to acquire the mutex inside the `try`, through a `LockHandle`,
+whose `held` shows the cleanup code whether to release it. `_NON_BLOCKING` explains the other.
 """
 
 from __future__ import annotations
@@ -47,7 +45,13 @@ from mqlite.stores.tickets import AsyncTicket, ResultSink, SyncTicket, Ticket, d
 T = TypeVar("T")
 
 _NON_BLOCKING: Final = (False,)
-"""Makes `map(mutex.acquire, _NON_BLOCKING)` call `mutex.acquire(False)` once."""
+"""The argument for an interrupt-safe `mutex.acquire(False)` that needs no `LockHandle`:
+
+    (acquired,) = map(mutex.acquire, _NON_BLOCKING)
+
+Python may run a signal handler right after an ordinary call, but not right after it has unpacked a
+`map`. So no interrupt can arrive between this line and the `try` that releases the mutex.
+"""
 _PAUSE_BETWEEN_GROUPS_S: Final = 0.001
 """Lets other processes take SQLite's write lock between two group commits."""
 _POLL_PAUSES_S: Final = (0.0001, 0.0003, 0.001, 0.003, 0.006)
@@ -81,10 +85,11 @@ class Writer:
         self.commits_are_fast = commits_are_fast
         """Whether a commit normally does not wait for the disk."""
         self.bypasses_writer_thread = False
-        """Whether synchronous callers wait for the mutex themselves instead of queueing tickets.
-        This is meant for a process that only sends messages and has fast commits, which then needs
-        no writer thread."""
+        """If true, a thread that finds the mutex taken waits for it, and queues no ticket. This
+        lets a process that only sends messages do without a writer thread. The store sets the flag
+        only if commits are fast."""
         self._loop_stalls = StallDetector()
+        """Notices when operations have blocked an event loop for too long."""
         self._deadline_watchers = DeadlineWatchersByLoop(backlog.try_remove, self._timeout_error)
         """Times out the tickets of async callers."""
         self._loop_scheduler = EventLoopScheduler(
@@ -93,21 +98,11 @@ class Writer:
             run_nonblocking=self.run_nonblocking,
             send_to_writer_thread=self._add_to_backlog,
         )
+        """Chooses where an async caller's operation runs; see `run_async`."""
         self._start_lock = new_lock()
         self._thread: threading.Thread | None = None
 
-    def _add_to_backlog(self, ticket: Ticket) -> None:
-        if self._thread is None:
-            run_uninterrupted(self.start)
-        self._backlog.add(ticket)
-
-    def start(self) -> None:
-        """Starts the writer thread, unless it is already running."""
-        with self._start_lock:
-            if self._thread is None:
-                thread = new_daemon_thread(self._writer_loop, "mqlite-writer")
-                thread.start()
-                self._thread = thread
+    # Running operations
 
     def run(
         self,
@@ -142,23 +137,27 @@ class Writer:
         result: T = self._enqueue_and_wait(SyncTicket(operation, deadline, on_abandoned))
         return result
 
-    def _enqueue_and_wait(self, ticket: SyncTicket) -> Any:
-        """Adds the ticket to the backlog, and waits for its outcome."""
-        return ticket.wait(self._add_to_backlog, self._backlog.try_remove, self._timeout_error)
-
     async def run_async(
         self,
         operation: Operation[T],
         deadline: float,
         on_abandoned: Callable[[T], object] | None,
     ) -> T:
-        """Like `run`, for an asyncio task. The operation runs directly on the event loop if
-        `_can_run_nonblocking` allows that, and no other operation arrives in the same iteration of
-        the loop. Otherwise it runs on the writer thread."""
+        """Like `run`, for an asyncio task.
+
+        A small operation may run directly on the event loop; see `_can_run_nonblocking`. If several
+        operations arrive in the same iteration of the loop, they go to the writer thread.
+        """
         ticket = AsyncTicket(operation, deadline, on_abandoned)
         self._loop_scheduler.schedule(ticket)
         result: T = await self._deadline_watchers.wait(ticket)
         return result
+
+    def submit(self, operation: Operation[Any], deadline: float, waiter: ResultSink) -> None:
+        """Like `run_async`, but is not awaited. The result or error is passed to `waiter`."""
+        ticket = AsyncTicket(operation, deadline, result_sink=waiter)
+        self._loop_scheduler.schedule(ticket)
+        self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
 
     def run_nonblocking(self, operation: Operation[T]) -> T:
         """Runs the operation on an event loop's thread. Raises WouldWait, with nothing written, if
@@ -176,12 +175,6 @@ class Writer:
         self._loop_stalls.record_duration(monotonic() - began)
         return result
 
-    def submit(self, operation: Operation[Any], deadline: float, waiter: ResultSink) -> None:
-        """Like `run_async`, but is not awaited. The result or error is passed to `waiter`."""
-        ticket = AsyncTicket(operation, deadline, result_sink=waiter)
-        self._loop_scheduler.schedule(ticket)
-        self._deadline_watchers.for_loop(ticket.loop).watch(ticket)
-
     def _can_run_nonblocking(self, operation: Operation[Any]) -> bool:
         """Whether the operation is small, the mutex is free, commits do not wait for the disk, and
         recent operations have not stalled the event loop."""
@@ -195,10 +188,12 @@ class Writer:
 
     def submit_cleanup(self, operation: Operation[Any], deadline: float) -> None:
         """Queues a cleanup operation, such as undoing a receive, and does not wait for its result.
-        The backlog's limits do not apply to the operation. Raises Closed."""
+        Even a full backlog accepts it. Raises Closed if the writer has shut down."""
         if self._thread is None:
             run_uninterrupted(self.start)
         self._backlog.add_ignoring_limits(Ticket(operation, deadline))
+
+    # Acquiring the mutex
 
     def exclusive_connection(self, deadline: float) -> ExclusiveConnection:
         """Returns a context manager that gives the caller sole use of the connection."""
@@ -210,7 +205,8 @@ class Writer:
         return TransactionLockHandle(self.mutex, self._committer.release_write_lock)
 
     def acquire_lock(self, lock_handle: LockHandle, deadline: float) -> None:
-        """Waits for the mutex. After an exception, `lock_handle.held` shows whether it is held."""
+        """Acquires the mutex. An interrupt can make this raise with the mutex held, so the caller
+        must check `lock_handle.held` after an exception."""
         if self.bypasses_writer_thread:
             self._wait_for_mutex(lock_handle, deadline)
         elif self._backlog.waiting or not lock_handle.try_acquire():
@@ -220,8 +216,8 @@ class Writer:
     def _wait_for_mutex(self, lock_handle: LockHandle, deadline: float) -> None:
         """Acquires the mutex without the writer thread's help.
 
-        The caller polls a few times before it blocks on the mutex. A blocked thread must be woken
-        at each release, and that would halve the throughput of busy threads.
+        This polls a few times, and blocks on the mutex only if that fails. Blocking immediately
+        would halve the throughput of busy threads, because each release must then wake a thread.
         """
         for pause in _POLL_PAUSES_S:
             if not self._next_in_line_lock.locked() and lock_handle.try_acquire():
@@ -247,29 +243,24 @@ class Writer:
         """Whether the mutex is held."""
         return self.mutex.locked()
 
-    def drain_and_close(self, timeout: float) -> bool:
-        """Refuses new tickets, runs the queued tickets, and takes the mutex permanently.
+    # The writer thread and its backlog
 
-        Returns False if the mutex is still in use after `timeout` seconds. The caller may then call
-        this method again.
-        """
-        self._backlog.close()
-        deadline = monotonic() + timeout
+    def start(self) -> None:
+        """Starts the writer thread, unless it is already running."""
+        with self._start_lock:
+            if self._thread is None:
+                thread = new_daemon_thread(self._writer_loop, "mqlite-writer")
+                thread.start()
+                self._thread = thread
+
+    def _add_to_backlog(self, ticket: Ticket) -> None:
         if self._thread is None:
-            # Make the backlog refuse cleanup operations too. It does so once `wait_for_tickets` has
-            # found it closed and empty. Normally the writer thread makes this call as it exits.
-            self._backlog.wait_for_tickets()  # never blocks on a closed backlog
-        if self._thread is not None:  # not `else`, because the thread may have started meanwhile
-            self._thread.join(timeout)
-            if self._thread.is_alive():
-                return False
-        # Send new callers to the closed backlog, which refuses them.
-        self.bypasses_writer_thread = False
-        # Wait behind the threads that are already waiting for the mutex.
-        lock_handle = LockHandle(self.mutex)
-        with suppress(Unavailable):
-            self._wait_for_mutex(lock_handle, deadline)
-        return lock_handle.held
+            run_uninterrupted(self.start)
+        self._backlog.add(ticket)
+
+    def _enqueue_and_wait(self, ticket: SyncTicket) -> Any:
+        """Adds the ticket to the backlog, and waits for its outcome."""
+        return ticket.wait(self._add_to_backlog, self._backlog.try_remove, self._timeout_error)
 
     def _timeout_error(self) -> Unavailable:
         """Returns the error for a timeout. It blames another connection if the writer has been
@@ -283,36 +274,70 @@ class Writer:
     def _writer_loop(self) -> None:
         while self._backlog.wait_for_tickets():
             self.mutex.acquire()
-            ticket = self._backlog.take_lock_request()
-            if ticket is not None:
-                # This ticket's caller wants the mutex itself; see `acquire_lock`. Leave the mutex
-                # locked and wake the caller, which will release it.
-                assert ticket.lock_handle is not None
-                ticket.lock_handle.held = True
-                deliver_outcomes((ticket,))
+            lock_request = self._backlog.take_lock_request()
+            if lock_request is not None:
+                self._hand_over_mutex(lock_request)
                 continue
-            taken: list[Ticket] = []
+            group: list[Ticket] = []
             try:
-                self._commit_group(taken)
+                self._commit_group(group)
             finally:
                 self.mutex.release()
             # Report results after the release, so that a caller's next call finds the mutex free.
-            deliver_outcomes(taken)
+            deliver_outcomes(group)
             # If another connection has committed recently, give it a chance to write.
             if self._backlog.waiting and self._committer.external_commits.saw_recent_commit:
                 time.sleep(_PAUSE_BETWEEN_GROUPS_S)
 
-    def _commit_group(self, taken: list[Ticket]) -> None:
-        """Commits the next group of tickets, and appends them to `taken`. Afterwards each ticket
-        holds its operation's result or error."""
+    def _hand_over_mutex(self, lock_request: Ticket) -> None:
+        """Wakes a caller of `acquire_lock`. The mutex stays locked, and that caller releases it."""
+        assert lock_request.lock_handle is not None
+        lock_request.lock_handle.held = True
+        deliver_outcomes((lock_request,))
+
+    def _commit_group(self, group: list[Ticket]) -> None:
+        """Moves the next tickets from the backlog into the empty list `group`, and commits their
+        operations. Afterwards each ticket holds a result or an error."""
         try:
-            self._committer.run_group(self._backlog, taken)
+            self._committer.run_group(self._backlog, group)
         except BaseException as error:
             self._logger.exception("unexpected error in the writer")
             with suppress(Exception):
                 self._committer.finish_interrupted_attempt()
-            for ticket in taken:
+            for ticket in group:
                 ticket.error = error
+
+    # Closing
+
+    def drain_and_close(self, timeout: float) -> bool:
+        """Refuses new tickets, runs the queued tickets, and takes the mutex permanently.
+
+        Returns False if the mutex is still in use after `timeout` seconds. The caller may then call
+        this method again.
+        """
+        self._backlog.close()
+        deadline = monotonic() + timeout
+        if not self._wait_until_drained(timeout):
+            return False
+        # From now on, a caller that finds the mutex taken goes to the backlog, and gets Closed.
+        self.bypasses_writer_thread = False
+        # Wait behind the threads that are already waiting for the mutex.
+        lock_handle = LockHandle(self.mutex)
+        with suppress(Unavailable):
+            self._wait_for_mutex(lock_handle, deadline)
+        return lock_handle.held
+
+    def _wait_until_drained(self, timeout: float) -> bool:
+        """Waits until the writer thread, if any, has emptied the closed backlog and exited. Returns
+        False on a timeout."""
+        if self._thread is None:
+            # A closed backlog still accepts cleanup operations, until `wait_for_tickets` finds it
+            # empty. There is no writer thread to make that call, so make it here.
+            self._backlog.wait_for_tickets()  # never blocks on a closed backlog
+        if self._thread is not None:  # not `else`: `submit_cleanup` may have just started it
+            self._thread.join(timeout)
+            return not self._thread.is_alive()
+        return True
 
 
 class ExclusiveConnection:
