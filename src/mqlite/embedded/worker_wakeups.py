@@ -8,8 +8,7 @@ either used or passed on:
 1. The store wakes the worker's waiter, which marks the queue as woken and wakes the worker's loop.
 2. The loop collects the woken queues with `take_woken_queues`.
 3. The loop uses each wake-up by claiming (leasing) messages from that queue. If it cannot claim, it
-   calls `pass_on_wakeups`, which unregisters the waiter. Whenever a waiter is unregistered while
-   its `woken` flag is set, the store wakes the next waiter instead.
+   calls `pass_on_wakeups`, so that the store wakes the next waiter instead.
 
 A waiter needs its queue's numeric id. The worker starts with only the queue's name, so the queue
 has no waiter until the first claim has returned the id.
@@ -76,7 +75,8 @@ class StoreWakeups:
         """Passes the wake-ups that no claim has used to other receivers."""
         while self._unused_wakeups:
             _, waiter = self._unused_wakeups.popitem()
-            self._store.waiters.unregister(waiter)  # The store then wakes the next waiter.
+            # Unregistering a waiter whose `woken` flag is set wakes the queue's next waiter.
+            self._store.waiters.unregister(waiter)
 
     def before_claim(self, queue: str) -> None:
         """Call this before claiming messages from the queue.
@@ -90,7 +90,7 @@ class StoreWakeups:
 
     def after_claim(self, queue: str, queue_id: int) -> None:
         """Call this after claiming messages. Registers a waiter after the queue's first claim, and
-        again whenever the queue's id has changed.
+        again if the queue has a new id because it was deleted and recreated.
 
         A message may have arrived between the claim and this registration. The queue is therefore
         marked as woken, which makes the loop claim again.
@@ -103,20 +103,26 @@ class StoreWakeups:
     def claimable_by_queue(self, queues: Collection[str]) -> dict[str, bool]:
         """Returns whether each queue has a claimable message, using one statement. Queues that do
         not exist are omitted."""
-        # A message may arrive right after this read. To be woken for it, register waiters in the
-        # same way as before and after a claim.
+        # This only reads. But as with a claim, a message that arrives right afterwards must wake
+        # the loop, so the waiters need the same preparation.
         for queue in queues:
             self.before_claim(queue)
         states = self._store.run(readiness.queue_states([*queues]))
         for state in states:
             self.after_claim(state.name, state.id)
             if state.next_delivery:  # the queue has a claimable message
-                # Record an unused wake-up, so that `pass_on_wakeups` wakes another receiver if this
-                # worker does not claim the message. (`before_claim` discarded any real wake-up.)
-                waiter = self._waiter_by_queue[state.name]
-                self._unused_wakeups[state.name] = waiter
-                waiter.woken = True
+                self._add_unused_wakeup(state.name)
         return {state.name: bool(state.next_delivery) for state in states}
+
+    def _add_unused_wakeup(self, queue: str) -> None:
+        """Acts as if the store had woken this worker for a message of the queue.
+
+        `before_claim` has discarded any real wake-up, but the worker may never claim the message.
+        `pass_on_wakeups` then needs a wake-up to pass to another receiver.
+        """
+        waiter = self._waiter_by_queue[queue]
+        self._unused_wakeups[queue] = waiter
+        waiter.woken = True
 
     def take_cancellation_flag(self, queues: Collection[str]) -> bool:
         """Whether a running job of these queues may have been canceled since the last call. The
@@ -154,7 +160,7 @@ class StoreWakeups:
         self._unused_wakeups.pop(queue, None)
         old_waiter = self._waiter_by_queue.get(queue)
         if old_waiter is not None:
-            # The claim uses this waiter's wake-up, so `unregister` must not pass it on.
+            # This worker is using the wake-up. Clear the flag, or `unregister` would pass it on.
             old_waiter.woken = False
             waiters.unregister(old_waiter)
         self._woken_queues.pop(queue, None)

@@ -65,6 +65,7 @@ class _DeletedQueueCounts:
         self.total.update(counts)
         if not name:
             return
+        # Removing and reinserting the name moves it to the end, as the newest deletion.
         previous = self.counts_by_name.pop(name, dict.fromkeys(MESSAGE_EVENTS, 0))
         self.counts_by_name[name] = {
             event: previous[event] + count for event, count in counts.items()
@@ -75,11 +76,12 @@ class _DeletedQueueCounts:
     def _evict_oldest(self, names_in_use: set[str]) -> None:
         # Keep a name that an existing queue has reused, or the metrics of that queue would drop.
         evictable = (name for name in self.counts_by_name if name not in names_in_use)
-        eviction_count = len(self.counts_by_name) - MAX_DELETED_QUEUES + _EVICTION_BATCH
+        target_size = MAX_DELETED_QUEUES - _EVICTION_BATCH
+        eviction_count = len(self.counts_by_name) - target_size
         for oldest in list(islice(evictable, eviction_count)):
             del self.counts_by_name[oldest]
-        # The reused names alone may exceed the threshold. Raise it in that case, or every further
-        # deletion would repeat the scan.
+        # If many names are reused, the dict may still be too large. Wait until it has grown by
+        # another batch, or every further deletion would start a useless eviction.
         self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
 
 
@@ -102,9 +104,9 @@ class MessageEventCounter:
         self._unnamed_ids: set[int] = set()
         """The queues in `_counts_by_queue` whose names were not cached at their first event.
         `snapshot` fills in their names later."""
-        self._live_names: Mapping[int, str] = {}
-        """The names of all live queues, including queues without events. This is the argument of
-        the latest call to `snapshot`."""
+        self._names_at_last_snapshot: Mapping[int, str] = {}
+        """The names of all queues that were live at the last `snapshot`, even those without events.
+        Used only to keep these names from being evicted."""
         self._deleted = _DeletedQueueCounts()
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
@@ -112,7 +114,7 @@ class MessageEventCounter:
         """Adds one committed event to its queue's counts."""
         try:
             self._counts_by_queue[committed.queue_id][committed.event] += committed.count
-        except KeyError:  # the queue's first event, or an event that is not counted by queue
+        except KeyError:  # there is no counter for this queue, or none for this kind of event
             self._count_filter_failure_or_first_event(committed)
 
     def record_queue_deleted(self, queue_id: int, name: str = "") -> None:
@@ -132,9 +134,8 @@ class MessageEventCounter:
                 self._deleted.add(name, counts, self._names_in_use)
 
     def _names_in_use(self) -> set[str]:
-        """Returns the names of the live queues that have had events or were in the last
-        snapshot."""
-        return {*self._names_by_id.values(), *self._live_names.values()}
+        """Returns all known names of live queues."""
+        return {*self._names_by_id.values(), *self._names_at_last_snapshot.values()}
 
     def snapshot(self, live_names: Mapping[int, str]) -> list[MessageEvents]:
         """Returns the current metrics: one count for each queue name and event.
@@ -144,12 +145,8 @@ class MessageEventCounter:
         """
         totals: dict[str, _CountsByEvent] = {}
         with self._lock:
-            self._live_names = live_names
-            # Save the names that were unknown until now. Another thread may have listed the queues
-            # before these were created, and call this method next. It must report their counts too.
-            newly_named = self._unnamed_ids & live_names.keys()
-            self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
-            self._unnamed_ids -= newly_named
+            self._names_at_last_snapshot = live_names
+            self._save_missing_names(live_names)
             # Copy the data here, and add it up after releasing the lock. Adding up thousands of
             # queues under the lock would block the thread that counts events.
             counts_by_queue = self._counts_by_queue.copy()
@@ -164,6 +161,16 @@ class MessageEventCounter:
             for name, counts in sorted(totals.items())
             for event, count in counts.items()
         ]
+
+    def _save_missing_names(self, live_names: Mapping[int, str]) -> None:
+        """Saves the names of the queues in `_unnamed_ids`. The caller holds the lock.
+
+        The next snapshot may come from a slower thread, whose `live_names` is older and lacks a new
+        queue. Without the saved name, that queue's counts would vanish from the metrics again.
+        """
+        newly_named = self._unnamed_ids & live_names.keys()
+        self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}
+        self._unnamed_ids -= newly_named
 
     def counts_by_queue_id(self) -> dict[int, Mapping[str, int]]:
         """Returns the counts by queue id. The special id 0 has the total for all deleted queues."""
@@ -205,8 +212,8 @@ class MessageEventCounter:
             else:
                 self._names_by_id[committed.queue_id] = name
             counts = self._counts_by_queue.setdefault(committed.queue_id, counts)
-        # Increment last. If Ctrl-C interrupts this method, the store reports the event again, so an
-        # interrupt after the increment would count the event twice.
+        # The increment must be the last step. If Ctrl-C interrupts this method, the store reports
+        # the event again, and an earlier increment would then be repeated.
         counts[committed.event] += committed.count
 
 

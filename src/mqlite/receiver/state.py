@@ -125,7 +125,7 @@ class Claim:
     settlement_retry_at = 0
     """When the dispatcher retries a settlement that has failed."""
     _on_settlement_ended: Callable[[], object] | None = None
-    """Can be set only while the state is `SETTLING`. The next change of state calls it."""
+    """The callback that was passed to `call_when_settlement_ends`."""
 
     def __init__(self, message: BaseMessage, clock: Clock) -> None:
         self.message = message
@@ -139,42 +139,26 @@ class Claim:
         self._clock = clock
         self._lock = new_lock()
 
+    def __str__(self) -> str:
+        seq_number, _ = self.lease
+        return f"message {seq_number} of {self.queue!r}"
+
     def now(self) -> int:
         return self._clock.elapsed()
-
-    @property
-    def lost(self) -> bool:
-        """Whether the handler has lost the message. This covers more than the state `LOST`:
-
-        - The lease has expired, but `state` is still `HELD`.
-        - `taken_from_handler` is set, although the lease may still be valid.
-        """
-        return self.is_lost_at(self.now())
 
     @property
     def draining(self) -> bool:
         """Whether the worker is shutting down, so that the handler should stop when it can."""
         return self.batch is not None and self.batch.lane.draining
 
-    def is_lost_at(self, now: int) -> bool:
-        """Returns the value of `lost` at the time `now`."""
-        state = self.state
-        return (
-            self.taken_from_handler or state is _LOST or (state is _HELD and now >= self.deadline)
-        )
+    def clear_references(self) -> None:
+        """Drops the references of a finished claim.
 
-    @property
-    def wants_renewal(self) -> bool:
-        """Whether the lease should still be renewed.
-
-        A canceled job may still be running, and must count toward its concurrency limit until it
-        stops. So the dispatcher keeps requesting renewals for a canceled job. The database refuses
-        these requests, but learns from them that the job is still running.
+        The message and the claim refer to each other, so the body would otherwise stay in memory
+        until the garbage collector runs.
         """
-        if self.canceled:
-            return True
-        is_leased = self.state in (_HELD, _SETTLING) and not self.renewal_refused
-        return is_leased and self.renew_at < self.deadline
+        self.message = _NO_MESSAGE
+        self.on_lost = self.blocked_settlement = self.batch = None
 
     def _transition(self, event: str) -> bool:
         """Applies an event of `TRANSITIONS`, and returns whether the state changed."""
@@ -185,11 +169,13 @@ class Claim:
             if next_state is _SETTLING and self.is_lost_at(self._clock.elapsed()):
                 return False
             self.state = next_state
-            callback = self._on_settlement_ended
+            callback = self._on_settlement_ended  # None unless the old state was `SETTLING`
             self._on_settlement_ended = None
         if callback is not None:
             callback()
         return True
+
+    # Settling the message.
 
     def try_begin_settlement(self) -> bool:
         """Acquires the right to settle. Returns False if the message is lost, settled or already
@@ -207,83 +193,6 @@ class Claim:
     def give_up_settlement(self) -> None:
         """Records that the settlement has failed permanently."""
         self._transition("give_up_settlement")
-
-    def hand_over_to_supervisor(self) -> None:
-        """Records, in a child process, that the supervisor will settle the message. For the child,
-        the message then counts as settled."""
-        self._transition("hand_over_to_supervisor")
-
-    def record_handler_settlement(self, outcome: Outcome, *, is_dead_lettered: bool) -> None:
-        """Records, in the supervisor, that a handler in a child process settled the message."""
-        self.outcome = outcome
-        self.is_dead_lettered = is_dead_lettered
-        self.confirm_settlement()
-
-    def set_taken_from_handler(self, taken: bool = True) -> None:
-        """Forbids the handler to settle the message, or allows it again. The state is unchanged."""
-        self.taken_from_handler = taken
-
-    def take_from_handler(self, outcome: Outcome) -> bool:
-        """Lets the dispatcher settle the message with `outcome`, even if the handler still runs.
-
-        The handler can then no longer settle it. Returns False, and changes nothing, if the message
-        is lost, settled or already being settled.
-        """
-        if not self.try_begin_settlement():
-            return False
-        self.taken_from_handler = True
-        self.outcome = outcome
-        return True
-
-    def cancel(self) -> bool:
-        """Records that the job was canceled. Returns whether this changed the state to `LOST`."""
-        self.canceled = True
-        return self.mark_lost()
-
-    def record_renewal_refused(self, retry_at: int) -> None:
-        """Records that the database has refused the renewal. `retry_at` is the time of the next
-        renewal request, which is sent only for a canceled job; see `wants_renewal`."""
-        self.renewal_refused = True
-        self.renew_at = retry_at
-
-    @property
-    def settled(self) -> bool:
-        return self.state is _SETTLED
-
-    @property
-    def is_unsettled_or_completed(self) -> bool:
-        """True unless the message is already settled with an outcome other than `Complete`."""
-        return not self.settled or isinstance(self.outcome, Complete)
-
-    def call_when_settlement_ends(self, callback: Callable[[], object]) -> bool:
-        """Arranges for `callback` to be called when the settlement in progress ends. Returns False,
-        and does nothing, if no settlement is in progress."""
-        with self._lock:
-            if self.state is not ClaimState.SETTLING:
-                return False
-            self._on_settlement_ended = callback
-            return True
-
-    def mark_lost(self) -> bool:
-        """Changes the state from `HELD` to `LOST`, and returns whether it did.
-
-        A claim that is being settled stays as it is, because the settlement will detect the loss
-        itself.
-        """
-        if not self._transition("mark_lost"):
-            return False
-        if self.on_lost is not None:
-            self.on_lost(self)
-        return True
-
-    def clear_references(self) -> None:
-        """Drops the references of a finished claim.
-
-        The message and the claim refer to each other, so the body would otherwise stay in memory
-        until the garbage collector runs.
-        """
-        self.message = _NO_MESSAGE
-        self.on_lost = self.blocked_settlement = self.batch = None
 
     @contextmanager
     def settlement_by_handler(self, outcome: Outcome) -> Generator[None]:
@@ -307,15 +216,57 @@ class Claim:
         self.outcome = outcome
         self.confirm_settlement()
 
+    def call_when_settlement_ends(self, callback: Callable[[], object]) -> bool:
+        """Arranges for `callback` to be called when the settlement in progress ends. Returns False,
+        and does nothing, if no settlement is in progress."""
+        with self._lock:
+            if self.state is not ClaimState.SETTLING:
+                return False
+            self._on_settlement_ended = callback
+            return True
+
+    def hand_over_to_supervisor(self) -> None:
+        """Records, in a child process, that the supervisor will settle the message. For the child,
+        the message then counts as settled."""
+        self._transition("hand_over_to_supervisor")
+
+    def record_handler_settlement(self, outcome: Outcome, *, is_dead_lettered: bool) -> None:
+        """Records, in the supervisor, that a handler in a child process settled the message."""
+        self.outcome = outcome
+        self.is_dead_lettered = is_dead_lettered
+        self.confirm_settlement()
+
+    @property
+    def settled(self) -> bool:
+        return self.state is _SETTLED
+
+    @property
+    def is_unsettled_or_completed(self) -> bool:
+        """True unless the message is already settled with an outcome other than `Complete`."""
+        return not self.settled or isinstance(self.outcome, Complete)
+
+    # Losing the message.
+
+    @property
+    def lost(self) -> bool:
+        """Whether the handler has lost the message, in one of three ways:
+
+        - The state is `LOST`.
+        - The state is still `HELD`, but the lease's deadline has passed.
+        - The message was taken from the handler, for example after a timeout.
+        """
+        return self.is_lost_at(self.now())
+
+    def is_lost_at(self, now: int) -> bool:
+        """Returns the value of `lost` at the time `now`."""
+        state = self.state
+        return (
+            self.taken_from_handler or state is _LOST or (state is _HELD and now >= self.deadline)
+        )
+
     def raise_if_lost(self) -> None:
         if self.lost:
             raise LockLost(f"{self} {self._loss_reason()}")
-
-    def record_renewal(self, requested_at: int, result: RenewResult) -> None:
-        """Extends the deadline after a successful renewal. If the result has no deadline (0), the
-        new lease is counted from `requested_at`, the time at which the renewal was requested."""
-        reported_deadline = int(result.lease_deadline * 1000)
-        self.deadline = max(self.deadline, reported_deadline or requested_at + self.lease_ms)
 
     def _loss_reason(self) -> str:
         if self.canceled:
@@ -323,9 +274,67 @@ class Claim:
         settled = self.state in (ClaimState.SETTLED, ClaimState.SETTLING)
         return "is already settled" if settled else "is no longer locked for this handler"
 
-    def __str__(self) -> str:
-        seq_number, _ = self.lease
-        return f"message {seq_number} of {self.queue!r}"
+    def mark_lost(self) -> bool:
+        """Changes the state from `HELD` to `LOST`, and returns whether it did.
+
+        A claim that is being settled stays as it is, because the settlement will detect the loss
+        itself.
+        """
+        if not self._transition("mark_lost"):
+            return False
+        if self.on_lost is not None:
+            self.on_lost(self)
+        return True
+
+    def cancel(self) -> bool:
+        """Records that the job was canceled. Returns whether this changed the state to `LOST`."""
+        self.canceled = True
+        return self.mark_lost()
+
+    def take_from_handler(self, outcome: Outcome) -> bool:
+        """Lets the dispatcher settle the message with `outcome`, even if the handler still runs.
+
+        The handler can then no longer settle it. Returns False, and changes nothing, if the message
+        is lost, settled or already being settled.
+        """
+        if not self.try_begin_settlement():
+            return False
+        self.taken_from_handler = True
+        self.outcome = outcome
+        return True
+
+    def set_taken_from_handler(self, taken: bool = True) -> None:
+        """Forbids the handler to settle the message, or allows it again. Unlike
+        `take_from_handler`, this does not begin a settlement."""
+        self.taken_from_handler = taken
+
+    # Renewing the lease.
+
+    @property
+    def wants_renewal(self) -> bool:
+        """Whether the lease should still be renewed.
+
+        This is always true for a canceled job, although the database refuses to renew its lease.
+        The requests show the database that the job's handler is still running, so that the job
+        keeps counting toward its concurrency limit.
+        """
+        if self.canceled:
+            return True
+        is_leased = self.state in (_HELD, _SETTLING) and not self.renewal_refused
+        renewal_is_planned = self.renew_at < self.deadline
+        return is_leased and renewal_is_planned
+
+    def record_renewal(self, requested_at: int, result: RenewResult) -> None:
+        """Extends the deadline after a successful renewal. If the result has no deadline (0), the
+        new lease is counted from `requested_at`, the time at which the renewal was requested."""
+        reported_deadline = int(result.lease_deadline * 1000)
+        self.deadline = max(self.deadline, reported_deadline or requested_at + self.lease_ms)
+
+    def record_renewal_refused(self, retry_at: int) -> None:
+        """Records that the database has refused the renewal. `retry_at` is the time of the next
+        renewal request, which is sent only for a canceled job; see `wants_renewal`."""
+        self.renewal_refused = True
+        self.renew_at = retry_at
 
 
 class Batch:
@@ -362,9 +371,9 @@ class Batch:
         self.forced_error: Exception | None = None
         """If set, the attempt fails with this error, whatever the handler returns."""
         self.thread_id = 0
-        """The id of the thread that runs the handler, if that is a plain function."""
+        """The id of the thread that runs the handler. Not set for an async handler."""
         self.timeout_details: ExceptionDetails | None = None
-        """Where the handler was when it timed out. Set only if it ran in a child process."""
+        """The handler's stack trace at its timeout. Set only if it ran in a child process."""
 
     def timeout_error(self) -> TimeoutError:
         limit = f"{self.timeout_ms / 1000:g} s"
@@ -406,6 +415,8 @@ class QueueLane:
         self.worker_stamp = WorkerStamp()
         self.draining = False
         """Whether the worker is shutting down."""
+
+        # How much work the lane holds, and whether it may receive more.
         self.slots_in_use = 0
         """The slots that hold a batch, or are reserved for a receive request."""
         self.unsettled_count = 0
@@ -434,10 +445,9 @@ class QueueLane:
         self.batch_to_start_first: Batch | None = None
         """The lane receives nothing more until this batch has started.
 
-        This protects a message that may be on the last delivery that its queue allows. If a newer
-        message started first and crashed the process, the waiting message would become a dead
-        letter without its last attempt. So after receiving such a message, the dispatcher stores
-        the last of the received batches here. Batches start in order, so that covers them all.
+        Set after receiving a message that the queue may never deliver again, because deliveries are
+        limited. If a newer message started first and crashed the process, the waiting message would
+        lose its last chance to run.
         """
 
 

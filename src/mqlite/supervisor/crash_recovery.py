@@ -5,8 +5,8 @@ leased messages (`claims`) for one handler call. When a child dies, each of its 
 these cases:
 
 - The handler had not started. The batch waits for another child.
-- The handler had ended, but had left threads or processes running. The supervisor has kept the
-  outcome in `deferred_report` until those ended too, and now applies it.
+- The handler had ended, and the child had sent a *report* of the outcome. But the handler left
+  threads or processes running, so the supervisor deferred the report. It now applies the report.
 - The handler timed out or caused the crash. The attempt fails.
 - The job was canceled or its lease has expired. The attempt ends without a failure.
 - Otherwise the batch was merely *interrupted*.
@@ -52,14 +52,14 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     """Fails, reruns or releases the batches of a dead child. The caller holds the pool's lock.
 
     Before this call, all processes that the child started must have ended. The supervisor must also
-    have read every report that the child sent. A report says how a handler call ended.
+    have read every report that the child sent.
     """
     now = pool.mq.clock.elapsed
     # A handler can settle its own message, for example by completing it. The dead child will never
     # confirm the settlements that were in progress, so the supervisor takes them over.
     for claim in child.claims_being_settled.values():
         claim.abort_settlement()
-    # An assignment is a batch that was sent to the child, and whose report is still outstanding.
+    # Find out which handlers had started. An *assignment* tracks one batch that the child holds.
     for assignment in child.assignments.values():
         pool.record_start_if_started(assignment)
     # Sort the batches that were running into canceled, failed and interrupted ones.
@@ -75,8 +75,8 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
         batch.ended_at = now()
     # A shutdown that has killed the busy children deals with their interrupted batches itself.
     if analysis.interrupted and not pool.monitor.killing_for_shutdown:
-        # Recovering interrupted batches takes database requests, which can be slow. This thread
-        # must keep watching the other children, so the dispatcher's thread does the work.
+        # The recovery needs database requests, which can be slow, and this thread must keep
+        # watching the other children. So use the thread that receives messages: the dispatcher's.
         pool.dispatcher.loop.call_soon(partial(_recover_interrupted, pool, analysis))
 
 
@@ -97,33 +97,24 @@ def _end_assignments(pool: ChildPool, child: ChildHandle) -> None:
 
 
 def _isolate_from_now_on(pool: ChildPool, batch: Batch, child: ChildHandle) -> None:
-    """Marks the batch's messages, so that their later attempts run in a process of their own.
-
-    There is one exception: a job that timed out without blocking other jobs, or putting them at
-    risk of being killed with the child. Isolation only protects other jobs, so it is not needed.
-    """
+    """Marks the batch's messages, so that their later attempts run in a process of their own."""
     timed_out = batch.forced_error is not None
     if timed_out and not child.overdue_handler_affected_others:
+        # Isolation exists to protect other jobs, and this timeout was harmless to them: no other
+        # job was blocked, and none was in danger of being killed with the child.
         return
     messages_to_isolate = pool.shared.messages_to_isolate  # a dict used as an ordered set
     for claim in batch.claims:
         seq_number, _ = claim.lease
         messages_to_isolate[claim.queue, seq_number] = None
+    # Keep only the newest entries.
     for oldest in [*messages_to_isolate][:-_MAX_MESSAGES_TO_ISOLATE]:
         messages_to_isolate.pop(oldest, None)
 
 
 def _recover_interrupted(pool: ChildPool, analysis: CrashAnalysis) -> None:
     """Fails, reruns or releases the interrupted batches."""
-    interrupted = [batch for batch, _ in analysis.interrupted]
-    single_attempt_queues = _find_single_attempt_queues(
-        pool.mq, {batch.lane.queue for batch in interrupted}
-    )
-    restartable = [
-        batch
-        for batch in interrupted
-        if not (batch.at_most_once or batch.lane.queue in single_attempt_queues)
-    ]
+    restartable = _select_restartable(pool.mq, [batch for batch, _ in analysis.interrupted])
     rerun_in_isolation = False
     if analysis.job_may_be_cause and restartable:
         # A rerun keeps the current leases. If renewing them fails, release the batches instead.
@@ -144,23 +135,36 @@ def _recover_interrupted(pool: ChildPool, analysis: CrashAnalysis) -> None:
     pool.monitor.wake()
 
 
+def _select_restartable(mq: BaseMQ, batches: Sequence[Batch]) -> list[Batch]:
+    """Returns the batches that may start a second time. Either the job or its queue can forbid
+    that."""
+    single_attempt_queues = _find_single_attempt_queues(mq, {batch.lane.queue for batch in batches})
+    return [
+        batch
+        for batch in batches
+        if not (batch.at_most_once or batch.lane.queue in single_attempt_queues)
+    ]
+
+
 def _find_single_attempt_queues(mq: BaseMQ, queues: Collection[str]) -> Collection[str]:
     """Returns those of the named queues that never deliver a message twice.
 
-    If the request fails, all the names are returned. An interrupted attempt then counts as a
-    failure, and the queue's own settings decide whether it is retried.
+    If the request fails, this returns all the queues, to be safe. The caller then fails the
+    interrupted attempts, and each queue's own settings decide whether they are retried.
     """
     try:
-        # This does not wait for messages. We only need the `single_attempt` list in the response.
+        # Despite its name, this request does not wait here. Only `single_attempt` is needed.
         return mq.do(WaitForMessages(queues=[*queues])).single_attempt
     except MqliteError:
         return queues
 
 
 def _try_renew_leases(renewer: Renewer, batches: Sequence[Batch]) -> bool:
-    """Renews the leases, to find out which messages this worker still holds. For example, a handler
-    may have completed its message just before the crash, and must not rerun. Returns False if a
-    request failed."""
+    """Renews the batches' leases. Returns False if a request failed.
+
+    A renewal also reveals which messages this worker no longer holds, and must not rerun. For
+    example, a handler may have completed its message just before the crash.
+    """
     claims_by_queue: dict[str, list[Claim]] = defaultdict(list)
     for batch in batches:
         claims_by_queue[batch.lane.queue] += held_claims(batch)

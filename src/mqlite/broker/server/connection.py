@@ -3,14 +3,13 @@
 This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no limit on header
 size, stops reading while a pipelined request waits, and creates a task for every request.
 
-A normal request is parsed, and the ASGI application handles it in a new asyncio task. Common, small
-requests have two shortcuts:
+A request is handled in one of three ways, from the slowest to the fastest:
 
-- The *fast path* (`fast_path.py`) handles a request without a task. It needs the whole body at
-  once, so a request whose body is large or arrives later becomes a normal request after all.
-- A client often repeats the same *header*, which here means everything before the body. So the
-  connection caches the raw headers of recent fast-path requests. A request that matches one of
-  them, apart from Content-Length, takes the fast path without being parsed.
+1. A *normal* request is parsed, and the ASGI application handles it in a new asyncio task.
+2. A common, small request is parsed, and the *fast path* (`fast_path.py`) handles it without a
+   task. If its body turns out to be large or arrives late, it falls back to the normal way.
+3. A request that repeats the header of a recent fast-path request, apart from Content-Length, takes
+   the fast path without being parsed. The *header* here means everything before the body.
 
 A *cycle* is uvicorn's object for one request and its response, and a *scope* is the ASGI dict that
 describes the request. A request is *pipelined* if it is sent before the previous response arrives.
@@ -52,8 +51,11 @@ _UPGRADE_FIELDS: Final = (b"upgrade", b"http2-settings")
 class HttpConnection(LimitedConnection):
     """An HTTP/1.1 connection with a fast path. Use it only on the event loop.
 
-    The parser calls the methods from `on_message_begin` to `on_message_complete` as it reads a
-    request. These attributes are inherited:
+    asyncio passes new data to `data_received`, which feeds the parser. For each request, the parser
+    calls `on_message_begin`, `on_headers_complete`, `on_body` and `on_message_complete`. These
+    callbacks only prepare the request. It is started after the parser has returned.
+
+    These attributes are inherited:
 
     - `cycle`: the newest request. Its `more_body` is true until its body has arrived completely.
     - `running_cycle`: the request that is being handled.
@@ -68,14 +70,14 @@ class HttpConnection(LimitedConnection):
     """Whether the task for `running_cycle` has yet to be started."""
     request_began_at = 0.0
     header_bytes = 0
-    """Roughly how many bytes have arrived since a request began, or since the last piece of a body.
-    This estimates the size of the current header or trailer (the fields after a chunked body)."""
+    """The estimated size of the header that is being read, or of the *trailer*: the extra header
+    fields that may follow a chunked body."""
     requests_begun_in_data = 0
     """How many requests have begun during the current call of `_parse_and_start_request`."""
 
     fast_path_header: FastPathHeader | None = None
     """Set while the body of a fast-path request is being read."""
-    complete_fast_path_request: tuple[FastPathHeader, RequestResponseCycle, bytearray] | None = None
+    pending_fast_path_request: tuple[FastPathHeader, RequestResponseCycle, bytearray] | None = None
     """The header, cycle and body of a fast-path request that has arrived completely. It starts once
     the parser has finished with the available data."""
     reusable_cycle: RequestResponseCycle | None = None
@@ -94,8 +96,8 @@ class HttpConnection(LimitedConnection):
         """The body of the fast-path request that is being read, as far as it has arrived."""
         self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
         """The headers of recent fast-path requests, newest first."""
-        # With a limit of 0, asyncio calls `resume_writing` only when its buffer is empty. So that
-        # call notifies `response_writer` that the operating system has accepted the whole response.
+        # `response_writer` needs to know when the operating system has accepted a whole response.
+        # With a limit of 0, asyncio calls `resume_writing` only once its buffer is empty.
         transport.set_write_buffer_limits(0)
         self.deadline = self.loop.time() + self.timeouts.header
         client_socket = transport.get_extra_info("socket")
@@ -117,9 +119,7 @@ class HttpConnection(LimitedConnection):
                 broker = header.broker
                 must_close = self.config.closing_connections or broker.stopping
                 cycle = self._prepare_fast_path_cycle(header, keep_alive=not must_close)
-                # A request normally waits for concurrent requests, to share a commit with them. If
-                # the broker's previous fast-path request also came from this connection, there is
-                # probably no other client to wait for.
+                # Two requests in a row from this connection suggest that no other client is active.
                 is_only_request = broker.last_fast_path_connection_id == id(self)
                 self._run_on_fast_path(header, cycle, body, is_only_request=is_only_request)
                 return
@@ -134,26 +134,32 @@ class HttpConnection(LimitedConnection):
         try:
             self._feed_parser(data)
         except httptools.HttpParserError:
-            self._leave_fast_path()
+            self._leave_fast_path_if_mid_request()
             self.refuse_request(400, "the request is not valid HTTP")
-        # If the data ended inside a fast-path request's body, handle that request normally.
-        self._leave_fast_path()
+        # The data may have ended inside a body, and the fast path cannot wait for the rest.
+        self._leave_fast_path_if_mid_request()
 
-        if self.complete_fast_path_request is not None:
-            header, cycle, body = self.complete_fast_path_request
-            self.complete_fast_path_request = None
-            # Cache the header's raw bytes, so that the next such request can skip the parser. This
-            # works only if `data` holds the whole request and nothing else.
-            is_single_request = was_between_requests and self.requests_begun_in_data == 1
-            if is_single_request and cycle.keep_alive and header.try_cache_raw_header(data, body):
-                self.cached_headers.appendleft(header)
-                self.can_skip_parser = True
-            self._run_on_fast_path(header, cycle, body, is_only_request=False)
+        data_is_one_request = was_between_requests and self.requests_begun_in_data == 1
+        self._start_pending_fast_path_request(data, data_is_one_request=data_is_one_request)
         self._start_pending_task()
 
+        # This adds body bytes too, but they never accumulate, because `on_body` resets the count.
         self.header_bytes += len(data)
         if self.header_bytes > MAX_HEADER_BYTES:
             self.refuse_request(431, f"a header or trailer is larger than {MAX_HEADER_BYTES} bytes")
+
+    def _start_pending_fast_path_request(self, data: bytes, *, data_is_one_request: bool) -> None:
+        """Starts the fast-path request that the parser has just read from `data`, if any."""
+        if self.pending_fast_path_request is None:
+            return
+        header, cycle, body = self.pending_fast_path_request
+        self.pending_fast_path_request = None
+        # Cache the header's raw bytes, so that the next such request can skip the parser. They can
+        # be cut out of `data` only if it holds this whole request and nothing else.
+        if data_is_one_request and cycle.keep_alive and header.try_cache_raw_header(data, body):
+            self.cached_headers.appendleft(header)
+            self.can_skip_parser = True
+        self._run_on_fast_path(header, cycle, body, is_only_request=False)
 
     def _feed_parser(self, data: bytes) -> None:
         """Feeds the data to the parser. If the pipeline fills up, the rest of the data is held back
@@ -170,14 +176,14 @@ class HttpConnection(LimitedConnection):
                 self._decline_upgrade()
                 offset += upgrade.args[0]  # The parser stopped this far into the chunk.
             if self.headers and len(self.headers) > _MAX_HEADER_LINES:
-                self._leave_fast_path()
+                self._leave_fast_path_if_mid_request()
                 self.refuse_request(
                     431, f"a header or trailer has more than {_MAX_HEADER_LINES} lines"
                 )
 
     def _decline_upgrade(self) -> None:
-        """Serves a request that offers to switch protocols as a plain HTTP/1.1 request. Java's HTTP
-        client makes such an offer, for HTTP/2, with every request.
+        """Ignores a request's offer to switch protocols, and serves it as plain HTTP/1.1. Java's
+        HTTP client offers to switch to HTTP/2 with every request.
 
         The parser would treat the body as data of the other protocol. So this method gives a new
         parser the same header, without the upgrade fields.
@@ -211,8 +217,8 @@ class HttpConnection(LimitedConnection):
         # The fast path keeps the raw URL as the path; `_create_normal_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
         scope[RESPOND_SCOPE_KEY] = self.response_writer.respond
-        # A pipelined request never takes the fast path. Without tasks, each response would start
-        # the next request from inside its own call, in an ever deeper recursion.
+        # Try the fast path, but not for a pipelined request. Without tasks, each response would
+        # start the next pipelined request in a nested call, and the stack would keep growing.
         if no_request_is_running and not self.expect_100_continue:
             self.fast_path_header = FastPathHeader.for_request(self.config.broker, scope)
         if self.fast_path_header is None:
@@ -239,8 +245,9 @@ class HttpConnection(LimitedConnection):
         self.pipeline.appendleft((cycle, self.app))
         self.flow.resume_reading()  # A disconnect goes unnoticed while reading is paused.
 
-    def _leave_fast_path(self) -> None:
-        """If the body of a fast-path request is being read, turns it into a normal request."""
+    def _leave_fast_path_if_mid_request(self) -> None:
+        """Turns a partly read fast-path request into a normal one. Does nothing if there is no such
+        request."""
         if self.fast_path_header is not None:
             self.fast_path_header = None
             self._create_normal_cycle()
@@ -255,7 +262,7 @@ class HttpConnection(LimitedConnection):
         else:
             self.fast_path_body += body
             if len(self.fast_path_body) > _SMALL_BODY_BYTES:
-                self._leave_fast_path()
+                self._leave_fast_path_if_mid_request()
 
     def on_message_complete(self) -> None:
         if self.parser.should_upgrade():
@@ -264,7 +271,7 @@ class HttpConnection(LimitedConnection):
             header, self.fast_path_header = self.fast_path_header, None
             body, self.fast_path_body = self.fast_path_body, bytearray()
             cycle = self._prepare_fast_path_cycle(header, keep_alive=self._should_keep_alive())
-            self.complete_fast_path_request = (header, cycle, body)
+            self.pending_fast_path_request = (header, cycle, body)
             return
         super().on_message_complete()
         if self.cycle.response_complete:  # The response went out before the body had arrived.
@@ -296,16 +303,19 @@ class HttpConnection(LimitedConnection):
         *,
         is_only_request: bool,
     ) -> None:
-        """Starts a request without a task. With `is_only_request`, the store need not wait for
-        other requests to commit together with this one."""
+        """Starts a request without a task.
+
+        A request normally waits for concurrent requests, so that they can share one database
+        commit. `is_only_request` means that there are probably none to wait for.
+        """
         header.broker.last_fast_path_connection_id = id(self)
         asgi_receive: Any = cycle.receive
         FastPathCall(header, asgi_receive, self._start_task).begin(body, is_only_request)
 
     def _should_keep_alive(self) -> bool:
         """Whether the connection stays open after the response."""
-        # When the server begins to stop, it turns keep-alive off on the connections that it has.
-        # This check covers a connection that is accepted just after that.
+        # A stopping server turns keep-alive off on its existing connections. But this connection
+        # may have been accepted just afterwards, so check here too.
         if self.config.closing_connections or self.config.broker.stopping:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()

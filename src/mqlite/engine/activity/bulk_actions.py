@@ -93,8 +93,8 @@ SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
        AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
 """)
-"""Narrows a list of sequence numbers to one *workflow*, a set of jobs that are linked by
-dependencies. The second parameter is the id of any job in that workflow."""
+"""Selects those of the given jobs that belong to one *workflow*, a set of jobs that are linked by
+dependencies. Parameters: the jobs' sequence numbers, and the id of any job in the workflow."""
 SELECT_FAILED_JOBS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'failed'
 """)
@@ -114,9 +114,12 @@ class _ProgressTally(msgspec.Struct):
     def to_progress(self, next_cursor: BulkCursor | None) -> BulkProgress:
         outcomes = self.restore_outcomes
         # `dict.fromkeys` removes duplicates and keeps the order.
-        restored = dict.fromkeys(id_ for each in outcomes for id_ in each.restored)
+        restored = dict.fromkeys(job_id for outcome in outcomes for job_id in outcome.restored)
         still_canceled = dict.fromkeys(
-            id_ for each in outcomes for id_ in each.still_canceled if id_ not in restored
+            job_id
+            for outcome in outcomes
+            for job_id in outcome.still_canceled
+            if job_id not in restored
         )
         return BulkProgress(
             examined=self.examined,
@@ -136,10 +139,10 @@ def apply_to_next_page(
     if cursor_text:
         cursor = BulkCursor.parse(cursor_text)
     else:
+        # The action ignores all jobs and messages that are newer than this first call.
         cursor = BulkCursor(highest_seq=(yield _highest_seq()))
-    # Delete finished jobs before messages. Deleting a job's message can cancel the job's
-    # dependents, and a canceled job counts as finished. In the opposite order, the action could go
-    # on to delete dependents that did not match the filter when the action began.
+    # Delete finished jobs before messages. Deleting a job's message cancels the job's dependents,
+    # which makes them finished jobs. In the opposite order, they could then be deleted by mistake.
     job_states_to_delete = selection.finished_job_states() if action == "delete" else ()
     while (job_state := cursor.finished_job_state) is not None:
         if job_state in job_states_to_delete:
@@ -182,18 +185,15 @@ def _delete_page_of_jobs(
         task=selection.peek_filter.subject,
         error=selection.peek_filter.error,
     )
-    # `highest_seq` is the highest sequence number at the time of the first call. The action ignores
-    # everything newer.
-    before_seq = cursor.resume_seq or cursor.highest_seq + 1
+    before_seq = cursor.resume_seq or (cursor.highest_seq + 1)
     page: JobPage = yield job_search.find_jobs(job_filter, before_seq, PAGE_SIZE)
     job_id_by_seq = {job.seq_number: job.id for job in page.jobs}
     delete = partial(
         _delete_jobs_without_message,
         job_id_by_seq=job_id_by_seq,
         dry_run=dry_run,
-        # The user may later retry a failed job. That retry needs the job's canceled dependents, and
-        # the results of the jobs that ran before it. Keep such jobs, unless the user has asked to
-        # delete canceled jobs.
+        # A later retry of a failed job needs other finished jobs: its canceled dependents, and the
+        # jobs whose results it uses. Keep both kinds, unless the filter includes canceled jobs.
         keep_if_needed_for_retry="canceled" not in selection.finished_job_states(),
     )
     deleted_counts = yield from _run_in_chunks(delete, [*job_id_by_seq])
@@ -226,9 +226,11 @@ def _delete_jobs_without_message(
 def _apply_to_page_of_messages(
     action: str, selection: BulkFilter, cursor: BulkCursor, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
-    """Applies the action to the next page of a queue's messages. If that page is the queue's last,
-    continues with the next queue, unless the call has already changed a message or examined
-    `PAGE_SIZE` messages."""
+    """Applies the action to the next page of messages.
+
+    One call can pass over several small queues in which nothing matches. It returns once it has
+    changed a message, has searched enough, or has read a page that is not its queue's last.
+    """
     queues: list[tuple[int, str]] = yield _queues_from(cursor.queue_id, selection.queue)
     states = selection.message_states_among(_MESSAGE_STATES_BY_ACTION[action])
     tally = _ProgressTally()
@@ -245,13 +247,14 @@ def _apply_to_page_of_messages(
         # Find the matching messages on this queue's next page.
         from_seq = cursor.resume_seq if queue_id == cursor.queue_id else 0
         page: PeekedMessages = yield from browse.peek(queue_name, criteria, from_seq, PAGE_SIZE)
-        tally.examined += page.examined or len(page)  # `peek` counts only in a search
+        # `page.examined` is 0 if `peek` selected by state alone, and so rejected no message.
+        tally.examined += page.examined or len(page)
         seqs = yield from _matching_seqs(page, action, selection, cursor.highest_seq)
         if seqs and dry_run:
             yield from _preview_action(action, seqs, restore, tally)
         elif seqs:
             yield from _perform_action(action, queue_id, states, seqs, restore, tally)
-        queue_has_more_pages = 0 < page.next_from_seq <= cursor.highest_seq
+        queue_has_more_pages = 0 < page.next_from_seq <= cursor.highest_seq  # 0 means no next page
         if queue_has_more_pages:
             return tally.to_progress(cursor.at_queue(queue_id, resume_seq=page.next_from_seq))
     return tally.to_progress(next_cursor=None)
@@ -290,7 +293,10 @@ def _perform_action(
 @operation(read_only=True)
 def _queues_from(first_id: int, only_name: str) -> OperationSteps[list[tuple[int, str]]]:
     """Returns the ids and names of the queues from `first_id` on, in order of id. The list includes
-    one queue beyond `_MAX_QUEUES_PER_CALL`, so that the cursor can point to that queue."""
+    one queue beyond `_MAX_QUEUES_PER_CALL`, so that the cursor can point to that queue.
+
+    If `only_name` is not empty, all other queues are left out.
+    """
     if only_name:
         queue = yield from require_queue(only_name)
         return [(queue.id, only_name)] if queue.id >= first_id else []
@@ -326,9 +332,10 @@ def _preview_dependents(
     seqs: Sequence[int], restore_dependents: bool
 ) -> OperationSteps[dependents.RestoreOutcome]:
     """For a dry run: returns the dependents that would stay canceled after a retry of these
-    messages. With `restore_dependents`, the result lists no jobs."""
+    messages. A dry run does not predict a restore, so with `restore_dependents` the result is
+    empty."""
     rows = [] if restore_dependents else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
-    failed_job_ids = {id_ for (id_,) in rows}
+    failed_job_ids = {job_id for (job_id,) in rows}
     return (yield from dependents.mark_dependents_left_canceled(failed_job_ids, dry_run=True))
 
 
@@ -350,9 +357,13 @@ def _apply_to_messages(
     for row in (yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))):
         state = row[-1]
         if state in states:
-            refs = dead_letters if state == "dead_lettered" else unfinished
-            refs.append(message_refs.message_ref_from_row(row))
+            ref = message_refs.message_ref_from_row(row)
+            if state == "dead_lettered":
+                dead_letters.append(ref)
+            else:
+                unfinished.append(ref)
     if action == "retry":
+        # For a retry, the only unfinished state in `states` is "scheduled".
         return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))
     yield from _cancel_or_delete(queue, dead_letters, unfinished, delete=action == "delete")
     return len(dead_letters) + len(unfinished), no_dependents
@@ -419,6 +430,7 @@ def _run_in_chunks(
     results = []
     chunk_size = len(seqs)
     while remaining_seqs:
+        # Run one chunk. If the disk is too full for it, this retries with a smaller `chunk_size`.
         count_and_result, chunk_size = yield from chunks.run_chunk_shrinking_on_full_disk(
             make_chunk, chunk_size
         )

@@ -90,18 +90,13 @@ class InFlight:
     def reserve_slots(self) -> SlotReservation | None:
         """Reserves slots for the next receive request, or returns None if no lane can send one.
 
-        A lane with a partial batch comes first, if its queue is ready or the batch's deadline has
-        come. At the deadline, the dispatcher asks for more messages before it starts the batch.
-        If there is no such lane, the process with the fewest slots in use is tried first.
+        Filling a partial batch comes first. Otherwise the least busy process is tried first.
         """
         with self._lock:
             if self.stopped:
                 return None
             for lane in self._lanes_with_partial_batch:
-                if (
-                    lane.queue in self._ready_queues
-                    or partial_batch_deadline(lane) <= self._clock.elapsed()
-                ):
+                if self._should_fill_partial_batch(lane):
                     self._ready_queues.pop(lane.queue, None)
                     return SlotReservation(lane, slots=0, idle_handlers=1)
             for group in sorted(self._groups_least_recent_first, key=_BY_SLOTS_IN_USE):
@@ -110,6 +105,13 @@ class InFlight:
                     self._groups_least_recent_first.append(group)
                     return reservation
         return None
+
+    def _should_fill_partial_batch(self, lane: QueueLane) -> bool:
+        """Whether to request more messages for the lane's partial batch now."""
+        if lane.queue in self._ready_queues:
+            return True
+        # A batch that is due to start gets a final request, even if its queue seems empty.
+        return partial_batch_deadline(lane) <= self._clock.elapsed()
 
     @property
     def has_ready_queues(self) -> bool:
@@ -141,9 +143,11 @@ class InFlight:
                 group.last_chosen_rank = lane.rank
                 self._add_slots_in_use(lane, slots)
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
-            if lane.slots_in_use < lane.concurrency and group.slots_in_use >= group.max_running:
-                # This lane has room, but the process is full. Do not try the remaining lanes: they
-                # could keep the process full by prefetching, and this lane would never get a turn.
+            lane_has_room = lane.slots_in_use < lane.concurrency
+            process_is_full = group.slots_in_use >= group.max_running
+            if lane_has_room and process_is_full:
+                # Save the next free handler for this lane. The remaining lanes could otherwise keep
+                # the process full by prefetching, and this lane would never get a turn.
                 break
         return None
 
@@ -160,37 +164,20 @@ class InFlight:
     ) -> None:
         """Assigns the reserved slots to the received batches, and frees the slots left over.
 
-        A queue delivers a message only a limited number of times. If this process crashes while a
-        message on its *last delivery* waits for a handler, that message fails without running.
-
-        `protect_last_delivery` keeps newer messages from starting first and causing such a crash.
-        If the batches may include a last delivery, the lane receives nothing more until they have
-        started. Set this flag only if the request asked for at most one last delivery.
+        A queue delivers each message a limited number of times. A message on its *last delivery*
+        would never run again if a newer message started first and crashed this process. So with
+        `protect_last_delivery`, the lane stops receiving until that message has started. Pass it
+        only if the receive request was restricted to at most one message on its last delivery.
         """
-        lane, reserved_slots, idle_handlers = reservation
+        lane = reservation.lane
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
-            unused_slots = reserved_slots - len(batches)
+            unused_slots = reservation.slots - len(batches)
             self._add_slots_in_use(lane, -unused_slots)
+            lane.queue_seems_empty = not _found_backlog(reservation, batches)
+            lane.last_response_had_redelivery = _includes_redelivery(batches)
 
-            # `queue_seems_empty` turns prefetching off, until `end_batches` finds the queue ready.
-            # Keep prefetching on only if this request tried to prefetch, and filled all its slots.
-            filled_all_slots = unused_slots <= 0
-            tried_to_prefetch = reserved_slots > idle_handlers
-            has_backlog = filled_all_slots and tried_to_prefetch
-            lane.queue_seems_empty = not has_backlog
-
-            delivery_counts = [
-                claim.message.delivery_count for batch in batches for claim in batch.claims
-            ]
-            lane.last_response_had_redelivery = max(delivery_counts, default=0) > 1
-
-            # The queue's delivery limit is unknown here, so suspect a last delivery in two cases:
-            # - A message has been delivered before.
-            # - Only one message arrived. The limit may be 1: every delivery is then a last one,
-            #   and the request asked for at most one of those.
-            may_have_last_delivery = lane.last_response_had_redelivery or len(batches) == 1
-            if protect_last_delivery and may_have_last_delivery:
+            if protect_last_delivery and _may_include_last_delivery(lane, batches):
                 # Batches start in order, so waiting for the final one covers them all.
                 lane.batch_to_start_first = batches[-1]
             else:
@@ -238,7 +225,7 @@ class InFlight:
             return True
 
     def mark_queues_ready(self, queues: Iterable[str]) -> bool:
-        """Records that the queues might have messages. Returns whether any was not marked yet."""
+        """Records that the queues might have messages. Returns whether any is newly ready."""
         with self._lock:
             newly_ready = [queue for queue in queues if queue not in self._ready_queues]
             for queue in newly_ready:
@@ -268,6 +255,7 @@ class InFlight:
                     continue
                 del group.batches[batch]
                 newly_ended.append(batch)
+
                 for claim in batch.claims:
                     self._unsettled[claim] = None
                 lane.unsettled_count += len(batch.claims)
@@ -276,8 +264,7 @@ class InFlight:
                 if lane.batch_to_start_first is batch:
                     lane.batch_to_start_first = None
 
-                # `recent_end_times` measures the handlers' speed, which decides how many batches
-                # the lane prefetches.
+                # The more entries `recent_end_times` has, the more batches the lane prefetches.
                 if batch.began_at is None:
                     # The batch went back to the queue before a handler was free for it. So the
                     # handlers have slowed down, and the lane must stop prefetching.
@@ -287,6 +274,7 @@ class InFlight:
                     if lane.queue in self._ready_queues:
                         lane.queue_seems_empty = False  # allows prefetching again
 
+                # The freed slot may let this lane receive, or another lane of the same process.
                 needs_refill = lane.slots_in_use <= lane.refill_threshold
                 process_was_full = group.slots_in_use == group.max_running - 1
                 if needs_refill or process_was_full:
@@ -340,3 +328,26 @@ class InFlight:
             self._on_change_while_stopped()
         elif self._ready_queues:
             self.on_receive_possible()
+
+
+def _found_backlog(reservation: SlotReservation, batches: Sequence[Batch]) -> bool:
+    """Whether a receive request tried to prefetch, and got all the batches that it asked for. If
+    not, the lane stops prefetching until a handler ends while the queue is ready."""
+    tried_to_prefetch = reservation.slots > reservation.idle_handlers
+    return tried_to_prefetch and len(batches) >= reservation.slots
+
+
+def _includes_redelivery(batches: Sequence[Batch]) -> bool:
+    """Whether any of the messages has been delivered before."""
+    delivery_counts = [claim.message.delivery_count for batch in batches for claim in batch.claims]
+    return max(delivery_counts, default=0) > 1
+
+
+def _may_include_last_delivery(lane: QueueLane, batches: Sequence[Batch]) -> bool:
+    """Whether a message that the lane has just received may be on its last delivery. This is a
+    guess, because the number of deliveries that the queue allows is unknown here."""
+    if lane.last_response_had_redelivery:
+        return True
+    # A first delivery is also the last if the queue allows only one. Such a queue would have
+    # returned a single message, because the request asked for at most one last delivery.
+    return len(batches) == 1

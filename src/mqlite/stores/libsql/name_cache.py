@@ -3,13 +3,13 @@
 Any process may change the catalog, and the caches of the other processes are then outdated. To
 detect that, the database holds a *catalog version*: a random string that every change replaces.
 
-Reading the version separately would cost a round trip. So a transaction puts a *version query* at
-the start of a request that it sends anyway. There are two cases:
+The database is on a server, so reading the version separately would cost a round trip. Instead, a
+transaction puts one of two *version queries* at the start of a request that it sends anyway:
 
-- The transaction has already used the cache, so the request's statements may be wrong. It sends
-  `_CHECK_VERSIONS`, which makes the server skip those statements if the cache is outdated.
-- A write transaction has not used the cache yet. It sends `SELECT_VERSIONS`, which only reads the
-  current version. From then on, it uses the cache of that version.
+- `_CHECK_VERSIONS`, if the request's statements were built from cached data, such as a queue's id.
+  If the cache is outdated, the server skips those statements, and the store starts over.
+- `SELECT_VERSIONS`, if a write transaction has not used the cache yet. This only reads the current
+  version. If the version has changed, the transaction continues with an empty cache.
 
 Both queries also read which schema migration was applied last, to detect that a newer mqlite has
 changed the tables.
@@ -140,8 +140,11 @@ class TransactionCatalogCache:
         return entry
 
     def remember(self, entry: Queue | Topic) -> None:
-        # Only a writer adds entries, because its write lock keeps the catalog from changing. Reads
-        # may be sent without BEGIN, so a reader's entry could be newer than the cache's version.
+        """Caches a queue or topic that the transaction has read from the database.
+
+        A read-only transaction caches nothing. It holds no write lock, and may even run without
+        BEGIN. So the catalog can change meanwhile, and the entry could belong to a newer version.
+        """
         if not self._read_only:
             self._cache.remember(entry)
             self._has_used_cache = True
@@ -168,8 +171,8 @@ class TransactionCatalogCache:
     def version_query_for_request(
         self, *, begins_transaction: bool, ends_transaction: bool
     ) -> list[Query]:
-        """Returns the version query for the next request in a list, or [] if none is needed. Pass
-        the query's result row to `record_version_result`.
+        """Returns the queries to put at the start of the next request: one version query, or none.
+        Pass the query's result row to `record_version_result`.
 
         The arguments say whether that request begins the transaction, and whether it ends it.
         """
@@ -177,21 +180,22 @@ class TransactionCatalogCache:
         # catalog can change in between, so the second transaction needs its own version query.
         if begins_transaction and not self._read_only:
             self._version_query_succeeded = False
-        if self.needs_version_check:
-            versions = (self._cache.catalog_version, load_migrations()[-1].version)
-            return [Query(_CHECK_VERSIONS, versions, error_on_failure=OutdatedCatalogCache)]
+
         if self._version_query_succeeded:
             return []
-        # The transaction has not used the cache yet. A write transaction that continues after this
-        # request may use the cache later, so read the current version now.
-        is_continuing_write = not self._read_only and not ends_transaction
-        return [SELECT_VERSIONS] if is_continuing_write else []
+        if self._has_used_cache:
+            expected = (self._cache.catalog_version, load_migrations()[-1].version)
+            return [Query(_CHECK_VERSIONS, expected, error_on_failure=OutdatedCatalogCache)]
+        if self._read_only or ends_transaction:
+            return []
+        # This write transaction may use the cache for a later request, so read the version now.
+        return [SELECT_VERSIONS]
 
     def record_version_result(self, row: Row) -> None:
         """Records that the version query has succeeded. Raises SchemaMismatch if a newer mqlite has
         migrated the database."""
         if not self._has_used_cache:
-            # The cache is still unused, so the query was `SELECT_VERSIONS`. Adopt its version.
+            # The cache is still unused, so `row` is the result of `SELECT_VERSIONS`.
             catalog_version, last_migration = row
             self._cache = self._shared.advance_to(catalog_version, last_migration)
         self._version_query_succeeded = True

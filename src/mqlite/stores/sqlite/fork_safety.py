@@ -4,9 +4,13 @@ SQLite keeps a record in memory of the file locks that its process holds. A fork
 that record, but not the file locks themselves. So even a new connection in the child would write
 without file locks, which can corrupt the database.
 
-To clear the record, the child closes the connections that it has inherited. Closing is safe only if
-the connections were idle at the fork. So before the fork, the parent waits for its connections to
-become idle. If a transaction is still open at the fork, the child can never use that database.
+To clear the record, the child must close the connections that it has inherited. That is safe only
+if they were idle at the fork. So this module installs three fork hooks:
+
+1. Before the fork, the parent waits for its connections to become idle, and keeps them idle.
+2. After the fork, the parent lets its threads use the connections again.
+3. The child closes its copies of the connections. If one was still in use because the wait timed
+   out, the child leaves that database's connections open, and can never use the database.
 """
 
 from __future__ import annotations
@@ -32,20 +36,21 @@ from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 _LOCK_WAIT_S: Final = 1.0
 """How long a fork waits for the connections to one file to become idle."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
-"""How much longer than `_LOCK_WAIT_S` a fork may wait in `ForkGuard._wait_until_writer_sleeps`."""
+"""How much longer a fork waits in the special case that `ForkGuard` describes."""
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
+
 _fork_lock = new_rlock()
 """Held during a fork, so that no new `delay_forks` block begins."""
 _delay_end_events: Final[set[threading.Event]] = set()
 """An event for each running `delay_forks` block, which is set when the block ends."""
 _guards: Final[WeakSet[ForkGuard]] = WeakSet()
+
 _unusable_files: Final[set[Path]] = set()
 """In a forked child: the files whose connections were in use at the fork."""
 _leaked_guards: Final[list[ForkGuard]] = []
-"""The guards whose connections were in use at the fork. This list keeps them from being freed:
-closing a connection would run SQLite's cleanup in the child, on files that the parent is still
-using."""
+"""In a forked child: the guards of `_unusable_files`. This list keeps the garbage collector from
+closing their connections, which would run SQLite's cleanup on files that the parent still uses."""
 
 
 class ForkGuard:
@@ -53,6 +58,10 @@ class ForkGuard:
 
     In this class, a "lock" is the `threading.Lock` that a thread holds while it uses a connection.
     The guard takes all these locks before the fork, and the parent releases them afterwards.
+
+    There is one special case. While another process is writing, the *writer* (the thread that uses
+    the write connection) tries BEGIN, sleeps, and tries again. It holds its lock all that time, so
+    the guard cannot take it. But no transaction is open during a sleep, so a fork is safe then.
     """
 
     def __init__(
@@ -63,14 +72,13 @@ class ForkGuard:
         writer_is_waiting: Callable[[], bool],
     ) -> None:
         """`locks` lists the locks of the read connections, followed by the lock of the write
-        connection. The thread that holds this last lock is called the *writer*."""
+        connection. `writer_is_waiting` returns whether the writer is sleeping between two BEGINs.
+        """
         self.file = file
         self.connections = connections
         self._all_locks = locks
         self._reader_locks = locks[:-1]
         self._writer_is_waiting = writer_is_waiting
-        """Returns whether the writer is sleeping because another process has locked the database.
-        The writer then has no transaction open, so a fork is safe."""
         self._acquired: list[threading.Lock] = []
         _guards.add(self)
 
@@ -83,7 +91,7 @@ class ForkGuard:
         """In a forked child: whether all connections were idle at the fork.
 
         A connection was idle if `pause` took its lock, or if no thread held the lock. The write
-        connection was also idle if its thread was only waiting for another process.
+        connection was also idle if the writer was sleeping.
         """
         locks = self._reader_locks if self._writer_is_waiting() else self._all_locks
         return all(lock in self._acquired or not lock.locked() for lock in locks)
@@ -99,16 +107,13 @@ class ForkGuard:
             self._acquired.append(lock)
 
     def _wait_until_writer_sleeps(self, lock: threading.Lock, deadline: float) -> None:
-        """Waits for a moment at which a fork is safe even though `pause` could not take `lock`.
+        """Waits until the writer sleeps, `lock` is released, or the deadline passes.
 
-        While another process has locked the database, the writer tries BEGIN, sleeps, and tries
-        again. It holds its lock all the time, but its connection is idle during each sleep.
-
-        The writer needs the GIL to continue after a sleep. This thread normally keeps the GIL from
-        here until the fork, unless a later fork hook releases it.
+        A sleeping writer needs the GIL to continue. This thread normally keeps the GIL from here
+        until the fork, so the writer stays asleep. (A later fork hook could release the GIL.)
         """
         while not self._writer_is_waiting() and lock.locked() and monotonic() < deadline:
-            time.sleep(0)
+            time.sleep(0)  # let other threads run
 
     def resume(self) -> None:
         while self._acquired:
@@ -172,15 +177,15 @@ def _after_fork_in_child() -> None:
 def _close_inherited(guard: ForkGuard) -> None:
     """Closes the child's copies of the connections.
 
-    When the last connection to a database closes, SQLite deletes the write-ahead log. The parent
-    may have committed more data to that log after the fork, and then exited. Closing the child's
-    outdated copies could then delete those commits. To prevent that, the child first takes file
-    locks that make SQLite believe that the database is still in use.
+    When the last connection to a database closes, SQLite deletes the write-ahead log. That must not
+    happen here: the parent may have added commits to the log after the fork, and then exited. So
+    the child first takes file locks that make SQLite believe that the database is still in use.
     """
     with ExitStack() as duplicate_locks:
         duplicate_sqlite_locks(guard.file, duplicate_locks)
         for connection in guard.connections:
             if sys.version_info >= (3, 12):
+                # Also turn off the checkpoint that SQLite runs before it deletes the log.
                 connection.setconfig(sqlite3.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE)
             connection.close()
 

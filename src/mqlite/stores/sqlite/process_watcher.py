@@ -47,8 +47,8 @@ _MIN_FAST_POLL_INTERVAL_S: Final = 0.0005
 _MAX_FAST_POLL_INTERVAL_S: Final = 0.005
 
 _ANNOUNCED_COMMIT_TIMEOUT_S: Final = 30.0
-"""How long after an announcement polling must not slow down. A limit is needed because the
-application may roll back, and then the commit never comes."""
+"""Polling does not slow down while an announced commit is outstanding. But the application may roll
+back instead, so the commit is expected only for this long."""
 
 FALLBACK_WAKE_INTERVAL_S: Final = 1.0
 """How often all waiters are woken while other connections commit, in case a wake-up was lost."""
@@ -72,11 +72,11 @@ class _PollSchedule:
         self._commit_expected_until = -inf
 
     def interval_s(self) -> float:
-        fast_polling_s = monotonic() - self._fast_polling_since
-        if fast_polling_s < FAST_POLL_DURATION_S:
+        elapsed_s = monotonic() - self._fast_polling_since
+        if elapsed_s < FAST_POLL_DURATION_S:
             # The longer the application's transaction lasts, the less a small delay matters. So the
             # interval grows: 8 ms after the announcement it is 1 ms, and after 40 ms it is 5 ms.
-            interval_s = min(fast_polling_s / 8, _MAX_FAST_POLL_INTERVAL_S)
+            interval_s = min(elapsed_s / 8, _MAX_FAST_POLL_INTERVAL_S)
             return max(_MIN_FAST_POLL_INTERVAL_S, interval_s)
         if self.is_idle and monotonic() >= self._commit_expected_until:
             return POLL_INTERVAL_S * _IDLE_SLOWDOWN_FACTOR
@@ -126,14 +126,16 @@ class ProcessWatcher:
         self._committer = committer
         """Runs this process's write transactions."""
         self._external_commits = committer.external_commits
+        """Its `detection_count` grows whenever a check finds a commit by another connection."""
         self._hold_writer_connection = hold_writer_connection
         self._files_are_in_place = files_are_in_place
+        """Checks that the database file was not moved or deleted."""
         self._logger = logger
         self._relay = WakeupRelay(self._listener, committer, waiters, due_times, clock)
+        """Passes the wake-ups that `_listener` receives on to the waiters."""
         self._schedule = _PollSchedule()
         self._handled_detection_count = 0
-        """`_external_commits.detection_count` grows whenever a check finds that another connection
-        has committed. This attribute is the last value that `poll` has dealt with."""
+        """The value of `detection_count` at the last poll."""
         self._next_fallback_wake_at = -inf
         self._next_dead_process_check_at = -inf
         self._stopped = False
@@ -178,9 +180,11 @@ class ProcessWatcher:
                 self._schedule.on_outbox_commit_announced()
 
     def _run_scheduled_poll(self, now: float) -> None:
-        # Each poll checks that the database file was not moved or deleted. While polls are
-        # frequent, turn off the same check in the committer's writes.
-        self._committer.next_file_check_at_s = inf
+        """Polls, and decides whether writes must check that the database file is still in place.
+
+        Each poll makes that check, so writes can skip it as long as polls are frequent.
+        """
+        self._committer.next_file_check_at_s = inf  # never
         self.poll(_POLL_LOCK_TIMEOUT_S, force_all_checks=False)
         self._schedule.update_is_idle(
             now, self._committer.commit_count, receives_wakeups=self._listener.is_listening
@@ -195,8 +199,8 @@ class ProcessWatcher:
         """Looks for new commits and dead processes. Raises Unavailable if waiting for a lock takes
         longer than `wait_s`.
 
-        Two expensive steps normally have their own intervals: waking all waiters after a commit,
-        and looking for dead processes. `force_all_checks` ignores those intervals.
+        Two steps are too expensive for every poll: waking all waiters in case a wake-up was lost,
+        and looking for dead processes. They run only when due, or with `force_all_checks`.
         """
         if not self._files_are_in_place():
             return
@@ -224,14 +228,8 @@ class ProcessWatcher:
         send returns before the commit, so the send stores its effects as a row in the database.
         This method removes those rows, and carries out the effects.
         """
-        # `is_application_commit` only controls a warning: some SQLite versions can lose data if the
-        # application also writes to the file (see `external_commits.py`). If there is no other
-        # mqlite process, another connection's commit must be the application's.
-        is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
-        # The first check sets `detection_count` to 1 even if nothing was committed.
-        saw_commit = self._external_commits.detection_count > 1
         collect = self._external_commits.collect_effects_operation(
-            is_application_commit=is_only_process and saw_commit
+            is_application_commit=self._application_must_have_committed()
         )
         row_count = self._committer.run_in_own_transaction(collect, deadline)
         while row_count >= MAX_EFFECT_ROWS:  # a full batch, so more rows may remain
@@ -239,11 +237,22 @@ class ProcessWatcher:
         if row_count:
             self._schedule.on_outbox_commit_found()
 
+    def _application_must_have_committed(self) -> bool:
+        """Whether another connection has committed, although there is no other mqlite process.
+
+        This is used only for a warning: some SQLite versions can lose data if the application also
+        writes to the file (see `external_commits.py`).
+        """
+        is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
+        # The first check sets `detection_count` to 1 even if nothing was committed.
+        saw_commit = self._external_commits.detection_count > 1
+        return is_only_process and saw_commit
+
     def _end_leases_of_dead_processes(self, deadline: float) -> None:
-        # A process that holds leases records that fact in its own *slot file*, and leaves a hint in
-        # shared memory. The watcher thread polls often, so it relies on the hints, which are faster
-        # to read. A process without that thread reads the files.
-        dead_ids = self._coordinator.find_dead_lease_holders(read_slot_files=self._thread is None)
+        # The processes that hold leases are recorded twice: in *slot files*, and in shared memory.
+        # The watcher thread polls often, so it uses the shared memory, which is faster to read.
+        has_watcher_thread = self._thread is not None
+        dead_ids = self._coordinator.find_dead_lease_holders(read_slot_files=not has_watcher_thread)
         for holder_id in dead_ids:
             self.end_leases_of(holder_id, deadline)
 
@@ -255,7 +264,7 @@ class ProcessWatcher:
         """
         try:
             while self._run(lease_expiry.recover(holder_id), deadline) >= lease_expiry.CHUNK_ROWS:
-                pass
+                pass  # that was a full chunk of leases, so more may remain
         except Unavailable as error:
             # A full disk must not keep mqlite from opening the database and draining the queues. So
             # ignore that error. The leases will still end when they expire.

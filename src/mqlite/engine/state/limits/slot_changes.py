@@ -7,10 +7,15 @@ Every job has a message in a queue, and `seq` is that message's sequence number.
 (receive) only messages in the state "active". So while a job waits for a slot, its message is
 normally in the state "deferred". Giving the job a slot makes the message active.
 
-A key's jobs can be in several queues. Suppose that a job in queue A has the only slot, but A's
-workers are all busy. So that the slot is not wasted, a waiting job in queue B becomes a *standby*:
-its message is made active, although the job has no slot. Both jobs' messages get the `standby`
-flag. When a worker tries to claim a flagged message, mqlite first decides which job gets the slot.
+A key's jobs can be in several queues, and a slot would be wasted in a queue whose workers are all
+busy. *Standbys* prevent that. A standby is a job whose message is active although it has no slot:
+
+1. Job A has the key's only slot, but no worker of A's queue is free.
+2. Job B waits in another queue. B becomes a standby, so that the workers of that queue can see it.
+3. When one of those workers tries to claim B, mqlite can move the slot from A to B.
+
+The column `standby` is set on the messages of both A and B. It means "decide which job gets the
+slot before claiming this message".
 
 Other modules choose which jobs gain or lose a slot. This module writes those changes to the
 database, and to the `LimitKeyState` object that describes each key in memory. The generators here
@@ -22,7 +27,7 @@ from __future__ import annotations
 import json
 from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.effects import MessagesReady
 from mqlite.engine.state.limits.entry_positions import (
@@ -40,17 +45,18 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
-"""How long a job's new slot is reserved, if a worker has already failed to claim the job.
+"""How long a new slot is reserved for its job, if a worker has already tried to claim that job.
 
-Reservations keep one queue from starving another. Suppose that queues A and B share one slot:
+Without reservations, one queue could starve another. Suppose that "emails" and "reports" are queues
+whose jobs share one slot:
 
-1. A's worker is using the slot, so B's worker fails to claim B's job.
-2. A's worker finishes, and B's job gets the slot.
-3. A's worker immediately tries to claim A's next job, which is a standby. That would move the slot
-   back to A before B's worker could try again.
+1. An email job is running, so the report worker cannot claim its job.
+2. The email job finishes, and the report job gets the slot.
+3. The email worker immediately claims its next job, a standby. That takes the slot away again,
+   before the report worker has retried.
 
-The reservation prevents step 3: a worker that does not serve B cannot move the slot. A waiting job
-of higher priority can still take it.
+A reservation prevents step 3: a worker that does not serve "reports" cannot move the slot. A
+waiting job of higher priority can still take it.
 """
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -80,6 +86,21 @@ INSERT_SLOT: Final = Sql.write("""
 DELETE_SLOTS: Final = Sql.write(
     f"DELETE FROM mqlite_slots WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
 )
+
+
+class _LockedMessage(NamedTuple):
+    """A job's message, which this transaction has locked."""
+
+    state: str
+    sort_at: int
+    delivery_count: int
+
+
+def _lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, _LockedMessage]]:
+    """Locks the messages, and returns them by sequence number. Skips a message that another
+    transaction has locked, or that is no longer deferred or active."""
+    rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs),))
+    return {seq: _LockedMessage(*columns) for seq, *columns in rows}
 
 
 def give_slots(
@@ -119,40 +140,39 @@ def activate_messages(
     *,
     as_standbys: bool,
 ) -> OperationSteps[dict[int, int]]:
-    """Lets workers see these waiting jobs, either as standbys or because they are getting slots.
-    Returns each message's delivery count, by sequence number.
+    """Makes the messages of these waiting jobs active, either as standbys or because the jobs are
+    getting slots. Returns each message's delivery count, by sequence number.
 
-    A deferred message is placed behind a few jobs that have no limit, so that one key's backlog
-    cannot delay all newer jobs. Messages in `keep_position_seqs` keep their positions instead.
+    The messages also move back in their queues, to let a few jobs without a limit key go first.
+    Otherwise one key's backlog of old jobs would delay all newer jobs. A message does not move if
+    it is active already, or is in `keep_position_seqs`.
 
-    A message that another transaction has locked is left out of the result, and is added to its
-    key's `skipped_seqs`.
+    A message that cannot be locked is left out of the result, and is added to `key.skipped_seqs`.
     """
     if not chosen:
         return {}
-    rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps([job.seq for _, job in chosen]),))
-    state_and_sort_at_by_seq = {seq: (state, sort_at) for seq, state, sort_at, _ in rows}
+    messages = yield from _lock_messages([job.seq for _, job in chosen])
     unmoved_seqs: list[int] = []
     to_reposition: dict[QueueIdAndPriority, SortAtBySeq] = defaultdict(dict)
     ready_by_queue: Counter[int] = Counter()
     for key, job in chosen:
-        if job.seq not in state_and_sort_at_by_seq:
-            key.skipped_seqs.add(job.seq)  # another transaction has locked the message
+        message = messages.get(job.seq)
+        if message is None:
+            key.skipped_seqs.add(job.seq)
             continue
-        state, sort_at = state_and_sort_at_by_seq[job.seq]
-        is_standby_already = state == "active"  # any other waiting job is "deferred"
+        is_standby_already = message.state == "active"
         if is_standby_already and as_standbys:
-            continue
+            continue  # nothing to change
         ready_by_queue[job.queue_id] += 1
         if is_standby_already or job.seq in keep_position_seqs:
             unmoved_seqs.append(job.seq)
         else:
-            to_reposition[job.queue_id, job.priority][job.seq] = sort_at
+            to_reposition[job.queue_id, job.priority][job.seq] = message.sort_at
 
     yield from _write_active_state(to_reposition, unmoved_seqs, as_standbys=as_standbys)
     for queue_id, count in ready_by_queue.items():
         yield MessagesReady(queue_id, count)  # wakes the queue's workers after the commit
-    return {seq: delivery_count for seq, _, _, delivery_count in rows}
+    return {seq: message.delivery_count for seq, message in messages.items()}
 
 
 def _write_active_state(
@@ -161,7 +181,7 @@ def _write_active_state(
     *,
     as_standbys: bool,
 ) -> OperationSteps[None]:
-    """Makes both sets of messages active, and gives the first set new positions in their queues."""
+    """Makes all these messages active, and gives those in `to_reposition` new positions."""
     # `ACTIVATE` raises each message's `sort_at` to a minimum. A minimum of 0 keeps its position.
     seqs_by_min_sort_at = yield from choose_entry_positions(to_reposition)
     if unmoved_seqs:
@@ -187,8 +207,8 @@ def revoke_slots(
     """
     if not holders:
         return []
-    rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps([job.seq for _, job in holders]),))
-    revoked_seqs = {seq for seq, state, _, _ in rows if state == "active"}
+    messages = yield from _lock_messages([job.seq for _, job in holders])
+    revoked_seqs = {seq for seq, message in messages.items() if message.state == "active"}
     for key, job in holders:
         if job.seq in revoked_seqs:
             key.add_occupied(-1)
@@ -208,11 +228,11 @@ def revoke_slots(
 
 
 def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Sets the `standby` flag for jobs whose slots a standby in another queue may take.
+    """Sets the column `standby` for jobs that have a slot, but may lose it to a standby.
 
     Skips a message that is not active, or that another transaction has locked.
     """
-    rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps(seqs),))
-    active_seqs = [seq for seq, state, _, _ in rows if state == "active"]
+    messages = yield from _lock_messages(seqs)
+    active_seqs = [seq for seq, message in messages.items() if message.state == "active"]
     standby = 1
     yield ExecuteMany(SET_STANDBY, [(standby, json.dumps(active_seqs))])

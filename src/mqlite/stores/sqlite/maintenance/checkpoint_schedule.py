@@ -27,63 +27,69 @@ class CheckpointSchedule:
         self._wal = wal
         self._shared_state = shared_state
         self._commits_at_last_tick = 0
+        """How many commits, by any connection, this process had noticed at the previous tick."""
         self._own_commits_at_last_tick = 0
+        """How many of those commits mqlite made in this process."""
         self._checkpoints_at_last_commit = 0
-        """All processes share a counter of finished checkpoints. This is the counter's value when
-        a tick last found a new commit."""
+        """How many checkpoints all processes had finished when a tick last found a new commit."""
 
     def checkpoint_if_due(self) -> TransactionPlan[None]:
         """Runs one tick, which starts a checkpoint if necessary.
 
         The method yields nothing. It is a generator because every maintenance task must be one.
         """
-        commits = self._wal.commit_count  # also counts the commits of other connections
-        others_are_main_writers = self._track_main_writers(commits)
+        commits = self._wal.commit_count
+        own_commits = self._wal.own_commit_count
         is_quiet = commits == self._commits_at_last_tick
+        only_others_write = self._only_others_write(commits, own_commits)
         self._commits_at_last_tick = commits
+        self._own_commits_at_last_tick = own_commits
 
         self._notice_other_processes_checkpoints(commits, is_quiet=is_quiet)
         has_uncopied_commits = commits != self._wal.commit_count_at_checkpoint
-        if has_uncopied_commits:
-            self._handle_uncopied_commits(
-                commits, is_quiet=is_quiet, others_are_main_writers=others_are_main_writers
-            )
+        if not has_uncopied_commits:
+            return
+        if is_quiet and self._checkpointer.would_block_others_for_long():
+            self._flush_instead_of_checkpoint(commits)
+        elif is_quiet or self._checkpointer.is_checkpoint_urgent():
+            self._run_checkpoint(is_quiet=is_quiet, only_others_write=only_others_write)
         yield from ()
 
-    def _track_main_writers(self, commits: int) -> bool:
-        """Returns True if this process has been idle since the previous tick, and other connections
-        write to the database. Saves this process's commit count for the next tick."""
-        own_commits = self._wal.own_commit_count
+    def _only_others_write(self, commits: int, own_commits: int) -> bool:
+        """Whether other connections write to the database, while this process is idle."""
+        new_own_commits = own_commits - self._own_commits_at_last_tick
         # One commit still counts as idle, because even a worker without jobs commits heartbeats.
-        this_process_is_idle = own_commits - self._own_commits_at_last_tick <= 1
-        self._own_commits_at_last_tick = own_commits
+        this_process_is_idle = new_own_commits <= 1
         others_have_ever_committed = commits != own_commits
         return this_process_is_idle and others_have_ever_committed
 
     def _notice_other_processes_checkpoints(self, commits: int, *, is_quiet: bool) -> None:
-        """Avoids repeating another process's checkpoint. If a checkpoint has finished since the
-        last commit, this marks all commits as copied."""
+        """Avoids repeating a checkpoint that another process has already run."""
         checkpoints = self._shared_state.numbers[CHECKPOINT_COUNT]
         if not is_quiet:
             self._checkpoints_at_last_commit = checkpoints
         elif checkpoints != self._checkpoints_at_last_commit:
+            # A checkpoint has finished since the last commit, so mark all commits as copied.
             self._wal.commit_count_at_checkpoint = commits
 
-    def _handle_uncopied_commits(
-        self, commits: int, *, is_quiet: bool, others_are_main_writers: bool
-    ) -> None:
-        """Runs a checkpoint if the database is quiet or the WAL is large."""
-        if is_quiet and self._checkpointer.would_block_others_for_long():
-            # Busy threads in this process would slow a checkpoint down, while other processes wait.
-            # Flush the WAL to disk instead, which blocks no writer and makes the commits just as
-            # durable. Then treat them as copied, so that the next tick does not flush again.
-            sync_wal(self._checkpointer.wal_path)
-            self._wal.commit_count_at_checkpoint = commits
-        elif is_quiet or self._checkpointer.is_checkpoint_urgent():
-            if others_are_main_writers:
-                # Copy without blocking them, because SQLite fails a blocked write immediately if
-                # its transaction has already read. But constant writes can outrun the copying, so
-                # unless the database is quiet, allow blocking as a last resort.
-                self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
-            else:
-                self._checkpointer.checkpoint()
+    def _flush_instead_of_checkpoint(self, commits: int) -> None:
+        """Flushes the WAL to disk, which makes the commits just as durable as a checkpoint does.
+
+        This is for a process whose threads compete for the GIL. Its checkpoint would be slow, and
+        would block the writes of other processes all that time. A flush blocks no writer.
+        """
+        sync_wal(self._checkpointer.wal_path)
+        self._wal.commit_count_at_checkpoint = commits  # so that the next tick does not flush again
+
+    def _run_checkpoint(self, *, is_quiet: bool, only_others_write: bool) -> None:
+        """Runs a checkpoint. If other connections do the writing, it tries not to block them.
+
+        Blocking could make their writes fail: once a transaction has read something, SQLite does
+        not let it wait for the write lock.
+        """
+        if only_others_write:
+            # Constant writes can grow the WAL faster than it is copied. So while commits keep
+            # arriving, allow blocking as a last resort.
+            self._checkpointer.checkpoint_beside_other_writers(may_block_them=not is_quiet)
+        else:
+            self._checkpointer.checkpoint()

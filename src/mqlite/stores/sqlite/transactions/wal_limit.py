@@ -1,10 +1,12 @@
 """Keeps the write-ahead log (WAL) small while an application writes on its own connections.
 
-The WAL grows until a *checkpoint* copies its pages into the database file. Normally each connection
-runs checkpoints automatically. But some SQLite versions can lose pages if one connection writes
-while another runs a checkpoint. This is known as the *WAL-reset bug*. So `mqlite.configure` turns
-off automatic checkpoints on the application's connection, and mqlite's maintenance thread runs the
-checkpoints instead.
+SQLite appends each commit to the WAL, and a *checkpoint* copies the WAL's pages into the database
+file. Once all pages are copied, SQLite *resets* the WAL: it reuses the file from its start.
+
+Normally each connection runs checkpoints automatically. But some SQLite versions can lose pages if
+one connection writes while another runs a checkpoint. This is known as the *WAL-reset bug*. So
+`mqlite.configure` turns off automatic checkpoints on the application's connection, and mqlite's
+maintenance thread runs the checkpoints instead.
 
 If no process runs a maintenance thread, the WAL keeps growing. This module then takes over, in one
 of two ways:
@@ -40,8 +42,7 @@ _LARGE_WAL_BYTES: Final = 3 * CHECKPOINT_BYTES
 """The WAL size at which this module takes over. A maintenance thread normally keeps the WAL
 smaller."""
 _BLOCK_WRITERS_AT_BYTES: Final = 2 * _LARGE_WAL_BYTES
-"""From this WAL size on, a checkpoint may block the writers, so that it can copy the whole WAL.
-Only then can SQLite overwrite the WAL from its start."""
+"""From this WAL size on, a checkpoint may block the writers in order to catch up with them."""
 _MQLITE_AUTOCHECKPOINT_PAGES: Final = _LARGE_WAL_BYTES // 4096
 """When this module turns automatic checkpoints back on, it sets `PRAGMA wal_autocheckpoint` to this
 number of pages. An application is unlikely to choose the same number, so mqlite can recognize its
@@ -112,8 +113,9 @@ class _InTransactionWalLimiter:
         other_connection_committed = self._previous_data_version not in (None, data_version)
         if other_connection_committed:
             self._has_other_writers_until = now + _ASSUME_OTHER_WRITERS_S
-            _run_pragma(connection, "wal_autocheckpoint = 0")
+            _run_pragma(connection, "wal_autocheckpoint = 0")  # turns automatic checkpoints off
         self._previous_data_version = data_version
+
         if now < self._has_other_writers_until:
             # Automatic checkpoints are unsafe, so use a background thread.
             watch_wal_size(app_connection.database_path)
@@ -143,21 +145,22 @@ def watch_wal_size(database: Path) -> None:
 def checkpoint_large_wals(*, in_background: bool = False) -> None:
     """Checkpoints the watched WALs that have grown too large.
 
-    Call this between transactions, so that the next transaction can overwrite the WAL from its
-    start. If the calling thread is inside a transaction, or must not wait for the disk, pass
-    `in_background=True`. Another thread then runs the checkpoints.
+    Call this between transactions, so that the next transaction can reset the WAL. If the calling
+    thread is inside a transaction, or must not wait for the disk, pass `in_background=True`.
     """
     now = monotonic()
     for wal in _watched_wals.copy().values():
-        if now >= wal.next_size_check_at:
-            wal.next_size_check_at = now + _SIZE_CHECK_INTERVAL_S
-            if wal_has_reached(wal_path_of(wal.database), _LARGE_WAL_BYTES):
-                # `checkpoint` shortens this pause if it makes progress.
-                wal.next_size_check_at = now + _PAUSE_AFTER_NO_PROGRESS_S
-                if in_background:
-                    ThreadCall(wal.checkpoint).start()
-                else:
-                    wal.checkpoint()
+        if now < wal.next_size_check_at:
+            continue
+        wal.next_size_check_at = now + _SIZE_CHECK_INTERVAL_S
+        if not wal_has_reached(wal_path_of(wal.database), _LARGE_WAL_BYTES):
+            continue
+        # Assume that the checkpoint will copy nothing. If it does better, it shortens this pause.
+        wal.next_size_check_at = now + _PAUSE_AFTER_NO_PROGRESS_S
+        if in_background:
+            ThreadCall(wal.checkpoint).start()
+        else:
+            wal.checkpoint()
 
 
 class _WatchedWal:
@@ -181,13 +184,13 @@ class _WatchedWal:
         with (
             delay_forks(),
             suppress(sqlite3.Error),
-            # To prevent the WAL-reset bug, `guard_connection` keeps a transaction open while
-            # `checkpoint_connection` runs a checkpoint.
+            # `guard_connection` keeps a transaction open during each checkpoint. No writer can then
+            # reset the WAL while pages are being copied, which avoids the WAL-reset bug.
             closing(open_extra_writer(location)) as guard_connection,
             closing(open_extra_writer(location)) as checkpoint_connection,
         ):
-            copied_frames, is_outpaced = _checkpoint_twice(guard_connection, checkpoint_connection)
-            if is_outpaced and wal_has_reached(wal_path_of(self.database), _BLOCK_WRITERS_AT_BYTES):
+            copied_frames, fell_behind = _checkpoint_twice(guard_connection, checkpoint_connection)
+            if fell_behind and wal_has_reached(wal_path_of(self.database), _BLOCK_WRITERS_AT_BYTES):
                 _checkpoint_with_write_lock(guard_connection, checkpoint_connection)
             made_progress = copied_frames != self._previous_copied_frames
             if made_progress:
@@ -201,9 +204,10 @@ def _checkpoint_twice(
     """Runs two checkpoints without blocking writers. The first does most of the copying, and the
     second shows whether the WAL grew meanwhile.
 
-    Returns the number of copied frames, and whether the writers are outpacing the checkpoints.
+    Returns the number of copied frames, and whether the checkpoints fell behind the writers.
     """
-    # Each call returns (frames in the WAL, copied frames), or (-1, -1) during another checkpoint.
+    # Each call returns (frames in the WAL, copied frames). Both are -1 if the call did nothing,
+    # because another connection was running a checkpoint.
     frames_before, _ = checkpoint_without_write_lock(guard_connection, checkpoint_connection)
     frames_after, copied_frames = checkpoint_without_write_lock(
         guard_connection, checkpoint_connection
