@@ -200,3 +200,17 @@ def test_a_step_after_a_failure_handler_waits_for_the_step_before_it(mq: MQ) -> 
         [message] = mq.receive("steps", max_messages=3)
         assert message.job_id == expected
         message.complete()
+
+
+@pytest.mark.slow
+@pytest.mark.without("libsql", "each level takes several round trips")
+def test_a_long_sequence_of_unneeded_failure_handlers_is_canceled(world: World, mq: MQ) -> None:
+    mq.create_queue("steps")
+    mq.enqueue("steps", id="0")
+    handlers = [mqlite.job("steps", id=str(index + 1), after=str(index)) for index in range(250)]
+    mq.enqueue_batch([msgspec.structs.replace(each, if_failed=True) for each in handlers])
+    mq.receive("steps")[0].complete()
+    for _ in range(20):  # Each transaction cancels a limited number of levels.
+        world.maintain()
+    assert [mq.get_job(id_).state for id_ in ("0", "250")] == ["completed", "canceled"]
+    assert mq.stats("steps").total == 0

@@ -46,8 +46,9 @@ from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 _MAX_LEVELS_CANCELED_SINGLY: Final = 16
 """Dependents are canceled one level at a time: first a job's dependents, then theirs, and so on.
 After this many levels, all deeper dependents are canceled together."""
-_MAX_CHILD_DEPTH: Final = 16
-"""How many generations of child jobs one transaction cancels. A follow-up cancels the rest."""
+_MAX_RECURSION_DEPTH: Final = 16
+"""Canceling a child or a failure handler calls `end_jobs_and_update_dependents` recursively. The
+`depth` parameters count those calls. At this depth, a follow-up takes over the remaining work."""
 
 CanceledMessagesByQueue = dict[int, list[MessageRef]]
 """The messages of canceled dependents and children, by queue id. The functions here do not delete
@@ -65,19 +66,19 @@ def end_jobs_and_update_dependents(
     """Ends the given jobs, and unblocks or cancels their dependents.
 
     Jobs that have already ended are skipped. The two mappings hold each job's last attempt and its
-    return value. `depth` is 1 for the children of a canceled job, 2 for its grandchildren, etc.
+    return value.
     """
     ended = yield from job_ending.mark_ended(seqs, ending, error, report_by_seq, result_by_seq)
 
     predecessor_ids = [job.job_id for job in ended if job.has_dependents]
     canceled: CanceledMessagesByQueue = {}
-    if predecessor_ids and (yield IN_APP_TRANSACTION):
+    if predecessor_ids and (depth == _MAX_RECURSION_DEPTH or (yield IN_APP_TRANSACTION)):
         yield from follow_ups.record(follow_ups.UPDATE_DEPENDENTS, predecessor_ids)
     elif ending == "completed":
-        canceled = yield from _count_down_dependents(predecessor_ids, ALL_DEPENDENTS)
+        canceled = yield from _count_down_dependents(predecessor_ids, ALL_DEPENDENTS, depth)
     else:
         errors = {job_id: _dependent_error(ending, job_id) for job_id in predecessor_ids}
-        canceled = yield from _cancel_dependents(errors)
+        canceled = yield from _cancel_dependents(errors, depth)
 
     # Cancel unfinished children. Only a job that has paused, to wait for them, can have any.
     if ending == "canceled" and (parent_ids := [job.job_id for job in ended if job.has_paused]):
@@ -102,7 +103,7 @@ def cancel_children(
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels the children of these jobs, then the grandchildren, and so on. A job in `job_ids`
     that has not been canceled is ignored."""
-    if depth == _MAX_CHILD_DEPTH or (yield IN_APP_TRANSACTION):
+    if depth == _MAX_RECURSION_DEPTH or (yield IN_APP_TRANSACTION):
         # The `CHECK_WAITS` follow-up calls this function again after the commit.
         yield from follow_ups.record(follow_ups.CHECK_WAITS, job_ids)
         return {}
@@ -197,7 +198,7 @@ def _cancel_waiting_jobs(
 
 
 def cancel_unneeded_failure_handlers(
-    handler_seqs: Sequence[int],
+    handler_seqs: Sequence[int], depth: int = 0
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels each of these failure handlers that has no failed predecessor. All their predecessors
     must have ended."""
@@ -207,7 +208,9 @@ def cancel_unneeded_failure_handlers(
     if not (seqs := [seq for (seq,) in rows]):
         return {}
     messages = yield from job_dependents.lock_messages(seqs)
-    canceled = yield from end_jobs_and_update_dependents(seqs, "canceled", HANDLER_NOT_NEEDED_ERROR)
+    canceled = yield from end_jobs_and_update_dependents(
+        seqs, "canceled", HANDLER_NOT_NEEDED_ERROR, depth=depth + 1
+    )
     for queue_id, ref in messages.values():
         canceled.setdefault(queue_id, []).append(ref)
     return canceled
@@ -220,7 +223,7 @@ def _dependent_error(ending: str, predecessor_id: str) -> str:
 
 
 def _cancel_dependents(
-    error_by_predecessor_id: Mapping[str, str],
+    error_by_predecessor_id: Mapping[str, str], depth: int = 0
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Cancels all direct and indirect dependents of jobs that have just failed or were canceled.
 
@@ -250,7 +253,7 @@ def _cancel_dependents(
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
             )
-    canceled_handlers = yield from _count_down_dependents(ended_ids, FAILURE_HANDLERS)
+    canceled_handlers = yield from _count_down_dependents(ended_ids, FAILURE_HANDLERS, depth)
     return _merge_into(canceled, canceled_handlers)
 
 
@@ -262,7 +265,7 @@ def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[st
 
 
 def _count_down_dependents(
-    ended_ids: Sequence[str], kinds: IfFailedRange
+    ended_ids: Sequence[str], kinds: IfFailedRange, depth: int
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Subtracts these ended jobs from each dependent's count of unfinished predecessors, and
     unblocks a dependent whose count reaches 0. `kinds` is `ALL_DEPENDENTS`, or `FAILURE_HANDLERS`
@@ -271,11 +274,11 @@ def _count_down_dependents(
     updated_rows = yield from job_dependents.subtract_from_waiting_for(
         {dependent.ref.seq: len(dependent.predecessor_ids) for dependent in dependents}
     )
-    return (yield from _unblock_if_done_waiting(updated_rows))
+    return (yield from _unblock_if_done_waiting(updated_rows, depth))
 
 
 def _unblock_if_done_waiting(
-    updated_rows: Sequence[Row],
+    updated_rows: Sequence[Row], depth: int = 0
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Unblocks each job whose number of unfinished predecessors (`waiting_for`) has reached 0. A
     failure handler is canceled instead if none of its predecessors has failed.
@@ -289,7 +292,7 @@ def _unblock_if_done_waiting(
             phase_by_seq[seq] = phase
             if is_failure_handler:
                 handler_seqs.append(seq)
-    canceled = yield from cancel_unneeded_failure_handlers(handler_seqs)
+    canceled = yield from cancel_unneeded_failure_handlers(handler_seqs, depth)
     for refs in canceled.values():
         for ref in refs:
             phase_by_seq.pop(ref.seq, None)  # do not unblock a job that was just canceled
