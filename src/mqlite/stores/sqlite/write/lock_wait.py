@@ -98,7 +98,7 @@ class LockWait:
         """Sleeps between two attempts. After a long wait, it also requests priority."""
         now_ms = _epoch_ms()
         self._waiting_since_ms = self._waiting_since_ms or now_ms
-        waited_ms = now_ms - self._waiting_since_ms
+        waited_ms = max(now_ms - self._waiting_since_ms, 0)  # the clock may have been set back
         # Lengthen the pause gradually. Otherwise many polling writers would take CPU time away from
         # the process that holds the lock.
         backoff_s = waited_ms / (1000 * _BACKOFF_DIVISOR)
