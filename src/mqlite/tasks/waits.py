@@ -14,8 +14,8 @@ record that an earlier run stored for the wait, or None. A record is a `JobStep`
 kind and a name. `run.records` caches the job's records.
 
 A timeout or a failed child is stored in the record too, so every later run raises the same error.
-`run.errors.raise_and_remember` raises it, and notes its record. If the task does not catch the
-error, the worker sets that record's `fatal` flag. A manual retry of the job restarts such a wait.
+Such errors are raised through `run.errors.raise_and_remember`. If one of them fails the job, the
+worker then knows which wait was the cause, and a manual retry of the job can restart that wait.
 
 The functions are generators that yield database requests, so sync and async tasks can share them.
 """
@@ -69,13 +69,27 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     if wait_record is not None and run.timeouts_raised[name] < _stored_timeout_count(wait_record):
         _raise_timeout(run, name, wait_record)  # replays an earlier run's timeout
 
-    # A stored deadline must be compared with the database's time, which only a refresh returns.
-    may_have_stored_deadline = wait_record is not None
-    signal = yield from _find_signal_or_park(
-        run, name, timeout_ms, refresh=cache_may_be_stale or may_have_stored_deadline
-    )
+    signal = yield from run.records.find("signal", name)
     if signal is not None:
         return signal
+
+    has_timed_out = timeout_ms == 0  # the task has asked not to wait at all
+    has_waited_before = wait_record is not None
+    if cache_may_be_stale or has_waited_before:
+        # Ask the database for the latest records, and for its time.
+        now_ms = yield from run.records.refresh(name)
+        wait_record = yield from run.records.find("wait", name)
+        signal = yield from run.records.find("signal", name)
+        if signal is not None:
+            return signal
+        if wait_record and _is_in_progress(wait_record):
+            # An earlier run began this wait, so the deadline that it stored applies.
+            has_timed_out = _is_past_deadline(wait_record, now_ms)
+
+    if not has_timed_out:
+        after_ms = _NO_DEADLINE if timeout_ms is None else timeout_ms
+        request = Park(**run.lease_fields, kind="wait", name=name, after_ms=after_ms)
+        run.park(request, waiting_for=f"signal {name!r}")
 
     # This timeout is new. Store it, so that later runs replay it.
     timeout_count = run.timeouts_raised[name] + 1
@@ -98,47 +112,38 @@ def _stored_timeout_count(wait_record: JobStep) -> int:
     return 1 if wait_record.state == "timed_out" else 0
 
 
-def _find_signal_or_park(
-    run: JobRun, name: str, timeout_ms: int | None, *, refresh: bool
-) -> RequestGenerator[JobStep | None]:
-    """Returns the signal's record, returns None if the wait has timed out, or parks the job.
+def _is_in_progress(wait_record: JobStep) -> bool:
+    """Whether a wait that has got no signal is still going on. The state "timed_out" is not set
+    at the deadline, but only when `wait_signal` stores the timeout."""
+    return wait_record.state != "timed_out"
 
-    With `refresh`, a signal that is not in the run's cache is looked up in the database. If an
-    earlier run began this wait, the deadline that it stored then applies instead of `timeout_ms`.
-    """
-    has_timed_out = timeout_ms == 0  # a new wait times out only if the task asked not to wait
-    signal = yield from run.records.find("signal", name)
-    if signal is None and refresh:
-        now_ms = yield from run.records.refresh(name)
-        wait_record = yield from run.records.find("wait", name)
-        signal = yield from run.records.find("signal", name)
-        # Use the stored deadline, unless it belongs to a previous wait for this name. The state
-        # "timed_out" shows that: it is set when TimeoutError is raised, not at the deadline.
-        if wait_record and wait_record.state != "timed_out":
-            has_deadline = wait_record.due_at_ms > _NO_DEADLINE
-            has_timed_out = has_deadline and wait_record.due_at_ms <= now_ms
-    if signal is None and not has_timed_out:
-        after_ms = _NO_DEADLINE if timeout_ms is None else timeout_ms
-        request = Park(**run.lease_fields, kind="wait", name=name, after_ms=after_ms)
-        run.park(request, waiting_for=f"signal {name!r}")
-    return signal
+
+def _is_past_deadline(wait_record: JobStep, now_ms: int) -> bool:
+    has_deadline = wait_record.due_at_ms > _NO_DEADLINE
+    return has_deadline and wait_record.due_at_ms <= now_ms
 
 
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
     """Returns the signal's value as a `value_type`. Raises InvalidArgument if it does not fit."""
-    # A signal's value normally never changes. But `fatal` means that an earlier run failed because
-    # it could not decode the value. While that flag is set, the sender may replace the value.
-    if signal.fatal:
-        # Later runs must see the same value as this run, so make the value final again. Saving a
-        # signal's record does that: it resets `fatal`, and ignores `value`.
-        yield run.build_save_request("signal", signal.name, value=None)
-        # The sender may have replaced the value just before the save, so read the record again.
-        yield from run.records.refresh(signal.name)
-        signal = (yield from run.records.find("signal", signal.name)) or signal
+    if signal.fatal:  # an earlier run failed because it could not decode the value
+        signal = yield from _freeze_signal_value(run, signal)
     try:
         return decode_stored_value(signal.value, value_type, f"signal {signal.name!r}")
     except InvalidArgument as error:
         run.errors.raise_and_remember(error, signal)
+
+
+def _freeze_signal_value(run: JobRun, signal: JobStep) -> RequestGenerator[JobStep]:
+    """Stops the sender from replacing a signal's value, and returns the signal's latest record.
+
+    Every run must see the same value, so a value normally cannot change. But if a bad value has
+    failed the job, the signal's `fatal` flag is set, which allows the sender to correct it.
+    """
+    # For a signal, this request only clears `fatal`. It ignores `value`.
+    yield run.build_save_request("signal", signal.name, value=None)
+    # The sender may have replaced the value just before that, so read the record again.
+    yield from run.records.refresh(signal.name)
+    return (yield from run.records.find("signal", signal.name)) or signal
 
 
 def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[list[Job]]:
@@ -147,33 +152,42 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
     The first run enqueues the children and parks the job. Raises JobFailed if a child failed or was
     canceled.
     """
-    # `enqueue_batch` is used only to validate the calls and turn them into a flat list of jobs.
-    # The request that it builds is never sent.
-    new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
-    if len(new_jobs) > MAX_JOBS_PER_ENQUEUE:
-        raise MessageTooLarge(
-            f"gather {name!r} has {len(new_jobs)} children, the limit is {MAX_JOBS_PER_ENQUEUE};"
-            " split them over several calls"
-        )
+    new_jobs = _validate_children(name, calls)
     record = yield from run.begin("gather", name)
     if record is None:
         if not new_jobs:
             return []
         request = Gather(**run.lease_fields, name=name, jobs=new_jobs)
         run.park(request, waiting_for=f"children {name!r}")
+
     # `run.park` always raises. So at this point, an earlier run has enqueued the children.
-    if record.state != "failed":
-        children = yield from list_children(run.job_id, name)
-        if not all(child.finished for child in children):
-            run.park(Gather(**run.lease_fields, name=name), waiting_for=f"children {name!r}")
-        unsuccessful_child = _find_unsuccessful_child(children)
-        if unsuccessful_child is None:
-            return children
-        record = yield from _store_failure(
-            run, "gather", name, msgspec.to_builtins(unsuccessful_child)
+    if record.state == "failed":
+        _raise_child_failure(run, record)  # the same error as in the earlier run
+    children = yield from list_children(run.job_id, name)
+    if not all(child.finished for child in children):
+        run.park(Gather(**run.lease_fields, name=name), waiting_for=f"children {name!r}")
+    unsuccessful_child = _find_unsuccessful_child(children)
+    if unsuccessful_child is None:
+        return children
+    record = yield from _store_failure(run, "gather", name, msgspec.to_builtins(unsuccessful_child))
+    _raise_child_failure(run, record)
+
+
+def _validate_children(name: str, calls: Iterable[OutJob]) -> list[OutJob]:
+    """Validates the calls of the gather `name`, and returns them as a flat list of jobs."""
+    # Building an enqueue request does both. The request is never sent.
+    new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+    if len(new_jobs) > MAX_JOBS_PER_ENQUEUE:
+        raise MessageTooLarge(
+            f"gather {name!r} has {len(new_jobs)} children, the limit is {MAX_JOBS_PER_ENQUEUE};"
+            " split them over several calls"
         )
-    # The gather has failed, in this run or an earlier one. Its record holds the child to report.
-    run.errors.raise_and_remember(JobFailed(msgspec.convert(record.value, Job)), record)
+    return new_jobs
+
+
+def _raise_child_failure(run: JobRun, gather_record: JobStep) -> NoReturn:
+    unsuccessful_child = msgspec.convert(gather_record.value, Job)
+    run.errors.raise_and_remember(JobFailed(unsuccessful_child), gather_record)
 
 
 def _find_unsuccessful_child(children: list[Job]) -> Job | None:

@@ -119,7 +119,7 @@ def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
     """Returns the ids of the unfinished child jobs for which this job waits."""
     if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
         return []
-    # A job starts children in a named step, `gather`. Find the step at which the job is waiting.
+    # A job's children are stored under the name of the step (the `gather` call) that started them.
     waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
     if not waiting_step:
         return []
@@ -195,7 +195,8 @@ class InlineConnection(AppConnection):
     def list_enqueued_arguments(self, task: Task[..., Any, Any]) -> list[dict[str, Any]]:
         """Returns the arguments of the task's jobs, both those that have run and those still in a
         queue."""
-        self._enqueue_or_warn_of_uncommitted_jobs()
+        self._enqueue_held_jobs_early()
+        self._warn_of_held_jobs()
         messages_by_seq = self._started_messages | self._peek_queued_messages(task.name)
         oldest_first = [messages_by_seq[seq_number] for seq_number in sorted(messages_by_seq)]
         return [
@@ -288,8 +289,8 @@ class InlineConnection(AppConnection):
             raise JobFailed(self.embedded.get_job(self._last_job_id))
 
     def _must_start_async_hooks(self) -> bool:
-        """Returns whether the start hooks still have to run, inside an event loop. If all hooks are
-        sync, `use_inline_connection` runs them instead."""
+        """Returns whether the app's start and stop hooks need an event loop, and have not been
+        started yet. (If they need no loop, `use_inline_connection` has started them.)"""
         return (
             self._run_lifecycle_hooks
             and self._app._hooks.needs_event_loop
@@ -313,17 +314,22 @@ class InlineConnection(AppConnection):
         finally:
             _inside_async_hooks.reset(token)
 
-    def _enqueue_or_warn_of_uncommitted_jobs(self) -> None:
-        """Enqueues some held jobs without waiting for a commit: those of a plain SQLAlchemy
-        connection, and those of a fixture that rolls back after the test. The jobs of an ordinary
-        session stay held, and cause a warning."""
+    def _enqueue_held_jobs_early(self) -> None:
+        """Enqueues the held jobs that the test expects to see without a commit.
+
+        A test that uses a plain SQLAlchemy connection, or a fixture that rolls back afterwards, can
+        read its uncommitted rows. It expects the same of its jobs. The jobs of an ordinary session
+        stay held.
+        """
         self.held_jobs.send_calls_early()
+
+    def _warn_of_held_jobs(self) -> None:
         if held_ids := self.held_jobs.held_job_ids():
             log.warning("%d jobs are not enqueued until their session commits", len(held_ids))
 
     def _begin_wait(self, job_id: str, timeout: Duration | None) -> int:
         """Returns the wait's deadline. Raises NotFound if the job is not committed yet."""
-        self.held_jobs.send_calls_early()  # as in `_enqueue_or_warn_of_uncommitted_jobs`
+        self._enqueue_held_jobs_early()
         if job_id in self.held_jobs.held_job_ids():
             raise NotFound(f"job {job_id} does not exist until its session commits")
         return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
@@ -341,27 +347,31 @@ class InlineConnection(AppConnection):
         if not due_times or min(due_times) > deadline:
             return False
         clock.set(max(min(due_times), now))
-        mq.maintain()
+        mq.maintain()  # makes the jobs that are now due ready to run
         return True
 
     def _make_runners(self) -> list[InlineRunner]:
-        mq, workers = self.embedded, self._app._build_workers()
+        """Creates a runner for each of the app's queues."""
+        mq = self.embedded
+        workers = self._app._build_workers()  # a registry with a handler for each queue
         # The test may have declared more tasks, and so more queues, since it opened the app.
         self.run(create_missing_queues(self._app.queues))
-        self._enqueue_or_warn_of_uncommitted_jobs()
+        self._enqueue_held_jobs_early()
+        self._warn_of_held_jobs()
         # This module runs the app's start and stop hooks itself. The workers therefore get only the
         # `around_job` hooks, which wrap each job.
         workers.hooks = Hooks()
-        workers.hooks.around = [self._record_job, *self._app._hooks.around]
+        workers.hooks.around = [self._around_job, *self._app._hooks.around]
         if self._raise_errors:
-            # Without queue names, `limit` only overrides an option of every queue's handler.
+            # Set `on_error` for every queue. (Given no queue names, `limit` only sets options.)
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))
         handlers = workers.prepare() if self._app.queues else []
         return [InlineRunner(mq, handler, AsyncEmbedded(mq.opened)) for handler in handlers]
 
     @contextmanager
-    def _record_job(self, message: Any) -> Iterator[None]:
-        """An `around_job` hook that records the message for `list_enqueued_arguments`."""
+    def _around_job(self, message: Any) -> Iterator[None]:
+        """Wraps each task call. Records its message for `list_enqueued_arguments`, and its job id
+        for `_raising_failures`."""
         self._started_messages[message.seq_number] = _TaskMessage(
             message.subject,
             message.body,

@@ -14,9 +14,9 @@ A claim chooses its batch in three steps:
    the message became due), and then to the lowest `seq` (the sequence number).
 2. End the batch with the candidate that reaches the byte limit. With a limit of 100 bytes and sizes
    of 60, 60 and 60, the batch has two messages.
-3. Take nothing if any candidate has `standby = 1`. Jobs in different queues can share a limit, such
-   as "one at a time". The flag means that it is still undecided which of them runs next. The caller
-   must decide that, and then claim again.
+3. Take nothing if any candidate is on *standby*. Such a message is a job that shares a limit, such
+   as "one at a time", with jobs in other queues, and has not been chosen to run yet. The caller
+   must first choose among those jobs, and then claim again.
 
 Statements are in SQLite's dialect. `postgres=` gives a separate version for PostgreSQL, where
 concurrent claims must skip each other's rows. Fragments of those versions are named `_PG_...`.
@@ -29,14 +29,10 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages.restoring import DELETED_MESSAGE_COLUMNS
-from mqlite.engine.sizes import (
-    MESSAGE_SIZE_SQL,
-)
+from mqlite.engine.sizes import MESSAGE_SIZE_SQL
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    Row,
-)
+from mqlite.engine.steps import Row
 from mqlite.types.messages import MessageData
 
 # The columns that a claim returns, and their positions in a row.
@@ -50,8 +46,8 @@ MORE_READY_INDEX: Final = -1
 """The position of the column that says whether more messages are ready. `LEASE_ONE`, `LEASE_BATCH`
 and `DELETE_BATCH` return this column.
 
-More messages are ready only if the column is true in every row of the batch. SQLite takes the
-messages one by one, so in an early row, the rest of the batch still counts as ready.
+The caller must check that the column is true in every row. SQLite computes it as it takes each
+message, so in the first rows it may be true only because the rest of the batch is not taken yet.
 """
 
 
@@ -87,16 +83,14 @@ SQL can refer to the message's row as `this`."""
 
 _BATCH_TEMPLATE: Final = f"""(
     SELECT seq, size FROM (
-        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
-               max(standby) OVER () AS obstructed
-          FROM ({_CANDIDATES_TEMPLATE}) AS ready
-        ) AS summed
-     WHERE before < ? AND obstructed = 0) AS fit
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before,
+               max(standby) OVER () AS any_on_standby
+          FROM ({_CANDIDATES_TEMPLATE}) AS candidates
+        ) AS with_totals
+     WHERE bytes_before < ? AND any_on_standby = 0) AS batch
 """
-"""A subquery that keeps the candidates that fit into the batch. It computes two columns for that:
-
-- `before` is the total size of the earlier candidates. It must be under the byte limit (step 2).
-- `obstructed` is 1 in every row if any candidate has `standby = 1` (step 3).
+"""A subquery that applies steps 2 and 3 to the candidates. `bytes_before` is the total size of the
+candidates that come before a row.
 
 Parameters: the queue id, the current time, the message limit and the byte limit.
 """
@@ -104,48 +98,46 @@ _BATCH: Final = _BATCH_TEMPLATE.format(size=MESSAGE_SIZE_SQL)
 
 # Choosing a batch on PostgreSQL. The fragments below go into statements with this outline:
 #
-#   WITH next AS (lock the candidates, skipping rows that other transactions have locked),
-#        fit AS (the candidates that form the batch)
-#   UPDATE or DELETE the messages in `fit`
+#   WITH candidates AS (lock the candidates, skipping rows that other transactions have locked),
+#        batch AS (the candidates that form the batch)
+#   UPDATE or DELETE the messages in `batch`
 
-_PG_READY_IN_ORDER: Final = """
-    queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
-    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
+_PG_READY_IN_ORDER_TEMPLATE: Final = """
+    queue_id = {queue_id} AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > {now})
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = {queue_id} AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
-         WHERE s.queue_id = $3 AND t.paused = 1)
+         WHERE s.queue_id = {queue_id} AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Like `_READY_IN_ORDER`. The queue id is `$3` and the current time is `$4`, because the statements
-that lease use `$1` and `$2` for the deadline and the token.
+"""Like `_READY_IN_ORDER`, but matches nothing if the queue is deleted or paused, or its topic is
+paused. The caller checks that too, but in cached settings, which can miss a change by another
+process."""
+_PG_READY_TO_LEASE: Final = _PG_READY_IN_ORDER_TEMPLATE.format(queue_id="$3", now="$4")
+_PG_READY_TO_DELETE: Final = _PG_READY_IN_ORDER_TEMPLATE.format(queue_id="$1", now="$2")
 
-The two subqueries make it match nothing if the queue is deleted or paused, or its topic is paused.
-The caller checks that too, but in cached settings, which can miss a change by another process.
+_PG_BATCH_TABLE: Final = """
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < {byte_limit} AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
 """
+"""Applies steps 2 and 3 to `candidates`, and selects the sequence numbers of the batch."""
 
-_PG_FIT_TABLE: Final = """
-    fit AS MATERIALIZED (
-        SELECT place FROM (
-            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
-              FROM next) AS summed
-         WHERE before < {byte_limit} AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
-"""
-"""Applies steps 2 and 3 to the candidates in `next`, as `_BATCH_TEMPLATE` does. The result, `fit`,
-has the sequence numbers of the batch, in a column named `place`."""
-
-_PG_IN_FIT_TABLE: Final = "seq = ANY (ARRAY(SELECT place FROM fit))"
-"""Whether a message is in `fit`. This uses an array instead of a join. The query planner cannot
-know how few rows `fit` has, so for a join it might scan all messages."""
+_PG_IS_IN_BATCH: Final = "seq = ANY (ARRAY(SELECT batch_seq FROM batch))"
+"""Whether a message is in `batch`. This uses an array instead of a join. The query planner cannot
+know how few rows `batch` has, so for a join it might scan all messages."""
 
 _PG_MORE_READY: Final = """
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = {queue_id} AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT {message_limit} + 1) AS ready)
-    > (SELECT count(*) FROM fit)
+    > (SELECT count(*) FROM batch)
 """
 """Like `_MORE_READY`. On PostgreSQL, a subquery does not see its own statement's changes, so the
-batch still looks ready. More messages are therefore ready if the count exceeds the size of `fit`.
-The ORDER BY is there only to make the query planner use the index."""
+batch still looks ready. This therefore checks whether more messages look ready than the batch
+has. The ORDER BY is there only to make the query planner use the index."""
 
 # Leasing messages.
 
@@ -157,11 +149,11 @@ LEASE_ONE: Final = Sql.write(
     RETURNING {_LEASED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
-    WITH fit AS MATERIALIZED (
-        SELECT seq AS place FROM mqlite_messages WHERE {_PG_READY_IN_ORDER} LIMIT 1 FOR UPDATE SKIP LOCKED)
+    WITH batch AS MATERIALIZED (
+        SELECT seq AS batch_seq FROM mqlite_messages WHERE {_PG_READY_TO_LEASE} LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE {_PG_IN_FIT_TABLE} AND standby = 0
+     WHERE {_PG_IS_IN_BATCH} AND standby = 0
     RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue_id="$3", message_limit="1")}
     """,
     only_changes_leases=True,
@@ -191,14 +183,14 @@ LEASE_BATCH: Final = Sql.write(
     RETURNING {_LEASED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
-    WITH next AS MATERIALIZED (
+    WITH candidates AS MATERIALIZED (
         SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, standby FROM mqlite_messages
-         WHERE {_PG_READY_IN_ORDER} LIMIT $5 FOR UPDATE SKIP LOCKED),
-    {_PG_FIT_TABLE.format(byte_limit="$6")}
+         WHERE {_PG_READY_TO_LEASE} LIMIT $5 FOR UPDATE SKIP LOCKED),
+    {_PG_BATCH_TABLE.format(byte_limit="$6")}
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & {_LAST_8_HEX_DIGITS}), 8, '0'),
            delivery_count = delivery_count + 1
-     WHERE {_PG_IN_FIT_TABLE}
+     WHERE {_PG_IS_IN_BATCH}
     RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue_id="$3", message_limit="$5")}
     """,
     only_changes_leases=True,
@@ -221,21 +213,19 @@ numbers."""
 _SIZE_THAT_ENDS_BATCH: Final = 2**40
 _SIZE_FOR_DELETE: Final = f"""
     CASE WHEN line IS NOT NULL AND (
-            SELECT next.seq FROM mqlite_messages AS next
-             WHERE next.queue_id = this.queue_id AND next.line = this.line AND next.seq > this.seq
-             ORDER BY next.seq LIMIT 1) IS NOT NULL
+            SELECT later.seq FROM mqlite_messages AS later
+             WHERE later.queue_id = this.queue_id AND later.line = this.line AND later.seq > this.seq
+             ORDER BY later.seq LIMIT 1) IS NOT NULL
          THEN {_SIZE_THAT_ENDS_BATCH} ELSE {MESSAGE_SIZE_SQL} END
 """
-"""SQL for the size of the message `this`, but with a huge value if its FIFO group (the column
-`line`) has a later message. The huge size reaches the byte limit, so the batch ends with `this`.
+"""SQL for the size of the message `this`, adjusted so that a delete keeps the messages in order.
 
-That keeps the messages in order. Suppose that a queue holds A1, A2 and B1, where A1 and A2 form a
-group. A2 is not ready, so the candidates are A1 and B1. But deleting A1 makes A2 ready, and A2
-should be delivered before B1. So the batch must end after A1.
+Suppose that a queue holds A1, A2 and B1, where A1 and A2 form a FIFO group (the column `line`). A2
+is not ready, so the candidates are A1 and B1. But deleting A1 makes A2 ready, and A2 should be
+delivered before B1. So the batch must end after A1.
+
+To end it there, a message counts as larger than any byte limit if its group has a later message.
 """
-
-_PG_READY_IN_ORDER_FOR_DELETE: Final = _PG_READY_IN_ORDER.replace("$3", "$1").replace("$4", "$2")
-"""Renumbers the queue id to `$1` and the time to `$2`: a delete has no deadline and no token."""
 
 DELETE_BATCH: Final = Sql.write(
     f"""
@@ -244,11 +234,11 @@ DELETE_BATCH: Final = Sql.write(
     RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
-    WITH next AS MATERIALIZED (
+    WITH candidates AS MATERIALIZED (
         SELECT seq, {_SIZE_FOR_DELETE} AS size, priority, sort_at, standby FROM mqlite_messages AS this
-         WHERE {_PG_READY_IN_ORDER_FOR_DELETE} LIMIT $3 FOR UPDATE SKIP LOCKED),
-    {_PG_FIT_TABLE.format(byte_limit="$4")}
-    DELETE FROM mqlite_messages WHERE {_PG_IN_FIT_TABLE}
+         WHERE {_PG_READY_TO_DELETE} LIMIT $3 FOR UPDATE SKIP LOCKED),
+    {_PG_BATCH_TABLE.format(byte_limit="$4")}
+    DELETE FROM mqlite_messages WHERE {_PG_IS_IN_BATCH}
     RETURNING {DELETED_MESSAGE_COLUMNS}, {MESSAGE_REF_COLUMNS}, {_PG_MORE_READY.format(queue_id="$1", message_limit="$3")}
     """,
 )
@@ -266,7 +256,7 @@ time, the message limit and the byte limit."""
 
 SELECT_OBSTACLES: Final = Sql.no_lock(f"""
     SELECT (SELECT max(standby) FROM (
-                SELECT standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?) AS ready),
+                SELECT standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)
 """)
 """Finds out why a claim took nothing. It selects two values:
@@ -281,5 +271,5 @@ Parameters: the queue id, the current time, the message limit, and the current t
 LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
     f"SELECT seq, standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?"
 )
-"""Locks the candidates' rows until the commit, so that the caller can resolve their `standby`
-flags. It leases nothing. Parameters: the queue id, the current time and the message limit."""
+"""Locks the candidates' rows until the commit, so that the caller can decide whether those on
+standby may run. Parameters: the queue id, the current time and the message limit."""

@@ -42,7 +42,6 @@ from mqlite.engine.steps import (
     ExecuteMany,
     FinalStatement,
     OperationSteps,
-    Row,
     Statement,
     operation,
 )
@@ -67,16 +66,16 @@ valid.
 DELETE_SIMPLE_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE seq IN (SELECT m.seq {_FROM_SIMPLE_LEASED})",
     postgres=f"""
-    WITH gone AS (
+    WITH deleted AS (
         DELETE FROM mqlite_messages
          WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))
            AND lock_token = (SELECT $1::text::jsonb) ->> seq::text AND queue_id = $2
            AND state || '' = 'locked' AND {lease_is_live_sql("$3")} AND {IS_SIMPLE_MESSAGE}
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
-    noted AS (
+    new_receipts AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, digest, $3 + {receipts.RECEIPT_LIFETIME_MS} FROM gone {receipts.ON_CONFLICT_EXTEND})
-    SELECT count(*) FROM gone
+        SELECT seq, digest, $3 + {receipts.RECEIPT_LIFETIME_MS} FROM deleted {receipts.ON_CONFLICT_EXTEND})
+    SELECT count(*) FROM deleted
     """,
 )
 """Completes simple messages by deleting their rows.
@@ -127,34 +126,14 @@ def complete_batch(
     # tokens here, because SQLite would cut a token off at the NUL when it reads the JSON.
     lost_leases = {(seq, token) for seq, token in leases if not token or "\0" in token}
     unique_leases = [lease for lease in dict.fromkeys(leases) if lease not in lost_leases]
-    # The fast paths neither keep copies of completed messages nor advance FIFO groups.
-    use_fast_paths = (
-        not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
-    )
     completed_by_general_path: list[Lease] = []
     for start in range(0, len(unique_leases), CHUNK_ROWS):
         chunk = unique_leases[start : start + CHUNK_ROWS]
-        completed_jobs: set[Lease] = set()
-        fast_path_count = 0
-        if use_fast_paths:
-            completed_jobs, fast_path_count = yield from _complete_by_fast_paths(
-                queue, chunk, job_return_values, reports, now
-            )
-        remaining_count = len(chunk) - fast_path_count
-        if remaining_count <= 0:
-            continue
-        # The DELETE reports how many simple messages it completed, but not which. So pass on every
-        # lease except those of the completed jobs. A message that is already deleted does no harm:
-        # the general path skips it, and its receipt keeps it from counting as lost.
-        leases_to_check = [lease for lease in chunk if lease not in completed_jobs]
-        completed = yield from _complete_by_general_path(
-            queue, leases_to_check, job_return_values, reports, now
-        )
+        completed, lost = yield from _complete_chunk(queue, chunk, job_return_values, reports, now)
         completed_by_general_path += completed
-        if len(completed) < remaining_count:
-            lost_leases |= yield from _find_lost_leases(queue, leases_to_check, completed, now)
+        lost_leases |= lost
 
-    # Only the general path still needs receipts. The fast paths have written their own.
+    # The fast paths have written their own receipts and metrics. Do that for the general path.
     if completed_by_general_path:
         yield CountMessageEvent("completed", queue.id, len(completed_by_general_path))
         receipt_rows = [
@@ -163,6 +142,35 @@ def complete_batch(
         ]
         yield FinalStatement(ExecuteMany(receipts.INSERT_RECEIPT, receipt_rows))
     return [SettleResult(lease[_SEQ], lease not in lost_leases) for lease in leases]
+
+
+def _complete_chunk(
+    queue: Queue,
+    leases: Sequence[Lease],
+    job_return_values: Mapping[Lease, bytes],
+    reports: Mapping[int, AttemptReport],
+    now: int,
+) -> OperationSteps[tuple[list[Lease], set[Lease]]]:
+    """Tries the fast paths, and then the general path if messages remain. Returns the leases that
+    the general path completed, and the leases that are lost."""
+    remaining_count = len(leases)
+    # The fast paths neither keep copies of completed messages nor advance FIFO groups.
+    if not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard":
+        completed_jobs, fast_path_count = yield from _complete_by_fast_paths(
+            queue, leases, job_return_values, reports, now
+        )
+        remaining_count -= fast_path_count
+        if remaining_count <= 0:
+            return [], set()
+        # The completed simple messages stay in the list, because their DELETE returns only a count.
+        # That is harmless: the general path will not find them, and they already have receipts.
+        leases = [lease for lease in leases if lease not in completed_jobs]
+
+    completed = yield from _complete_by_general_path(queue, leases, job_return_values, reports, now)
+    lost: set[Lease] = set()
+    if len(completed) < remaining_count:
+        lost = yield from _find_lost_leases(queue, leases, completed, now)
+    return completed, lost
 
 
 def _complete_by_fast_paths(
@@ -182,7 +190,8 @@ def _complete_by_fast_paths(
         queue, job_leases, job_return_values, reports, now
     )
     completed_count = len(completed_jobs)
-    if len(job_leases) < len(leases):
+    may_have_simple_messages = len(job_leases) < len(leases)
+    if may_have_simple_messages:
         # If the request lists one message with several tokens, the dict keeps only the last token.
         # The general path checks the other tokens.
         token_by_seq = dict(leases)
@@ -211,7 +220,9 @@ def _complete_by_general_path(
     for row in rows:
         token, ref = row[0], MessageRef(*row[1:])
         ref_by_stored_lease[ref.seq, token] = ref
+    # Keep the messages whose stored token matches the token in the request.
     refs = {lease: ref_by_stored_lease[lease] for lease in leases if lease in ref_by_stored_lease}
+
     values_and_refs = [
         (job_return_values[lease], ref)
         for lease, ref in refs.items()
@@ -257,15 +268,23 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
     rows = yield Statement(SELECT_LEASED, (json.dumps([*seqs]), queue.id, now))
     stored_leases = {(seq, token) for token, seq, *_ in rows}
     valid_leases = stored_leases.intersection(digest_by_lease)
-    stored_receipts: set[Row] = set()
+
+    released_earlier: set[Lease] = set()
     if len(valid_leases) < len(digest_by_lease):
+        # Some leases are not valid. If this request is a retry, they have receipts.
         stored_receipts = yield from receipts.load(seqs, now)
-        # A lease can be invalid because its job was canceled while running. Such a job keeps
+        released_earlier = {
+            lease
+            for lease, digest in digest_by_lease.items()
+            if (digest, lease[_SEQ]) in stored_receipts
+        }
+        # A lease is also invalid if its job was canceled while running. Such a job keeps
         # counting toward its concurrency limit, because the worker might still be running it. This
         # release shows that the worker has stopped, so free the job's slot in that limit.
         yield from job_limits.vacate_slots_on_hold(
             [seq for seq, token in digest_by_lease if is_worker_token(token)]
         )
+
     if valid_leases:
         yield from release(queue, [*valid_leases], now)
         receipt_rows = [
@@ -273,10 +292,5 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
             for lease in valid_leases
         ]
         yield FinalStatement(ExecuteMany(receipts.INSERT_RECEIPT, receipt_rows))
-    released_earlier = {
-        lease
-        for lease, digest in digest_by_lease.items()
-        if (digest, lease[_SEQ]) in stored_receipts
-    }
     succeeded = valid_leases | released_earlier
     return [SettleResult(seq, (seq, token) in succeeded) for seq, token in leases]

@@ -17,9 +17,6 @@ The worker keeps the settings and state of each queue in an object called a *lan
 
 Most handlers take one message, so their batches have one claim. A batch handler takes a list, and
 filling that list can take several requests. Until then, the list is a *partial batch*.
-
-A queue delivers a message only a limited number of times. A message on its *last delivery* should
-not wait for a handler: if the worker crashed meanwhile, the message would fail without running.
 """
 
 from __future__ import annotations
@@ -46,6 +43,8 @@ from mqlite.types.limits import MAX_RECEIVE_BATCH
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
+_IMMEDIATELY: Final = 0
+"""The due time that makes a timer run again without delay."""
 _POLL_HEAD_START_S: Final = 0.2
 """The time that a receive request gets to reach the broker, before a shutdown interrupts the
 request."""
@@ -83,16 +82,22 @@ class _PendingReceive:
 
         self.handlers_run_here = lane.group.executor.runs_in_dispatcher_process
         """Whether the handlers run in this process, and not in child processes."""
+        self.max_last_deliveries = self._choose_max_last_deliveries(idle_handlers)
 
-        # Accept only as many messages on their last delivery as can start immediately.
-        if batch_size:
+    def _choose_max_last_deliveries(self, idle_handlers: int) -> int:
+        """Returns how many of the received messages may be on their last delivery.
+
+        A queue delivers a message only a limited number of times. If the worker crashed while a
+        message on its last delivery waited for a handler, that message would fail without running.
+        So accept only as many of them as can start immediately.
+        """
+        if self.lane.settings.batch:
             # All the messages go to one call, for which a handler is already idle.
-            self.max_last_deliveries = self.max_messages
-        elif self.handlers_run_here:
+            return self.max_messages
+        if self.handlers_run_here:
             # At most one: the first handler could crash this process before the second starts.
-            self.max_last_deliveries = min(idle_handlers, 1)
-        else:
-            self.max_last_deliveries = idle_handlers
+            return min(idle_handlers, 1)
+        return idle_handlers
 
 
 class Claimer:
@@ -177,22 +182,24 @@ class Claimer:
         self._queue_hints.claim_handle.close()
 
     def _on_timer(self, now: int) -> int:
-        """Sends or retries one receive request. Returns when to run again; 0 means immediately."""
+        """Sends or retries one receive request. Returns when to run again."""
         if self._pending is None and (reservation := self._inflight.reserve_slots()):
             self._pending = _PendingReceive(reservation, now, remote=self._remote)
         pending = self._pending
         request_finished = False
         if pending is not None and (self._stopped or pending.retry_at <= now):
             request_finished = self._receive_and_start(pending)
+
         # The database notifies only one worker of each new message. If this worker was notified but
         # is too busy to receive the message, pass the notification on to another worker.
         self._queue_hints.forward_unused_wakeups()
+
         if self._pending is not None:  # the request has failed, and waits for its retry
-            return 0 if self._stopped else self._pending.retry_at
-        if self._stopped:
+            return _IMMEDIATELY if self._stopped else self._pending.retry_at
+        if self._stopped:  # return the messages of the partial batches to their queues
             self._start_or_release(self._inflight.take_partial_batches())
         if request_finished and self._inflight.has_ready_queues:
-            return 0
+            return _IMMEDIATELY
         # Sleep until a partial batch must start. A new message or a freed slot ends the sleep.
         return self._inflight.earliest_partial_batch_deadline()
 
@@ -277,22 +284,23 @@ class Claimer:
             self._in_outage = False
             lane.reporter.write_log(logging.WARNING, "receiving from %r again", lane.queue)
         self._queue_hints.on_queue_found(lane)
+        self._update_queue_readiness(pending, len(messages))
+        return messages
 
-        # Reserving the slots marked the queue as not ready. Decide whether to mark it as ready
-        # again, so that the next request does not wait for a notification.
-        #
+    def _update_queue_readiness(self, pending: _PendingReceive, received_count: int) -> None:
+        """Marks the queue as ready again if the next request should follow without waiting for a
+        notification. (Reserving the slots has marked it as not ready.)"""
         # A full response suggests that the queue has more messages. The exception is a request for
         # one message from a local database, which notifies a worker anyway if messages remain.
-        got_full_response = len(messages) == pending.max_messages
+        got_full_response = received_count == pending.max_messages
         more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
         # With `max_last_deliveries` at 0, the database stops when it reaches a message on its last
         # delivery. The response can then be empty although the queue is not.
         may_have_skipped_messages = pending.max_last_deliveries == 0
         if self._uses_long_polls or more_are_likely or may_have_skipped_messages:
-            self._inflight.mark_queues_ready([lane.queue])
+            self._inflight.mark_queues_ready([pending.lane.queue])
         else:
             self._queue_hints.on_queue_emptied()
-        return messages
 
     def _send_request(self, pending: _PendingReceive) -> list[Message]:
         """Sends the receive request. If an older broker rejects the newer fields, this method sends

@@ -9,8 +9,8 @@ A message passes through the dispatcher like this:
 3. The executor reports the outcome, such as "complete", to `Dispatcher.submit_outcomes`.
 4. The `Settler` *settles* the message, which means that it stores the outcome in the database.
 
-The dispatcher keeps a *lane* for each queue, which holds that queue's settings and counters. Each
-executor has its own set of lanes. The executor and its lanes together form a `LaneGroup`.
+A worker started with `--processes N` has N executors. A `LaneGroup` holds one executor, and a
+*lane* for each queue: the settings and counters with which that executor serves the queue.
 
 The dispatcher's work runs as timer callbacks on three threads, each of which has its own
 `TimerScheduler`:
@@ -84,7 +84,7 @@ class Dispatcher:
         self.error: BaseException | None = None
         """The first error that stopped the dispatcher."""
         self.groups = groups
-        """One group for each process that runs handlers."""
+        """One group for each executor."""
         self.lanes = lanes = groups[0].lanes
         """A lane for each queue, by name. All groups serve the same queues, so the first group's
         lanes suffice. A lane's `reporter` reports errors and counts outcomes."""
@@ -92,6 +92,7 @@ class Dispatcher:
         self._clock = clock = mq.clock
         self._left_messages_unsettled = False
         self._error_lock = new_lock()
+
         self.loop = loop = TimerScheduler(clock, self._on_dispatcher_error, wakeup_event)
         self.watchdog = TimerScheduler(clock, self._on_dispatcher_error)
         self._inflight = inflight = InFlight(
@@ -111,6 +112,7 @@ class Dispatcher:
             self._heartbeat_scheduler = TimerScheduler(clock, self._on_dispatcher_error)
         else:
             self._claim_scheduler = self._heartbeat_scheduler = loop
+
         self._queue_hints: QueueHints = (
             BrokerHints(mq, inflight, self.stop_with_error)
             if mq.remote
@@ -128,6 +130,7 @@ class Dispatcher:
             wait_for_queues=wait_for_queues,
         )
         inflight.on_receive_possible = self._claimer.timer.wake
+
         self._settler = Settler(mq, inflight, loop, self.stop_with_error)
         self._skipped_runs = SkippedRunLogger(mq, inflight.held_claims, self._heartbeat_scheduler)
         """Logs a warning when a periodic job skips a run because this worker is still busy with the
@@ -265,7 +268,7 @@ class Dispatcher:
             if claim.try_begin_settlement():
                 self._heartbeats.record_attempt(batch, claim)
                 to_settle.append(claim)
-            else:
+            else:  # the lease is lost, or the handler has settled the message or is doing so
                 self.submit_outcomes(batch, [(claim, COMPLETE)])
         self._settler.schedule_settlement(to_settle)
 
@@ -273,8 +276,7 @@ class Dispatcher:
         """Passes each message to the settler, together with its handler's outcome.
 
         If the handler has settled a message itself, as with `message.complete()`, the outcome given
-        here is ignored. But the message's sender may still wait for a reply, or for news that the
-        message has failed. The settler sends both, so it gets such a message anyway.
+        here is ignored.
         """
         to_settle = []
         for claim, outcome in outcomes:
@@ -289,9 +291,9 @@ class Dispatcher:
             elif not claim.settled:
                 # The lease is lost, or another thread is settling the message.
                 self._resubmit_or_drop(batch, claim, outcome)
-            elif claim.reply is not None or (claim.is_dead_lettered and claim.message.reply_to):
-                # Settled by the handler, but the sender still waits. (After sending a reply, the
-                # settler completes the message a second time, which is harmless.)
+            elif _sender_awaits_reply(claim):
+                # Settled by the handler, but the settler must still send the reply. (It may then
+                # complete the message a second time, which is harmless.)
                 to_settle.append(claim)
             else:
                 # Settled by the handler, and nothing remains to be sent.
@@ -355,23 +357,28 @@ class Dispatcher:
         """Starts renewing and watching the leases that one receive request returned."""
         if not claims or self.stopping:
             return
+        self._plan_renewals(claims)
+        self._queue_hints.on_claimed(claims)  # watches for the cancellation of their jobs
+        self._skipped_runs.watch_schedules_of(claims)
+        self._deadlines.lease_timer.schedule_by(min([claim.deadline for claim in claims]))
+
+    def _plan_renewals(self, claims: Sequence[Claim]) -> None:
+        """Renews the new leases that seem about to expire. If the queue's `auto_renew` setting is
+        on, also schedules regular renewals of all of them.
+
+        A new lease can seem about to expire because `claim.deadline` is only an estimate, counted
+        from when the receive request was sent. If the request waited 25 s and then got a 30 s
+        lease, only 5 s seem to be left. A renewal corrects the estimate.
+        """
         now = self._clock.elapsed()
-        # Renew a lease now if less than a quarter seems to be left, even without `auto_renew`. The
-        # renewal corrects `claim.deadline`, a cautious estimate that counts from when the receive
-        # request was sent. If that request waited 25 s and then got a 30 s lease, the estimate
-        # leaves only 5 s, although 30 s remain.
         expiring_soon = [claim for claim in claims if claim.deadline - now < claim.lease_ms // 4]
         if expiring_soon:
             self.renewer.renew(expiring_soon)
         if claims[0].lane.settings.auto_renew:
             self.renewer.schedule_renewals(claims)
         else:
-            # `renew` has planned a next renewal. A `renew_at` equal to `deadline` cancels it.
             for claim in expiring_soon:
-                claim.renew_at = claim.deadline
-        self._queue_hints.on_claimed(claims)  # watches for the cancellation of their jobs
-        self._skipped_runs.watch_schedules_of(claims)
-        self._deadlines.lease_timer.schedule_by(min([claim.deadline for claim in claims]))
+                claim.renew_at = claim.deadline  # this value means "do not renew again"
 
     def _start_or_release(self, batches: list[Batch]) -> None:
         """Passes batches of one queue to their executor. During a shutdown, it releases their
@@ -414,7 +421,8 @@ class Dispatcher:
     def _report_unconfirmed(self) -> None:
         """Reports the receive request and the settlements that are still unanswered at the end of
         the shutdown."""
-        self._settler.ignores_failures = True  # or a late failure would be reported a second time
+        # If one of these settlements fails later, the settler must not report it a second time.
+        self._settler.ignores_failures = True
         if self._claimer.waits_for_response:
             unknown = OutcomeUnknown("the receiver stopped before its last receive returned")
             reporter = next(iter(self.lanes.values())).reporter
@@ -424,3 +432,8 @@ class Dispatcher:
             claim.lane.reporter.increment_count("unsettled")
             error = OutcomeUnknown(f"{claim} was not settled before the receiver stopped")
             claim.lane.reporter.report_message_error("may not be settled", error, claim.message)
+
+
+def _sender_awaits_reply(claim: Claim) -> bool:
+    """Whether the sender is owed the handler's reply, or a reply that says the message failed."""
+    return claim.reply is not None or bool(claim.is_dead_lettered and claim.message.reply_to)

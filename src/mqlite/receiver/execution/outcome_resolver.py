@@ -53,36 +53,36 @@ class OutcomeResolver:
     def resolve(
         self, claims: Sequence[Claim], results: Sequence[HandlerResult]
     ) -> list[tuple[Claim, Outcome]]:
-        """Returns the outcome of each message, given the handler's result for it.
+        """Returns the outcome of each message, given the handler's result for it."""
+        self._store_failure_details(claims, results)
 
-        If a handler takes a list of messages and raises, each message's result is the same
-        exception object. `previous_result` detects that, so that the exception is described and
-        reported only once.
-        """
-        # 1. Store the details of each failure on its claim.
-        previous_result = error_details = None
-        for claim, result in zip(claims, results, strict=False):
-            if not isinstance(result, Complete):
-                if result is not previous_result:
-                    error_details = describe_failure(
-                        result, with_traceback=self._records_traceback_text
-                    )
-                claim.exception_details = error_details
-            previous_result = result
-
-        # 2. Choose the outcomes, and report the errors.
         outcomes = []
         previous_result = None
         for claim, result in zip(claims, results, strict=False):
+            # If a handler takes a list of messages and raises, they all have the same exception
+            # object as their result. Report it only for the first message.
             outcome = self._resolve_one(claim, result, already_reported=result is previous_result)
             outcomes.append((claim, outcome))
             previous_result = result
 
-        # 3. Free the tracebacks. An `Outcome` has one too, if the handler raised it.
+        # Free the tracebacks. An `Outcome` has one too, if the handler raised it.
         for result in results:
             if result.__traceback__ is not None and not self._keeps_traceback_objects:
                 _drop_tracebacks(result)
         return outcomes
+
+    def _store_failure_details(
+        self, claims: Sequence[Claim], results: Sequence[HandlerResult]
+    ) -> None:
+        """Stores a description of each failure on its claim. Consecutive messages with the same
+        exception object share one description."""
+        previous_result = details = None
+        for claim, result in zip(claims, results, strict=False):
+            if not isinstance(result, Complete):
+                if result is not previous_result:
+                    details = describe_failure(result, with_traceback=self._records_traceback_text)
+                claim.exception_details = details
+            previous_result = result
 
     def _resolve_one(
         self, claim: Claim, result: HandlerResult, *, already_reported: bool
@@ -91,8 +91,9 @@ class OutcomeResolver:
         value and the reply on the claim."""
         message = claim.message
 
-        # The handler may have ended only because a call such as `message.complete()` found the
-        # database locked, and raised. Its work has not failed, so use the outcome of that call.
+        # Suppose that the handler called `message.complete()`, and the call raised because the
+        # database was locked. If that error ended the handler, its work has not failed. Use the
+        # outcome that it asked for, in this example `Complete`.
         blocked = claim.blocked_settlement
         if blocked is not None and result is blocked.error:
             result = blocked.outcome
@@ -119,9 +120,9 @@ class OutcomeResolver:
         if isinstance(result, Outcome):
             return result
 
-        # The result is an error. An error is expected, and so not reported, if the message is no
-        # longer reserved for this worker (`claim.lost`).
-        if not (already_reported or claim.lost):
+        # The result is an error. If the worker's lease on the message is lost, errors are to be
+        # expected, and are not reported.
+        if not already_reported and not claim.lost:
             self._reporter.report_message_error(HANDLER_FAILED, result, message)
         return self._outcome_for_exception(claim, result)
 
@@ -146,8 +147,8 @@ class OutcomeResolver:
 def describe_exception(error: BaseException) -> str:
     """Returns the type and text of an exception, as in the last line of a traceback.
 
-    A long text is cut to one character more than `MAX_ERROR_BYTES`, so that the code that stores it
-    still finds it too long, and marks it as truncated.
+    A long text is cut, but stays longer than `MAX_ERROR_BYTES`. The code that stores the text
+    makes the final cut, and marks the text as truncated.
     """
     text = "".join(format_exception_only(error)).strip()[: MAX_ERROR_BYTES + 1]
     return text.encode(errors="replace").decode()

@@ -36,8 +36,7 @@ from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
 """The most rows in one INSERT. Inserting many rows with one statement is faster, because Python
-releases and reacquires the GIL for every statement. A batch that fits into one statement may also
-avoid a savepoint; see `_execute_final_statement`."""
+releases and reacquires the GIL for every statement."""
 _NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
 """Whether this Python version mistakes `?1` for a named parameter, and warns unless the values are
 passed in a dict (CPython gh-117995). Ubuntu 24.04's Python has this bug."""
@@ -90,9 +89,12 @@ class SqliteRunner(Driver):
     def _execute_final_statement(self, step: FinalStatement) -> Any:
         """Runs the step that a `FinalStatement` wraps, without a savepoint if possible.
 
-        With this wrapper, an operation promises to run no more SQL if the step changes a row. So
-        if the operation has not written before, the step is its only write. A write of one
-        statement needs no savepoint, because SQLite itself undoes a statement that fails.
+        An operation whose only write is one statement needs no savepoint, because SQLite itself
+        undoes a statement that fails. The step is the only write if both of these hold:
+
+        - No write came before it. `before_write` is then still waiting to be called.
+        - No write follows it. By yielding `FinalStatement`, the operation promises to run no more
+          SQL if the step changes a row.
         """
         inner_step = step.step
         run_step = self._handlers[inner_step.__class__]
@@ -125,9 +127,9 @@ class SqliteRunner(Driver):
         super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
         self._execute_statement(Statement(SET_VERSION, (version,)))
-        # The base class has dropped the changed entry from our own cache. Give that cache the new
-        # version, so that it keeps its other entries. But a cache whose version is unknown (None)
-        # may already be out of date, and must not be marked as current.
+        # Our own cache need not be dropped, because the base class has just removed the changed
+        # entry. So mark it as current, unless its version was unknown (None): then its other
+        # entries may be out of date too.
         if (
             isinstance(self._name_cache, SqliteNameCache)
             and self._name_cache.catalog_version is not None
@@ -135,9 +137,9 @@ class SqliteRunner(Driver):
             self._name_cache.catalog_version = version
 
     def _call_before_write_once(self) -> None:
-        hook, self.before_write = self.before_write, None
-        if hook is not None:
-            hook()
+        callback, self.before_write = self.before_write, None
+        if callback is not None:
+            callback()
 
     def _insert(self, step: Insert) -> list[int]:
         """Inserts the rows, and returns their row ids."""

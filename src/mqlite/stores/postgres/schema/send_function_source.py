@@ -52,14 +52,17 @@ CHANNEL_PLACEHOLDER: Final = "CHANNEL"
 is filled in when the function is installed."""
 
 
-def _inline_parameters(sql: Sql, *expressions: str) -> str:
+def _inline_parameters(sql: Sql, **expressions: str) -> str:
     """Makes a statement of `mqlite.engine` usable in the function, so that both share the same SQL.
 
     The statement is translated to PostgreSQL's dialect, and its parameters are replaced with the
-    `expressions`. For example, the expression "target.id" turns `id = ?` into `id = target.id`.
+    `expressions`, in order. The keywords are only labels for the reader. For example,
+    `queue_id="target.id"` turns `id = ?` into `id = target.id`.
     """
     translated = statements.translate_with_locks(sql)
-    return re.sub(r"\$(\d+)(::text\[\])?", lambda match: expressions[int(match[1]) - 1], translated)
+    in_order = [*expressions.values()]
+    parameter_pattern = r"\$(\d+)(::text\[\])?"  # such as `$1` or `$1::text[]`
+    return re.sub(parameter_pattern, lambda match: in_order[int(match[1]) - 1], translated)
 
 
 def _as_perform(select: str) -> str:
@@ -75,17 +78,16 @@ def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
     application's transaction.
     """
     key = f"target.id || E'\\n' || {key_expression}"
-    # `key_locks` has three types of lock, and its SQL takes one array of keys for each:
-    # - A legacy lock is an advisory lock that keeps out processes of mqlite 0.2 during an upgrade.
-    # - An engine lock is an advisory lock that also blocks unrelated keys. The sender's transaction
-    #   may stay open for a long time, so the function takes none.
-    # - A row lock, on a row of `mqlite_locks`, blocks only this key.
-    legacy_lock_keys = f"ARRAY[{key}]"
-    engine_lock_keys = "ARRAY[]::text[]"
-    row_lock_keys = f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]"
-    key_arrays = (legacy_lock_keys, engine_lock_keys, row_lock_keys)
-    lock_rows = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), *key_arrays).strip()
-    lock_advisory = _inline_parameters(Sql.no_lock(key_locks.LOCK_ADVISORY), *key_arrays)
+    keys_by_lock_type = {
+        # An advisory lock that keeps out processes of mqlite 0.2 during an upgrade.
+        "legacy_locks": f"ARRAY[{key}]",
+        # None of these: they also block unrelated keys, and the sender's transaction may be long.
+        "engine_locks": "ARRAY[]::text[]",
+        # The main lock, on a row of `mqlite_locks`. It blocks only this key.
+        "row_locks": f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]",
+    }
+    lock_rows = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), **keys_by_lock_type).strip()
+    lock_advisory = _inline_parameters(Sql.no_lock(key_locks.LOCK_ADVISORY), **keys_by_lock_type)
     return f"{lock_rows}; {_as_perform(lock_advisory)}"
 
 
@@ -193,12 +195,16 @@ _REQUIRE_GROUP_ID: Final = """
         RAISE 'queue % requires a group_id', quote_literal(queue) USING ERRCODE = 'invalid_parameter_value';
     END IF;"""
 
+_SELECT_EARLIER_SEND: Final = _inline_parameters(
+    dedup.SELECT_STORED_KEY,
+    queue_id="target.id",
+    dedup_key="identity",
+    window_start="sent_at - target.dedup_window_ms",
+)
+
 # Skips a duplicate message. If an earlier send (`known`) used the same deduplication key
 # (`identity`) within the queue's deduplication window, the function returns the sequence number of
 # the earlier message. If the two bodies differ, the function raises an error instead.
-_SELECT_EARLIER_SEND: Final = _inline_parameters(
-    dedup.SELECT_STORED_KEY, "target.id", "identity", "sent_at - target.dedup_window_ms"
-)
 _RETURN_IF_DUPLICATE: Final = f"""
     IF target.dedup_window_ms > 0 THEN
         {_key_locking_sql("dedup", "identity")};
@@ -212,6 +218,17 @@ _RETURN_IF_DUPLICATE: Final = f"""
         END LOOP;
     END IF;"""
 
+_SELECT_MESSAGE_OF_GROUP: Final = _inline_parameters(
+    fifo.SELECT_NONEMPTY_GROUP, queue_id="target.id", fifo_group="place"
+)
+_INSERT_FOLLOW_UP: Final = _inline_parameters(
+    follow_ups.INSERT_FOLLOW_UP,
+    kind="'group'",
+    queue_id="target.id",
+    fifo_group="place",
+    due_at="0",
+)
+
 # Sets `place` to the message's FIFO group. In a `strict_fifo` queue, all messages belong to one
 # group, whose name is ''. If the group already has messages, the new message is blocked until they
 # have finished, and `first` becomes 0.
@@ -219,16 +236,16 @@ _RETURN_IF_DUPLICATE: Final = f"""
 # Normally, finishing a message unblocks the next message of its group. But the new message is
 # invisible until this transaction commits. If the earlier messages finished before the commit, the
 # new message would stay blocked forever. So the function stores a *follow-up*: a row that asks
-# mqlite's background maintenance to check the group again. Its due time, 0, means immediately.
+# mqlite's background maintenance to check the group again as soon as possible.
 _JOIN_FIFO_GROUP: Final = f"""
     place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
     IF place IS NOT NULL THEN
         {_key_locking_sql("group_send", "place")};
-        {_as_perform(_inline_parameters(fifo.SELECT_NONEMPTY_GROUP, "target.id", "place"))};
+        {_as_perform(_SELECT_MESSAGE_OF_GROUP)};
         first := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
     IF first = 0 THEN
-        {_inline_parameters(follow_ups.INSERT_FOLLOW_UP, "'group'", "target.id", "place", "0")};
+        {_INSERT_FOLLOW_UP};
     END IF;"""
 
 _COLUMN_EXPRESSIONS: Final = {
@@ -264,10 +281,20 @@ _INSERT_MESSAGE: Final = f"""
     {insertion.INSERT_MESSAGES_PREFIX.text} ({_VALUE_LIST})
     RETURNING seq INTO number;
 """
+_STORE_DEDUP_KEY: Final = _inline_parameters(
+    dedup.UPSERT_KEY,
+    queue_id="target.id",
+    dedup_key="identity",
+    body_digest="digest",
+    seq="number",
+    now="sent_at",
+)
 
-# Inserts the message, and sets `number` to its sequence number. If the body and the properties
-# (`described`) are large, they go into a separate row, whose id is `payload`. The queue's default
-# time to live also caps the message's own (`life`).
+# Stores the message, in four steps:
+# 1. If the body and the properties (`described`) are large, put them into a separate row.
+# 2. Limit the message's time to live (`life`) to the queue's default, if the queue has one.
+# 3. Insert the message, and set `number` to its sequence number.
+# 4. If the queue detects duplicates, record the deduplication key for later sends.
 _STORE_MESSAGE: Final = f"""
     IF length(body) + octet_length(described) > {content.MAX_INLINE_BYTES} THEN
         {content.INSERT_PAYLOADS_PREFIX.text} (body, described) RETURNING id INTO payload;
@@ -277,11 +304,13 @@ _STORE_MESSAGE: Final = f"""
     END IF;
     {_INSERT_MESSAGE}
     IF target.dedup_window_ms > 0 THEN
-        {_inline_parameters(dedup.UPSERT_KEY, "target.id", "identity", "digest", "number", "sent_at")};
+        {_STORE_DEDUP_KEY};
     END IF;"""
 
-# Wakes a receiver of the queue if the message can be received now. If the message is blocked in its
-# FIFO group, the function instead wakes background maintenance, which handles the follow-up.
+# Wakes the process that must act next:
+# - For a message that is blocked in its FIFO group (`first = 0`), wakes background maintenance,
+#   which handles the follow-up.
+# - For any other message, wakes a receiver of the queue, unless the message is scheduled for later.
 _NOTIFY: Final = f"""
     IF (due = 0 OR first = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
         PERFORM pg_notify('{CHANNEL_PLACEHOLDER}', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);

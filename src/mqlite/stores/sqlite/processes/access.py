@@ -83,6 +83,7 @@ class FileAccess:
             self._cleanup = cleanup.pop_all()
 
     def _acquire_locks(self, cleanup: ExitStack) -> None:
+        """Takes the three locks, and adds the release of each to `cleanup`."""
         database = self._database
         was_created = _create_if_missing(database)
         _check_writable(database)
@@ -104,13 +105,15 @@ class FileAccess:
             _check_no_hard_links(database)
         check_no_wal_under_other_name(database)
 
-        # Check the inode lock too, because the registry misses processes if its files were deleted.
-        self.is_only_process = self.registry.is_first_process and not (
-            self.inode_lock and self.inode_lock.has_other_holders()
-        )
+        # If the state file was deleted, this process can look like the first although others still
+        # have the database open. Their locks on the inode reveal them.
+        self.is_only_process = self.registry.is_first_process and not self._others_lock_inode()
         is_locked_by_others = not self.is_only_process
         owner_file.check_not_open_on_other_machine(database, is_locked=is_locked_by_others)
         _record_opened_path(database)
+
+    def _others_lock_inode(self) -> bool:
+        return self.inode_lock is not None and self.inode_lock.has_other_holders()
 
     def _check_same_file_as_other_processes(self, *, was_created: bool) -> None:
         """Raises Unavailable if the database file was replaced while other processes have it open.
@@ -159,7 +162,7 @@ class FileAccess:
         if self._is_last is None:
             self._is_last = False
             with suppress(OSError):
-                has_others = self.inode_lock is not None and self.inode_lock.has_other_holders()
+                has_others = self._others_lock_inode()
                 self._is_last = not has_others and self.registry.try_lock_as_last_process()
         return self._is_last
 
@@ -172,8 +175,8 @@ class FileAccess:
             remove_companion(self._database, owner_file.OWNER_FILE_SUFFIX)
         is_last = self._is_last
         if is_last is None:
-            # `__init__` has failed. The first process makes all others wait while it opens the
-            # database, so if this process was the first, it is also the last.
+            # This is not a normal close, but the cleanup after `__init__` has failed. If this
+            # process was the first, it has admitted no others yet, so it is also the last.
             is_last = self.registry.is_first_process
         self.registry.unregister(is_last_process=is_last)
 
@@ -207,13 +210,22 @@ def _acquire_lock_file(database: Path, *, share: bool) -> CompanionFile:
             with ExitStack() as cleanup:
                 cleanup.callback(lock_file.close)
                 if lock_file.try_lock(shared=share):
-                    cleanup.pop_all()
+                    cleanup.pop_all()  # keeps the file open
                     return lock_file
-                by_this_version = _is_locked_by_this_version(database, lock_file, share=share)
-                # A request for exclusive access waits only for a process of an earlier version.
-                if timed_out or (by_this_version and not share):
-                    raise _lock_file_error(database, share=share, by_this_version=by_this_version)
+                _raise_unless_worth_waiting(database, lock_file, share=share, timed_out=timed_out)
         time.sleep(_RETRY_PAUSE_S)
+
+
+def _raise_unless_worth_waiting(
+    database: Path, lock_file: CompanionFile, *, share: bool, timed_out: bool
+) -> None:
+    """After a failed attempt to lock `lock_file`, raises DatabaseLocked unless the caller should
+    try again. A request for shared access waits for any holder of the lock. A request for exclusive
+    access waits only if the holder runs an earlier version of mqlite."""
+    by_this_version = _is_locked_by_this_version(database, lock_file, share=share)
+    may_wait = share or not by_this_version
+    if timed_out or not may_wait:
+        raise _lock_file_error(database, share=share, by_this_version=by_this_version)
 
 
 def _remove_unreadable_lock_file(database: Path) -> bool:
@@ -266,9 +278,10 @@ def _in_use_error(database: Path, *, share: bool) -> DatabaseLocked:
 
 def _older_version_error(database: Path) -> DatabaseLocked:
     owner = owner_file.read(database)
-    # This version always writes `alone=True` to the owner file. Such a record may be left over from
-    # a process that has ended, so name the owner only if `alone` is false.
-    where = f", in {owner}" if owner and not owner.alone else ""
+    # Name the owner only if an older version certainly wrote the owner file. The file could also be
+    # left over from this version, which always sets the field `alone`.
+    is_from_older_version = owner and not owner.alone
+    where = f", in {owner}" if is_from_older_version else ""
     return DatabaseLocked(
         f"an older version of mqlite has {database} open{where}: stop all of its processes before "
         "you start this version"

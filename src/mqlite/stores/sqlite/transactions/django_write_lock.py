@@ -55,8 +55,8 @@ class AliasContext(NamedTuple):
     file: Path
     """This alias's database file."""
     is_queue_alias: bool
-    """Whether mqlite's queues use this alias. Other aliases normally give up the lock only before
-    this one writes. If this flag is set, a write is likely, so they do so at its first read."""
+    """Whether mqlite's queues use this alias. Its transactions are then likely to write, so they
+    take the lock away from other aliases at their first read, instead of at their first write."""
     list_thread_connections: Callable[[], Iterable[Any]]
     """Returns the current thread's Django connections."""
 
@@ -120,26 +120,22 @@ class WriteLockWrapper:
             if self.alias_context and not self.took_lock and (is_for_update or _needs_lock(sql)):
                 self.make_other_aliases_give_up_lock()
 
-            locks_at_first_query = in_transaction and mode == "first_query"
-            if locks_at_first_query and self._must_try_lock:
-                self._try_take_lock(raw_connection, sql)
+            if mode == "first_query" and in_transaction:
+                if self._must_try_lock:
+                    self._try_take_lock(raw_connection, sql)
+                # Keep track of whether and how the transaction could be restarted without the lock.
+                if self._can_give_up_lock and not only_reads(sql):
+                    if TRANSACTION_CONTROL_PATTERN.match(sql):  # such as SAVEPOINT or RELEASE
+                        result = execute(sql, parameters, many, context)
+                        self._savepoints_to_replay.append(sql)  # only if it has succeeded
+                        return result
+                    self._can_give_up_lock = False  # the statement may write
 
-            # Another alias may restart this transaction later, to get the lock. The restart must
-            # repeat each savepoint statement, and is impossible once a statement may have written.
-            if locks_at_first_query and self._can_give_up_lock and not only_reads(sql):
-                if TRANSACTION_CONTROL_PATTERN.match(sql):  # such as SAVEPOINT or RELEASE
-                    result = execute(sql, parameters, many, context)
-                    self._savepoints_to_replay.append(sql)  # only if it has succeeded
-                    return result
-                self._can_give_up_lock = False
-
-        # In the mode "first_write", the BEGIN is still delayed if SQLite has no transaction, but
-        # Django considers one open (`autocommit` is off). Send it before the first write.
-        begin_is_delayed = (
-            mode == "first_write" and not in_transaction and not django_connection.autocommit
-        )
-        if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
-            execute("BEGIN IMMEDIATE", None, False, context)  # no parameters, and not `many`
+        if mode == "first_write" and not in_transaction:
+            # If Django considers a transaction open although SQLite has none, its BEGIN is delayed.
+            begin_is_delayed = not django_connection.autocommit
+            if begin_is_delayed and (is_for_update or _must_follow_begin(sql)):
+                execute("BEGIN IMMEDIATE", None, False, context)  # no parameters, and not `many`
         return execute(sql, parameters, many, context)
 
     def _reset_for_new_transaction(
@@ -152,29 +148,33 @@ class WriteLockWrapper:
         self.took_lock = False
         self._can_give_up_lock = False
         if mode == "first_query" and self.alias_context and sql == "BEGIN":
-            # A transaction may give up the lock only if its BEGIN did not ask for the lock.
+            # Unlike BEGIN IMMEDIATE, a plain BEGIN asks for no lock, so the lock may be given up.
             self._schema_version_at_begin = _read_schema_version(raw_connection)
             self._savepoints_to_replay = []
             self._can_give_up_lock = True
 
     def _try_take_lock(self, raw_connection: sqlite3.Connection, sql: str) -> None:
-        """Takes the write lock before `sql`, the transaction's first query, if possible.
+        """Takes the write lock before `sql`, the transaction's first query, if possible."""
+        if TRANSACTION_CONTROL_PATTERN.match(sql):
+            return  # a statement such as SAVEPOINT needs no lock; try at the next statement
+        # For a write, `__call__` has dealt with the other aliases. For a read, do that here.
+        other_alias_keeps_lock = False
+        if self.alias_context and not WRITE_STATEMENT_PATTERN.match(sql):
+            if self.alias_context.is_queue_alias:
+                self.make_other_aliases_give_up_lock()
+            other_alias_keeps_lock = any(self._iter_other_lock_holders())
+        # Waiting for another alias would be useless, because only this thread can release its lock.
+        if not other_alias_keeps_lock:
+            self._wait_for_lock(raw_connection, sql)
+        self._must_try_lock = False
+
+    def _wait_for_lock(self, raw_connection: sqlite3.Connection, sql: str) -> None:
+        """Takes the write lock, and sets `took_lock`.
 
         If the lock is not available, the transaction behaves as it would without mqlite. A write
         fails with SQLite's "busy" error. A read goes ahead, but SQLite refuses a later write if
         another connection has committed in between.
         """
-        if TRANSACTION_CONTROL_PATTERN.match(sql):
-            return  # a statement such as SAVEPOINT needs no lock; try at the next statement
-        # Before a read, check whether another alias holds the lock. For a write, `__call__` did.
-        if self.alias_context and not WRITE_STATEMENT_PATTERN.match(sql):
-            if self.alias_context.is_queue_alias:
-                self.make_other_aliases_give_up_lock()
-            # If another connection of this thread still holds the lock, waiting is useless, because
-            # only this thread could release it. So read without the lock.
-            if any(self._iter_other_lock_holders()):
-                self._must_try_lock = False
-                return
         try:
             sqlite3.Cursor(raw_connection).execute(TAKE_WRITE_LOCK)
             self.took_lock = True
@@ -188,7 +188,6 @@ class WriteLockWrapper:
                     "an atomic block did not get SQLite's write lock, and reads without it; "
                     "see 'On SQLite' in docs/django.md"
                 )
-        self._must_try_lock = False
 
     def make_other_aliases_give_up_lock(self) -> None:
         """Makes this thread's other connections give up the write lock, if they have only read."""
@@ -269,9 +268,9 @@ def _iter_and_buffer_reads(
 def _restart_without_lock(raw_connection: sqlite3.Connection, savepoints: list[str]) -> None:
     """Ends a transaction that has not written, and begins a new transaction without the lock.
 
-    The new transaction must keep the same snapshot. Otherwise SQLite would accept a write that is
-    based on outdated reads. To keep the snapshot, this function leaves a query unfinished during
-    the restart.
+    The application has already read from the old transaction's snapshot. With a newer snapshot,
+    SQLite would accept a write that is based on those outdated reads. So this function leaves a
+    query unfinished during the restart, which keeps the connection on the old snapshot.
     """
     with closing(sqlite3.Cursor(raw_connection)) as unfinished_query:
         unfinished_query.execute("SELECT 1 FROM main.sqlite_master")

@@ -84,7 +84,7 @@ class Committer:
 
     Some private methods return a sentinel in place of the operation's result:
 
-    - `BUSY`: another connection holds the write lock, or has waited for it longer than we have.
+    - `BUSY`: another connection holds the write lock, or is next in line for it.
     - `NEEDS_TRANSACTION`: the operation must run again inside a transaction.
     """
 
@@ -107,6 +107,8 @@ class Committer:
         self.external_commits = external_commits
         self._coordinator = coordinator
         self._shared_state = coordinator.shared_state
+        """Memory that all mqlite processes on this database share. `numbers` is an array in it,
+        indexed by constants such as `OTHER_PROCESS_JOINED`."""
         self._file_monitor = file_monitor
         self._reserve = reserve
         """Keeps disk space free so that consumers can still write on a nearly full disk. Its method
@@ -117,8 +119,8 @@ class Committer:
         def earliest_due_time(kind: str) -> int:
             """Returns when timed work of this kind is next due. For example, a receive skips its
             search for expired messages if no message is due to expire yet."""
-            # Another connection's commit may add work that our in-memory `due_times` lacks. The two
-            # counts differ from when we detect such a commit until `due_times` is refreshed.
+            # Another connection's commit may have added timed work. So trust the in-memory
+            # `due_times` only if it was refreshed after the latest such commit was detected.
             is_up_to_date = (
                 external_commits.detections_applied_to_due_times == external_commits.detection_count
             )
@@ -141,7 +143,8 @@ class Committer:
         # Waiting for SQLite's write lock, and holding it.
         self.lock_wait = LockWait(coordinator.shared_state, connection)
         self._gil_switch_interval = ShortSwitchInterval()
-        """See `_try_begin`. Its `saved_interval_s` is nonzero while the interval is shortened."""
+        """Makes Python switch threads more often during a transaction; `_try_begin` explains why.
+        While that is in effect, `saved_interval_s` is nonzero."""
         self.is_write_lock_contended = False
         """Set when a wait for the lock exceeds `BUSY_TIMEOUT_S`, until the lock is acquired."""
         self.on_retry: Callable[[], None] = lambda: None
@@ -164,9 +167,9 @@ class Committer:
         if an operation fails and its writes are not undone."""
         self._has_savepoint = False
         self._cache_invalidations_at_start = name_cache.version
-        """`name_cache.version` counts how often entries were dropped from the cache. If it grows
-        during an attempt, the attempt may have changed a queue and cached the uncommitted settings.
-        A rollback must then clear the cache."""
+        """How often entries had been dropped from the name cache when the attempt began. An attempt
+        that changes a queue drops its entry, and may then cache the uncommitted settings. So a
+        rollback clears the cache if this count has grown."""
         self._publish_failures_in_a_row = 0
 
     @property
@@ -198,7 +201,8 @@ class Committer:
                     )
             except BaseException as error:
                 self.finish_interrupted_attempt()
-                if (unavailable := as_unavailable_error(error)) is None:
+                unavailable = as_unavailable_error(error)
+                if unavailable is None:  # not a failure of the database
                     raise
                 failed_attempts += 1
                 should_retry = (
@@ -237,14 +241,7 @@ class Committer:
 
     def _attempt(self, operation: Operation[T]) -> T:
         """Returns the operation's result after the commit, or `BUSY` with nothing written."""
-        # On a nearly full disk a send needs a transaction, so that it can be rolled back if it has
-        # used too much space.
-        needs_space_check = operation.estimated_bytes and self._reserve.is_disk_low
-        try_autocommit = operation.try_without_write_lock and not needs_space_check
-        if try_autocommit and operation.claim_queue_name:
-            # This is a receive. If its queue has messages, leasing them will need a transaction.
-            try_autocommit = not self._consume_messages_expected_hint(operation)
-        if try_autocommit:
+        if self._should_try_without_transaction(operation):
             result = self._run_without_transaction(operation)
             if result is not NEEDS_TRANSACTION:
                 return result
@@ -254,6 +251,16 @@ class Committer:
         self._commit(write_units=1 + operation.estimated_bytes // BYTES_PER_WRITE_UNIT)
         self.publish_effects()
         return result
+
+    def _should_try_without_transaction(self, operation: Operation[Any]) -> bool:
+        if operation.estimated_bytes and self._reserve.is_disk_low:
+            return False  # this send must be rolled back if it turns out to use too much space
+        if not operation.try_without_write_lock:
+            return False
+        if operation.claim_queue_name:
+            # This is a receive. If its queue has messages, leasing them will need a transaction.
+            return not self._consume_messages_expected_hint(operation)
+        return True
 
     def expect_messages(self, queue_id: int) -> None:
         """Makes the next receive on this queue open a transaction immediately. Normally a receive
@@ -273,11 +280,7 @@ class Committer:
     def _run_without_transaction(self, operation: Operation[T]) -> T:
         """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.
 
-        The operation must not rely on a stale name cache. An operation that is not a send validates
-        the cache first, which costs a query. A send normally skips that query, because its INSERT
-        does the check: `INSERT ... WHERE <version in the database> = <version in the cache>`.
-        If that inserts no row, the runner raises `StaleNameCache`, and the loop runs the send again
-        with an empty cache.
+        If the name cache turns out to be stale, the operation runs again with an empty cache.
         """
         is_send = operation.estimated_bytes != 0
         # A send's INSERT takes the write lock, so give way to a process that has waited longer.
@@ -289,21 +292,15 @@ class Committer:
             changes_before = self._connection.total_changes
             self._autocommit_runner.is_send = is_send
             try:
+                # Validating the cache costs a query, which `_autocommit_send` normally avoids.
                 if not is_send or self._name_cache.may_be_stale:
                     self.external_commits.validate_name_cache()
                 self._changes_before_autocommit = changes_before
-                try:
+                if is_send:
+                    result = self._autocommit_send(operation, changes_before)
+                else:
                     result = self._autocommit_runner.run(operation)
-                except MqliteError:
-                    # A send that fails before its INSERT has not checked the cache. Check it now,
-                    # because outdated queue settings might have caused the error.
-                    if is_send and not self.external_commits.validate_name_cache():
-                        raise StaleNameCache from None
-                    raise
                 wrote = self._connection.total_changes != changes_before
-                # A send that returns without an INSERT has not checked the cache either.
-                if is_send and not wrote and not self.external_commits.validate_name_cache():
-                    raise StaleNameCache
             except StaleNameCache:
                 self._name_cache.clear()
                 self.rollback()
@@ -321,6 +318,24 @@ class Committer:
                 self.wal.record_commit(1 + operation.estimated_bytes // BYTES_PER_WRITE_UNIT)
             self.publish_effects(wrote=wrote)
             return result
+
+    def _autocommit_send(self, send: Operation[T], changes_before: int) -> T:
+        """Runs a send without a transaction. Raises StaleNameCache if it has used a stale cache.
+
+        The send's own statement checks the cache: `INSERT ... WHERE <version in the database> =
+        <version in the cache>`. If that inserts no row, the runner raises StaleNameCache. So a
+        separate check is needed only if the send fails or returns before its INSERT.
+        """
+        try:
+            result = self._autocommit_runner.run(send)
+        except MqliteError:  # possibly caused by outdated queue settings
+            if not self.external_commits.validate_name_cache():
+                raise StaleNameCache from None
+            raise
+        wrote = self._connection.total_changes != changes_before
+        if not wrote and not self.external_commits.validate_name_cache():
+            raise StaleNameCache
+        return result
 
     def detect_external_commits(self, deadline: float) -> None:
         """Detects other connections' commits without taking the write lock. Raises Unavailable."""
@@ -452,7 +467,7 @@ class Committer:
                     self._name_cache.ready_queue_ids.add(effect.queue_id)  # as in `expect_messages`
                 elif type(effect) is CatalogChanged:  # a queue or topic has changed
                     self._name_cache.publish_shared_version()
-                elif type(effect) is not CountMessageEvent:  # such an event only updates metrics
+                elif type(effect) is not CountMessageEvent:  # anything else, except a metric
                     concerns_all_processes = True
             # Wake this process's waiters. A new message needs only one receiver, so `publish`
             # passes its wake-up on to other processes only if too few receivers wait here.

@@ -38,9 +38,12 @@ MAX_GROUP_DURATION_S: Final = 0.02
 
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
-_CLEANUP_TICKET_CLASS: Final = Ticket
-"""mqlite queues its own cleanup work as plain `Ticket` objects, whereas a caller that waits for a
-result uses a subclass. Cleanup work runs even after its deadline, as no caller would retry it."""
+
+
+def _is_cleanup_work(ticket: Ticket) -> bool:
+    """Whether mqlite has queued this ticket for its own cleanup. Such work runs even after its
+    deadline, because no caller would retry it."""
+    return type(ticket) is Ticket  # a caller that waits for a result uses a subclass
 
 
 class GroupCommitter(Committer):
@@ -89,8 +92,11 @@ class GroupCommitter(Committer):
             return
 
         self.publish_effects()  # the actions that had to wait for the commit, such as wake-ups
-        # A lease is a receiver's time-limited lock on a message. It can expire during a slow
-        # commit, so update the results that contain leases.
+        self._recheck_leases_of(taken)
+
+    def _recheck_leases_of(self, taken: list[Ticket]) -> None:
+        """Updates the results that contain leases (a receiver's time-limited locks on messages),
+        because a lease can expire during a slow commit."""
         for ticket in taken:
             if ticket.error is None:
                 try:
@@ -122,16 +128,22 @@ class GroupCommitter(Committer):
         is_send = operation.estimated_bytes != 0
         if is_send or self._consume_messages_expected_hint(operation):
             return False
+        return self._try_run_read_only(first, operation, backlog, taken)
 
+    def _try_run_read_only(
+        self, first: Ticket, operation: Operation[Any], backlog: Backlog, taken: list[Ticket]
+    ) -> bool:
+        """Runs the first ticket's operation without a transaction, and returns whether that worked.
+        The ticket leaves the backlog only afterwards, so that the group can run it otherwise."""
         try:
-            # The ticket stays in the backlog during this try, so that the group can still run it.
             result = self._run_without_transaction(operation)
         except Exception:  # it will fail again in the group, which reports the error
             self.finish_interrupted_attempt()
             return False
         if result is BUSY or result is NEEDS_TRANSACTION:
             return False
-        if backlog.take_operation(_ANY_SIZE, expected=first) is not None:  # its caller still waits
+        caller_still_waits = backlog.take_operation(_ANY_SIZE, expected=first) is not None
+        if caller_still_waits:
             first.result = self.recheck_leases(result)
             taken.append(first)
         return True
@@ -157,14 +169,13 @@ class GroupCommitter(Committer):
         of disk space. `run_group` then rolls back, and retries each ticket alone.
         """
         is_send = ticket.size_bytes != 0
-        # `_attempt_in_progress` means that a transaction is open. At this point that is true only
-        # in a group: for a ticket that runs alone, `run` opens the transaction later.
-        is_in_group = self._attempt_in_progress
+        # A ticket that runs alone has no transaction yet, because `run` opens it.
+        is_in_group = self._attempt_in_progress  # whether a transaction is open
         if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
             # The send may not fit on the disk. To find out, mqlite must run a checkpoint and then
             # measure the free space. A checkpoint cannot run inside the group's transaction.
             raise TransactionLost
-        if ticket.deadline <= monotonic() and type(ticket) is not _CLEANUP_TICKET_CLASS:
+        if ticket.deadline <= monotonic() and not _is_cleanup_work(ticket):
             ticket.error = Unavailable(
                 "the operation timed out before it started", reason="overloaded"
             )
@@ -188,7 +199,7 @@ class GroupCommitter(Committer):
     def _run_alone(self, ticket: Ticket) -> None:
         """Runs and commits one ticket by itself. Cleanup work may already be past its deadline, so
         it gets extra time to wait for the write lock."""
-        min_wait_s = DEFAULT_LOCK_TIMEOUT_S if type(ticket) is _CLEANUP_TICKET_CLASS else 0
+        min_wait_s = DEFAULT_LOCK_TIMEOUT_S if _is_cleanup_work(ticket) else 0
         deadline = max(ticket.deadline, monotonic() + min_wait_s)
         run = partial(
             self.run_in_own_transaction, deadline=deadline, is_wanted=lambda: ticket.is_wanted
