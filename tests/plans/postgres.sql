@@ -134,13 +134,13 @@ SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND 
     SELECT c.id, c.kind, c.name,
            CASE WHEN c.state = 'waiting' AND CASE c.kind
     WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
     WHEN 'gather' THEN (
-        SELECT a.seq FROM
-    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END THEN 'completed' ELSE c.state END,
            c.saved_at, c.due_at, c.children, c.fatal, c.value
       FROM mqlite_checkpoints AS c WHERE c.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
@@ -199,12 +199,12 @@ SELECT 1 FROM mqlite_messages WHERE
  LIMIT 1;
 
 -- claim_sql.DELETE_BATCH (write)
-    WITH next AS MATERIALIZED (
+    WITH candidates AS MATERIALIZED (
         SELECT seq,
     CASE WHEN line IS NOT NULL AND (
-            SELECT next.seq FROM mqlite_messages AS next
-             WHERE next.queue_id = this.queue_id AND (hashtextextended(next.line, 0) = hashtextextended(this.line, 0) AND next.line = this.line) AND next.seq > this.seq
-             ORDER BY next.seq LIMIT 1) IS NOT NULL
+            SELECT later.seq FROM mqlite_messages AS later
+             WHERE later.queue_id = this.queue_id AND (hashtextextended(later.line, 0) = hashtextextended(this.line, 0) AND later.line = this.line) AND later.seq > this.seq
+             ORDER BY later.seq LIMIT 1) IS NOT NULL
          THEN 1099511627776 ELSE (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -219,12 +219,12 @@ SELECT 1 FROM mqlite_messages WHERE
          WHERE s.queue_id = $1 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
  LIMIT $3 FOR UPDATE SKIP LOCKED),
-    fit AS MATERIALIZED (
-        SELECT place FROM (
-            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
-              FROM next) AS summed
-         WHERE before < $4 AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
-    DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT place FROM fit))
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $4 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
+    DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
     RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, ttl_ms, expires_at,
     coalesce((
         SELECT CAST(json_build_array(
@@ -234,35 +234,36 @@ SELECT 1 FROM mqlite_messages WHERE
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT $3 + 1) AS ready)
-    > (SELECT count(*) FROM fit);
+    > (SELECT count(*) FROM batch);
 
 -- claim_sql.DELETE_BATCH, from floors
-    WITH next AS MATERIALIZED (
+    WITH candidates AS MATERIALIZED (
         SELECT seq,
     CASE WHEN line IS NOT NULL AND (
-            SELECT next.seq FROM mqlite_messages AS next
-             WHERE next.queue_id = this.queue_id AND (hashtextextended(next.line, 0) = hashtextextended(this.line, 0) AND next.line = this.line) AND next.seq > this.seq
-             ORDER BY next.seq LIMIT 1) IS NOT NULL
+            SELECT later.seq FROM mqlite_messages AS later
+             WHERE later.queue_id = this.queue_id AND (hashtextextended(later.line, 0) = hashtextextended(this.line, 0) AND later.line = this.line) AND later.seq > this.seq
+             ORDER BY later.seq LIMIT 1) IS NOT NULL
          THEN 1099511627776 ELSE (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  END
- AS size, priority, sort_at, standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+ AS size, priority, sort_at, standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $1 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
          WHERE s.queue_id = $1 AND t.paused = 1)
-     AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT $3 FOR UPDATE SKIP LOCKED) AS this LIMIT $3),
-    fit AS MATERIALIZED (
-        SELECT place FROM (
-            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
-              FROM next) AS summed
-         WHERE before < $4 AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
-    DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT place FROM fit))
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $4 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
+    DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
     RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, ttl_ms, expires_at,
     coalesce((
         SELECT CAST(json_build_array(
@@ -270,15 +271,16 @@ SELECT 1 FROM mqlite_messages WHERE
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
 , seq, line, payload_id, failure_count, dead_lettered_at, job_id,
     (SELECT count(*) FROM (
-        SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+        SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $1 AND state = 'active' AND head = 1
-          AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+          AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT $3 + 1) AS this LIMIT $3 + 1) AS ready)
-    > (SELECT count(*) FROM fit);
+    > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BATCH (write)
-    WITH next AS MATERIALIZED (
+    WITH candidates AS MATERIALIZED (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -292,53 +294,55 @@ SELECT 1 FROM mqlite_messages WHERE
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
  LIMIT $5 FOR UPDATE SKIP LOCKED),
-    fit AS MATERIALIZED (
-        SELECT place FROM (
-            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
-              FROM next) AS summed
-         WHERE before < $6 AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $6 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
            delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT place FROM fit))
+     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT $5 + 1) AS ready)
-    > (SELECT count(*) FROM fit);
+    > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BATCH, from floors
-    WITH next AS MATERIALIZED (
+    WITH candidates AS MATERIALIZED (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, priority, sort_at, standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+ AS size, priority, sort_at, standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
          WHERE s.queue_id = $3 AND t.paused = 1)
-     AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT $5 FOR UPDATE SKIP LOCKED) AS this LIMIT $5),
-    fit AS MATERIALIZED (
-        SELECT place FROM (
-            SELECT seq AS place, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS before
-              FROM next) AS summed
-         WHERE before < $6 AND NOT EXISTS (SELECT FROM next WHERE standby = 1))
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $6 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
            delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT place FROM fit))
+     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
-        SELECT 1 FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+        SELECT 1 FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $3 AND state = 'active' AND head = 1
-          AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+          AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT $5 + 1) AS this LIMIT $5 + 1) AS ready)
-    > (SELECT count(*) FROM fit);
+    > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BY_SEQ (write, may_wait_for_row_lock)
     UPDATE mqlite_messages
@@ -348,8 +352,8 @@ SELECT 1 FROM mqlite_messages WHERE
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at;
 
 -- claim_sql.LEASE_ONE (write)
-    WITH fit AS MATERIALIZED (
-        SELECT seq AS place FROM mqlite_messages WHERE
+    WITH batch AS MATERIALIZED (
+        SELECT seq AS batch_seq FROM mqlite_messages WHERE
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
@@ -359,35 +363,37 @@ SELECT 1 FROM mqlite_messages WHERE
  LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT place FROM fit)) AND standby = 0
+     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND standby = 0
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS ready)
-    > (SELECT count(*) FROM fit);
+    > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_ONE, from floors
-    WITH fit AS MATERIALIZED (
-        SELECT seq AS place FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+    WITH batch AS MATERIALIZED (
+        SELECT seq AS batch_seq FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
          WHERE s.queue_id = $3 AND t.paused = 1)
-     AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT 1 FOR UPDATE SKIP LOCKED) AS this LIMIT 1)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT place FROM fit)) AND standby = 0
+     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND standby = 0
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
-        SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+        SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $3 AND state = 'active' AND head = 1
-          AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
+          AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS this LIMIT 1 + 1) AS ready)
-    > (SELECT count(*) FROM fit);
+    > (SELECT count(*) FROM batch);
 
 -- claim_sql.LOCK_NEXT_READY_ROWS (skip_locked)
 SELECT seq, standby FROM mqlite_messages WHERE
@@ -398,8 +404,8 @@ SELECT seq, standby FROM mqlite_messages WHERE
 -- claim_sql.SELECT_BATCH_BYTES (no_lock)
 SELECT coalesce(sum(size), 0) FROM (
     SELECT seq, size FROM (
-        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
-               max(standby) OVER () AS obstructed
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before,
+               max(standby) OVER () AS any_on_standby
           FROM (SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -408,42 +414,44 @@ SELECT coalesce(sum(size), 0) FROM (
                  WHERE
     queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
- LIMIT nullif($3::bigint, -1)) AS ready
-        ) AS summed
-     WHERE before < $4 AND obstructed = 0) AS fit;
+ LIMIT nullif($3::bigint, -1)) AS candidates
+        ) AS with_totals
+     WHERE bytes_before < $4 AND any_on_standby = 0) AS batch;
 
 -- claim_sql.SELECT_BATCH_BYTES, from floors
 SELECT coalesce(sum(size), 0) FROM (
     SELECT seq, size FROM (
-        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before,
-               max(standby) OVER () AS obstructed
+        SELECT seq, size, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS bytes_before,
+               max(standby) OVER () AS any_on_standby
           FROM (SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+ AS size, standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
-     AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS ready
-        ) AS summed
-     WHERE before < $4 AND obstructed = 0) AS fit;
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
+             ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates
+        ) AS with_totals
+     WHERE bytes_before < $4 AND any_on_standby = 0) AS batch;
 
 -- claim_sql.SELECT_OBSTACLES (no_lock)
     SELECT (SELECT max(standby) FROM (
                 SELECT standby FROM mqlite_messages WHERE
     queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
- LIMIT nullif($3::bigint, -1)) AS ready),
+ LIMIT nullif($3::bigint, -1)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1);
 
 -- claim_sql.SELECT_OBSTACLES, from floors
     SELECT (SELECT max(standby) FROM (
-                SELECT standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (high, low, first_at, first_seq), LATERAL (
+                SELECT standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
-     AND priority BETWEEN low AND high AND (sort_at, seq) >= (first_at, first_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS ready),
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
+             ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1);
 
 -- content.DELETE_PAYLOAD_IF_UNREFERENCED (write, may_wait_for_row_lock)
@@ -615,8 +623,9 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
     SELECT seq, $1, CASE WHEN visible_at > $2 THEN 'scheduled' ELSE 'deferred' END, CASE WHEN $3 = 1 THEN '' ELSE group_id END,
            CASE WHEN $4 = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
            visible_at, visible_at, enqueued_at, ttl_ms, 0,
-           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
-      FROM mqlite_finished AS f WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint))
+           (SELECT job.job_id FROM mqlite_jobs AS job WHERE job.seq = kept.seq),
+           group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
+      FROM mqlite_finished AS kept WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint))
     RETURNING state, visible_at;
 
 -- dependent_restoring.RETAKE_KEYS (write, may_wait_for_row_lock, uses_jobs_table)
@@ -634,34 +643,41 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 = 0;
 
 -- dependents.SELECT_CANCELED_DEPENDENTS (no_lock, uses_jobs_table)
-    SELECT j.step, j.seq, j.job_id, j.queue_id, j.if_failed, j.limit_key, j.former_key,
-           coalesce((SELECT f.group_id FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0), ''), (SELECT f.redriven_after FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)
-      FROM mqlite_jobs AS j
+    SELECT job.step, job.seq, job.job_id, job.queue_id, job.if_failed, job.limit_key,
+           job.former_key,
+           coalesce((SELECT kept.group_id FROM mqlite_finished AS kept WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0), ''), (SELECT kept.redriven_after FROM mqlite_finished AS kept WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0)
+      FROM mqlite_jobs AS job
      WHERE
-    j.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND j.followed + j.step > 0
-    AND j.phase || '' = 'canceled'
- AND ((SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0) IS NOT NULL
-            OR (j.attempts = 0 AND j.error LIKE 'it comes after job %'));
+    job.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job.followed + job.step > 0
+    AND job.phase || '' = 'canceled'
+ AND ((SELECT kept.seq FROM mqlite_finished AS kept WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0) IS NOT NULL
+            OR (job.attempts = 0 AND job.error LIKE 'it comes after job %'));
 
 -- dependents.SELECT_PREDECESSORS (no_lock, uses_jobs_table)
-    SELECT j.job_id, d.after_id FROM mqlite_jobs AS j
-     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE
-    j.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND j.followed + j.step > 0
-    AND j.phase || '' = 'canceled';
+    SELECT job.job_id, link.after_id FROM mqlite_jobs AS job
+     JOIN mqlite_dependencies AS link ON link.job_id = job.job_id
+     WHERE
+    job.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job.followed + job.step > 0
+    AND job.phase || '' = 'canceled';
 
 -- dependents.SELECT_REPLACED (no_lock, uses_jobs_table)
-    SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (
-        SELECT n.seq FROM mqlite_dependencies AS d
-         JOIN mqlite_dependencies AS e ON e.after_id = d.after_id
-         JOIN mqlite_jobs AS n ON n.job_id = e.job_id
-         WHERE d.job_id = j.job_id AND n.seq + 0 > (SELECT f.redriven_after FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 = 0)
-           AND n.queue_id + 0 = j.queue_id AND n.subject = j.subject AND n.if_failed = j.if_failed
+    SELECT job.job_id FROM mqlite_jobs AS job
+     WHERE job.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (
+        SELECT new_job.seq FROM mqlite_dependencies AS link
+         JOIN mqlite_dependencies AS new_link ON new_link.after_id = link.after_id
+         JOIN mqlite_jobs AS new_job ON new_job.job_id = new_link.job_id
+         WHERE link.job_id = job.job_id
+           AND new_job.seq + 0 > (SELECT kept.redriven_after FROM mqlite_finished AS kept WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0)
+           AND new_job.queue_id + 0 = job.queue_id
+           AND new_job.subject = job.subject
+           AND new_job.if_failed = job.if_failed
          LIMIT 1) IS NOT NULL;
 
 -- dependents.SELECT_WORKFLOWS (no_lock, uses_jobs_table)
-    SELECT workflow FROM mqlite_jobs AS j WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
+    SELECT workflow FROM mqlite_jobs AS job WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
         phase = 'canceled' OR (
-            SELECT d.job_id FROM mqlite_dependencies AS d WHERE d.after_id = j.job_id LIMIT 1) IS NOT NULL);
+            SELECT link.job_id FROM mqlite_dependencies AS link
+             WHERE link.after_id = job.job_id LIMIT 1) IS NOT NULL);
 
 -- doctor.CHECKS[a FIFO group has no head, or more than one] (no_lock)
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
@@ -688,13 +704,13 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
         SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR CASE c.kind
     WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
     WHEN 'gather' THEN (
-        SELECT a.seq FROM
-    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END) LIMIT 6;
 
 -- doctor.CHECKS[a job is not in the state of its message] (no_lock, uses_jobs_table)
@@ -791,13 +807,13 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
         SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR CASE c.kind
     WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
     WHEN 'gather' THEN (
-        SELECT a.seq FROM
-    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END) LIMIT 6) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
 
@@ -955,9 +971,11 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'gather' RETURNING job_id, id, children;
 
 -- fatal_waits.SELECT_FAILED_CHILDREN (no_lock, uses_jobs_table)
-    SELECT a.queue_id, a.job_id, a.seq
-      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 AND a.phase || '' = 'failed';
+    SELECT child.queue_id, child.job_id, child.seq
+      FROM mqlite_dependencies AS link
+     JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     WHERE link.job_id = $1 AND link.place >= $2 AND link.place < $3
+       AND child.phase || '' = 'failed';
 
 -- fifo.ASSIGN_SENDERS_GROUPS[0] (exclusive, is_exclusive, may_wait_for_row_lock)
 UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
@@ -1545,10 +1563,11 @@ UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0
 
 -- key_holders.SELECT_HOLDERS (no_lock, uses_jobs_table)
     SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
-            SELECT n.seq FROM mqlite_jobs AS n
-             WHERE n.debounce_key = $2 AND n.debounce_key <> '' AND n.queue_id = $1 AND n.seq > j.seq
-             ORDER BY n.seq LIMIT 1) IS NULL
-      FROM mqlite_jobs AS j
+            SELECT later.seq FROM mqlite_jobs AS later
+             WHERE later.debounce_key = $2 AND later.debounce_key <> '' AND later.queue_id = $1
+               AND later.seq > holder.seq
+             ORDER BY later.seq LIMIT 1) IS NULL
+      FROM mqlite_jobs AS holder
      WHERE queue_id = $1 AND unique_key >= $2 AND unique_key < $3 AND unique_key <> '';
 
 -- key_holders.SELECT_LAST_DEBOUNCED (no_lock, uses_jobs_table)
@@ -1557,10 +1576,11 @@ UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0
 
 -- key_holders.SELECT_READY_DEPENDENT (no_lock, uses_jobs_table)
     SELECT seq, job_id, unique_key, enqueued_at, waiting_for = 0 AND (
-            SELECT n.seq FROM mqlite_jobs AS n
-             WHERE n.debounce_key = $2 AND n.debounce_key <> '' AND n.queue_id = $1 AND n.seq > j.seq
-             ORDER BY n.seq LIMIT 1) IS NULL
-      FROM mqlite_jobs AS j
+            SELECT later.seq FROM mqlite_jobs AS later
+             WHERE later.debounce_key = $2 AND later.debounce_key <> '' AND later.queue_id = $1
+               AND later.seq > holder.seq
+             ORDER BY later.seq LIMIT 1) IS NULL
+      FROM mqlite_jobs AS holder
      WHERE queue_id = $1 AND unique_key >= $2 AND unique_key < $3 AND unique_key <> ''
  AND waiting_for = 0 LIMIT 1;
 
@@ -1797,13 +1817,13 @@ UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, 
 -- parking.SELECT_WAIT (no_lock, uses_jobs_table)
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR CASE c.kind
     WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
     WHEN 'gather' THEN (
-        SELECT a.seq FROM
-    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = $1 AND c.name = $2 AND c.kind = $3;
 
@@ -2253,17 +2273,17 @@ SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_
  FOR UPDATE;
 
 -- settle_batch.DELETE_SIMPLE_MESSAGES (write, may_wait_for_row_lock)
-    WITH gone AS (
+    WITH deleted AS (
         DELETE FROM mqlite_messages
          WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))
            AND lock_token = (SELECT $1::text::jsonb) ->> seq::text AND queue_id = $2
            AND state || '' = 'locked' AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w') AND
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
-    noted AS (
+    new_receipts AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, digest, $3 + 1800000 FROM gone ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at)
-    SELECT count(*) FROM gone;
+        SELECT seq, digest, $3 + 1800000 FROM deleted ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at)
+    SELECT count(*) FROM deleted;
 
 -- settle_batch.INSERT_COMPLETION_RECEIPTS (write, may_wait_for_row_lock)
 SELECT 1;
@@ -2302,15 +2322,15 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
  FOR UPDATE SKIP LOCKED;
 
 -- slot_queries.SELECT_FIRST_WAITING_IN_LATER_QUEUES (no_lock, uses_jobs_table)
-    WITH RECURSIVE firsts AS (
+    WITH RECURSIVE first_jobs AS (
         (
     SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' AND queue_id > $2 ORDER BY queue_id, priority DESC, seq LIMIT 1
 )
         UNION ALL
-        SELECT next.* FROM firsts, LATERAL (
-    SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' AND queue_id > firsts.queue_id ORDER BY queue_id, priority DESC, seq LIMIT 1
-) AS next)
-    SELECT * FROM firsts;
+        SELECT next_job.* FROM first_jobs, LATERAL (
+    SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' AND queue_id > first_jobs.queue_id ORDER BY queue_id, priority DESC, seq LIMIT 1
+) AS next_job)
+    SELECT * FROM first_jobs;
 
 -- slot_queries.SELECT_NEXT_WAITING_JOB (no_lock, uses_jobs_table)
     SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed, (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id LIMIT 1),
@@ -2318,12 +2338,12 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
       FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1;
 
 -- slot_queries.SELECT_UNSTARTED (no_lock, uses_jobs_table)
-    SELECT j.priority, -j.seq, j.queue_id, j.queue_name, s.kept_until,
-           (SELECT m.standby FROM mqlite_messages AS m WHERE m.seq = s.seq)
-      FROM mqlite_slots AS s JOIN mqlite_jobs AS j ON j.seq = s.seq
-     WHERE s.limit_key = $1 AND s.free_at IS NULL AND s.attempts = (
-        SELECT m.delivery_count FROM mqlite_messages AS m
-         WHERE m.seq = s.seq AND m.state || '' = 'active');
+    SELECT job.priority, -job.seq, job.queue_id, job.queue_name, slot.kept_until,
+           (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
+      FROM mqlite_slots AS slot JOIN mqlite_jobs AS job ON job.seq = slot.seq
+     WHERE slot.limit_key = $1 AND slot.free_at IS NULL AND slot.attempts = (
+        SELECT message.delivery_count FROM mqlite_messages AS message
+         WHERE message.seq = slot.seq AND message.state || '' = 'active');
 
 -- slot_queries.SELECT_USAGE (no_lock)
     SELECT count(seq), count(*), min(CASE WHEN seq IS NOT NULL THEN priority END),
@@ -2545,11 +2565,16 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
      WHERE job_id = '' GROUP BY 1, 2;
 
 -- traffic.SELECT_RECEIPTS (no_lock, uses_jobs_table)
-    SELECT queue, (expires_at - 1800000) / 60000, count(*),
-           count(CASE WHEN expires_at = $2 THEN 1 END),
-           count(CASE WHEN seq > $3 AND job IS NULL THEN 1 END), max(seq) FROM (
-        SELECT seq, expires_at, CASE WHEN substr(digest, 2, 1) = $5 THEN substr(digest, 1, 1) WHEN substr(digest, 3, 1) = $5 THEN substr(digest, 1, 2) WHEN substr(digest, 4, 1) = $5 THEN substr(digest, 1, 3) WHEN substr(digest, 5, 1) = $5 THEN substr(digest, 1, 4) WHEN substr(digest, 6, 1) = $5 THEN substr(digest, 1, 5) WHEN substr(digest, 7, 1) = $5 THEN substr(digest, 1, 6) WHEN substr(digest, 8, 1) = $5 THEN substr(digest, 1, 7) WHEN substr(digest, 9, 1) = $5 THEN substr(digest, 1, 8) WHEN substr(digest, 10, 1) = $5 THEN substr(digest, 1, 9) WHEN substr(digest, 11, 1) = $5 THEN substr(digest, 1, 10) WHEN substr(digest, 12, 1) = $5 THEN substr(digest, 1, 11) WHEN substr(digest, 13, 1) = $5 THEN substr(digest, 1, 12) END AS queue,
-               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS job
+    SELECT queue_id_digits,
+           (expires_at - 1800000) / 60000 AS epoch_minute,
+           count(*) AS completed,
+           count(CASE WHEN expires_at = $2 THEN 1 END) AS completed_in_final_ms,
+           count(CASE WHEN seq > $3 AND has_job IS NULL THEN 1 END)
+               AS not_yet_counted_as_sent,
+           max(seq) AS highest_seq
+      FROM (
+        SELECT seq, expires_at, CASE WHEN substr(digest, 2, 1) = $5 THEN substr(digest, 1, 1) WHEN substr(digest, 3, 1) = $5 THEN substr(digest, 1, 2) WHEN substr(digest, 4, 1) = $5 THEN substr(digest, 1, 3) WHEN substr(digest, 5, 1) = $5 THEN substr(digest, 1, 4) WHEN substr(digest, 6, 1) = $5 THEN substr(digest, 1, 5) WHEN substr(digest, 7, 1) = $5 THEN substr(digest, 1, 6) WHEN substr(digest, 8, 1) = $5 THEN substr(digest, 1, 7) WHEN substr(digest, 9, 1) = $5 THEN substr(digest, 1, 8) WHEN substr(digest, 10, 1) = $5 THEN substr(digest, 1, 9) WHEN substr(digest, 11, 1) = $5 THEN substr(digest, 1, 10) WHEN substr(digest, 12, 1) = $5 THEN substr(digest, 1, 11) WHEN substr(digest, 13, 1) = $5 THEN substr(digest, 1, 12) END AS queue_id_digits,
+               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
           FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
                  ORDER BY seq DESC LIMIT nullif($4::bigint, -1)) AS newest
          WHERE expires_at BETWEEN $1 AND $2 AND length(digest) > 16) AS completions
@@ -2605,19 +2630,20 @@ UPDATE mqlite_messages SET state = 'deferred', visible_at = $1, sort_at = 0 WHER
 
 -- waits.DELETE_ORPHANED_CHECKPOINTS (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
-        SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = mqlite_checkpoints.job_id) IS NULL;
+        SELECT job.seq FROM mqlite_jobs AS job WHERE job.job_id = mqlite_checkpoints.job_id) IS NULL;
 
 -- waits.LOCK_MESSAGES (skip_locked)
 SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
 
 -- waits.SELECT_CHILDREN_OF_CANCELED (no_lock, uses_jobs_table)
-    SELECT a.seq, p.job_id FROM mqlite_jobs AS p
-     JOIN mqlite_dependencies AS d ON d.job_id = p.job_id
-     JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE p.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND p.phase || '' = 'canceled' AND d.place < 0
-       AND a.forget_at + 0 = 0 AND a.parent_id <> '' AND (
-        SELECT o.seq FROM mqlite_dependencies AS e JOIN mqlite_jobs AS o ON o.job_id = e.job_id
-         WHERE e.after_id = a.job_id AND e.place + 0 < 0 AND o.forget_at + 0 = 0 LIMIT 1) IS NULL;
+    SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent
+     JOIN mqlite_dependencies AS link ON link.job_id = parent.job_id
+     JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     WHERE parent.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND parent.phase || '' = 'canceled' AND link.place < 0
+       AND child.forget_at + 0 = 0 AND child.parent_id <> '' AND (
+        SELECT other_parent.seq FROM mqlite_dependencies AS other_link
+         JOIN mqlite_jobs AS other_parent ON other_parent.job_id = other_link.job_id
+         WHERE other_link.after_id = child.job_id AND other_link.place + 0 < 0 AND other_parent.forget_at + 0 = 0 LIMIT 1) IS NULL;
 
 -- waits.SELECT_PARENTS (no_lock)
     SELECT job_id FROM mqlite_dependencies
@@ -2627,19 +2653,20 @@ SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered
 SELECT seq, job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 = 0;
 
 -- waits.SELECT_WITH_ENDED_WAIT (no_lock, uses_jobs_table)
-    SELECT j.seq FROM mqlite_jobs AS j
-     JOIN mqlite_messages AS m ON m.seq = j.seq
-     JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (j.phase = 'blocked' OR (m.state || '' = 'scheduled' AND m.visible_at = c.due_at))
+    SELECT job.seq FROM mqlite_jobs AS job
+     JOIN mqlite_messages AS message ON message.seq = job.seq
+     JOIN mqlite_checkpoints AS c ON c.id = job.parked_in
+     WHERE job.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+       AND (job.phase = 'blocked' OR (message.state || '' = 'scheduled' AND message.visible_at = c.due_at))
        AND CASE c.kind
     WHEN 'wait' THEN (
-        SELECT s.id FROM mqlite_checkpoints AS s
-         WHERE s.job_id = c.job_id AND s.name = c.name AND s.kind = 'signal') IS NOT NULL
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
     WHEN 'gather' THEN (
-        SELECT a.seq FROM
-    mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-    WHERE d.job_id = c.job_id
-      AND d.place >= c.id * -10000 AND d.place < c.id * -10000 + c.children AND a.forget_at + 0 = 0 ORDER BY d.place DESC LIMIT 1) IS NULL
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END;
 
 -- workers.DELETE_WORKER (write, may_wait_for_row_lock)
@@ -2696,17 +2723,17 @@ UPDATE mqlite_jobs SET workflow = $1 WHERE workflow = ANY (ARRAY(SELECT jsonb_ar
      WHERE d.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND d.place >= 0;
 
 -- settle_batch.DELETE_SIMPLE_MESSAGES, without a transaction
-    WITH gone AS (
+    WITH deleted AS (
         DELETE FROM mqlite_messages
          WHERE (SELECT set_config('lock_timeout', '50', true)) = '50ms' AND seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))
            AND lock_token = (SELECT $1::text::jsonb) ->> seq::text AND queue_id = $2
            AND state || '' = 'locked' AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w') AND
     line IS NULL AND payload_id IS NULL AND failure_count = 0 AND dead_lettered_at = 0 AND job_id = ''
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
-    noted AS (
+    new_receipts AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, digest, $3 + 1800000 FROM gone ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at)
-    SELECT count(*) FROM gone;
+        SELECT seq, digest, $3 + 1800000 FROM deleted ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at)
+    SELECT count(*) FROM deleted;
 
 -- autocommit_send, apart=False
         WITH  message AS (
