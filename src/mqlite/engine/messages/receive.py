@@ -203,7 +203,8 @@ def _simplify_limits(
     queue: Queue, limit: int, max_last_deliveries: int | None
 ) -> tuple[int, int | None]:
     """Returns an equivalent `(limit, max_last_deliveries)`, with None as the second value if the
-    queue's settings allow that. Enforcing `max_last_deliveries` costs two extra round trips."""
+    queue's settings allow that. To enforce `max_last_deliveries`, a claim may have to release some
+    leased messages. It then needs a transaction, which costs two extra round trips."""
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
         return min(limit, max_last_deliveries), None  # every delivery is a last one
     if queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:

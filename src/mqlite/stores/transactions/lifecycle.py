@@ -136,7 +136,8 @@ class BackendTransaction(HeldTransaction):
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
         self._check_open()
-        self._savepoints.inspect_statement(sql)
+        if isinstance(sql, str):  # psycopg also accepts bytes and `psycopg.sql` objects
+            self._savepoints.inspect_statement(sql)
         return self._executemany(sql, rows)
 
     def commit(self) -> None:
