@@ -15,10 +15,10 @@ Combining the two could run B's work twice:
 2. The application enqueues a new job to do B's work: a *replacement*.
 3. A fails again, and the user retries it. This retry must not restore B.
 
-A job counts as B's replacement if it has the same task and queue as B, shares a predecessor with B,
-and was enqueued after the redrive. Jobs have increasing sequence numbers (`seq`), so the redrive
-records the highest number so far in B's kept message, as `redriven_after`. If that number is 40,
-only jobs from 41 on can be replacements.
+A job counts as B's replacement if it has B's task, queue and `if_failed` option, shares a
+predecessor with B, and was enqueued after the redrive. Jobs have increasing sequence numbers
+(`seq`), so the redrive records the highest number so far in B's kept message, as `redriven_after`.
+If that number is 40, only jobs from 41 on can be replacements.
 
 The generators yield SQL statements, which the store (the database backend) runs.
 """

@@ -219,7 +219,7 @@ class MqliteBackend(BaseTaskBackend):
     def _build_route(self, rules: TaskRules) -> Route:
         """Returns the `Route` for a task with these rules."""
         retry = rules.retry_policy
-        # Only timeouts and worker crashes need handling here: `execution.run_task` catches the
+        # Failures here are mostly timeouts and crashes, because `execution.run_task` catches the
         # task's own exceptions. A task that does not set `retries` normally gets extra attempts
         # after a crash. Count a timeout as a crash, so that it can use those attempts too.
         has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts

@@ -115,7 +115,8 @@ def link_to_predecessors(
 ) -> OperationSteps[job_propagation.CanceledMessagesByQueue]:
     """Finishes an enqueue that could not lock the predecessors or workflows of these new jobs.
 
-    The enqueue has stored the dependencies, and has committed. This function does the rest:
+    Either another transaction held a lock, or the enqueue ran in an application's transaction on
+    PostgreSQL. The enqueue has committed the dependencies, and this function does the rest:
 
     1. It sets `followed` on each predecessor. Only a job with that flag updates the jobs that run
        after it when it ends.
