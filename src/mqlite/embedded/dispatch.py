@@ -60,7 +60,8 @@ _SKIP_MAINTENANCE: Final = frozenset(
     )
 )
 """`dispatch` normally runs overdue maintenance, such as expiring leases, before a request, so that
-the result shows the current state. These requests only add data or read a setting, and skip it."""
+the result shows the current state. These requests skip that step, because they only store data or
+read a setting."""
 _NEEDS_BACKGROUND_THREADS: Final = frozenset(
     (
         receiving.ReceiveDeferred,

@@ -68,7 +68,7 @@ class RetryPolicy:
         self._retry_on = _parse_retry_on(options.get("retry_on", BaseException))
         backoff = options.get("backoff", DEFAULT_BACKOFF)
         self._backoff_function = backoff if callable(backoff) else None
-        # With a backoff function, the two delays below are used only if that function raises.
+        # With a backoff function, the two delays below are used only if that function fails.
         self._first_delay_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
         max_backoff_ms = checks.to_positive_ms(options.get("max_backoff"), "max_backoff")
         self._max_delay_ms = max_backoff_ms or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)

@@ -226,7 +226,7 @@ class PostgresStore(RemoteStore):
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
         if _is_simple_send(operation):
-            may_run_inline = True  # interrupting a single INSERT leaves nothing to undo
+            may_run_inline = True  # an interrupted send leaves nothing to undo
         elif is_interruptible:
             may_run_inline = False  # so that interrupting the caller cannot stop it halfway
         else:

@@ -9,7 +9,8 @@ application, or the end of the child jobs that it has enqueued. A parked job is 
   `phase` is "blocked". (A new phase for parked jobs would be unknown to mqlite 0.2.)
 - A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). That table
   also links a job to the jobs that must end before it starts. The column `place` numbers a job's
-  links, and is negative only for the links to children.
+  links, and is negative only for the links to children. Such a link keeps the child from being
+  deleted while its parent can still run.
 
 A job and its message have the same sequence number, `seq`. To resume or cancel a job, a transaction
 must lock the message. If it cannot, it records a *follow-up*: a row that asks background
@@ -188,8 +189,8 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
 def _clear_ttl_of_started_jobs(messages: list[_LockedJobMessage]) -> OperationSteps[None]:
     """Clears the time to live of each job that has a checkpoint.
 
-    Saving a checkpoint normally does that. An application's transaction records a follow-up
-    instead, which gets here through `prepare_to_resume`.
+    Saving a checkpoint normally does that. But an application's transaction must not lock the
+    message, so it records a follow-up instead, which gets here through `prepare_to_resume`.
     """
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])

@@ -120,7 +120,7 @@ class Committer:
             """Returns when timed work of this kind is next due. For example, a receive skips its
             search for expired messages if no message is due to expire yet."""
             # Another connection's commit may have added timed work. So trust the in-memory
-            # `due_times` only if it was refreshed after the latest such commit was detected.
+            # `due_times` only if it was reset after the latest such commit was detected.
             is_up_to_date = (
                 external_commits.detections_applied_to_due_times == external_commits.detection_count
             )
