@@ -328,3 +328,14 @@ def test_comments_do_not_make_other_statements_end_the_transaction(mq: mqlite.Em
         with pytest.raises(mqlite.InvalidArgument, match="its block"):
             tx.executemany("COMMIT", [()])
     assert [message.text for message in mq.peek("q")] == ["kept"]
+
+
+@pytest.mark.parametrize("path", ["server"], indirect=True)
+def test_executemany_takes_composed_sql_on_postgresql(mq: mqlite.Embedded) -> None:
+    from psycopg import sql
+
+    with mq.transaction() as tx:
+        tx.execute("CREATE TEMPORARY TABLE numbers (n int) ON COMMIT DROP")
+        insert = sql.SQL("INSERT INTO {} VALUES (%s)").format(sql.Identifier("numbers"))
+        tx.executemany(insert, [(1,), (2,)])
+        assert tx.execute("SELECT count(*) FROM numbers").fetchone() == (2,)
