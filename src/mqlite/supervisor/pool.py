@@ -11,7 +11,7 @@ the application's handlers. This module runs in the supervisor.
    outcomes to the dispatcher, which writes them to the database.
 
 A child that dies reports no outcomes. Whether and when to retry its messages may depend on the
-application's callbacks, such as `retry_delay`, and only children load the application. The batch is
+application's callbacks, such as `retry_delay`, and only a child can call them. The batch is
 then an *undecided failure*: the pool sends it to the main child, just to have those callbacks run.
 
 Each queue has a *lane*, which holds its settings and counters. `batch.lane` is that of the batch's
