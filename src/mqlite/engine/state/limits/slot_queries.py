@@ -219,7 +219,8 @@ def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list
     statements are yielded together, so that the PostgreSQL store can merge them into one."""
     if not parameters:
         return []
-    return (yield tuple(Statement(sql, each) for each in parameters))
+    rows_per_run: list[list[Row]] = yield tuple(Statement(sql, each) for each in parameters)
+    return rows_per_run
 
 
 def lock_limit_keys(names: Sequence[str]) -> OperationSteps[list[LimitKeyState]]:
