@@ -22,6 +22,7 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -29,6 +30,7 @@ from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
+from mqlite.engine.migrations import load_migrations
 from mqlite.engine.state import failure_history, fifo
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.limits import admission
@@ -245,6 +247,12 @@ def examine() -> OperationSteps[list[str]]:
         if rows := (yield Statement(query)):
             problems.append(format_problem(description, rows))
     return problems
+
+
+def expected_tables(migration_count: int) -> set[str]:
+    """Returns the tables that a database has after this many migrations."""
+    scripts = "\n".join(each.script for each in load_migrations()[:migration_count])
+    return set(re.findall(r"(?m)^CREATE TABLE (mqlite_\w+)", scripts))
 
 
 def checks_for(tables: Collection[str]) -> dict[str, Sql]:

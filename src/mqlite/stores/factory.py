@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, SchemaMismatch
 from mqlite.runtime.links import install_hint
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url
@@ -89,9 +89,13 @@ def _find_problems_on_server(url: str) -> list[str]:
         with explain_missing_postgres_extra():
             from mqlite.stores.postgres.copying import open_for_reading
     with open_for_reading(url) as database:
+        [(migration_count,)] = database.execute("SELECT count(*) FROM mqlite_ledger")
+        tables = doctor.expected_tables(migration_count)
+        if missing := sorted(tables.difference(database.table_names())):
+            raise SchemaMismatch(f"{database.name} lacks {', '.join(missing)}: restore a backup")
         return [
             doctor.format_problem(description, rows)
-            for description, query in doctor.checks_for(database.table_names()).items()
+            for description, query in doctor.checks_for(tables).items()
             if (rows := database.execute(query.text))
         ]
 

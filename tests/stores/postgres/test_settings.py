@@ -109,12 +109,14 @@ def test_a_job_can_be_read_in_any_transaction():
         assert joined.run(job_tracking.get_job(job.id)).state == job.state
 
 
-def test_doctor_creates_no_tables_and_refuses_a_newer_schema(cli):
+def test_doctor_creates_no_tables_and_refuses_an_incomplete_or_newer_schema(cli):
     url = postgres.fresh_schema()
     for _ in range(2):
         assert "holds no queue" in cli("doctor", "--db", url).err
     mqlite.open(url).close()
     assert cli("doctor", "--db", url).code == 0
+    postgres.rows(url, "DROP TABLE mqlite_checkpoints")
+    assert "lacks mqlite_checkpoints" in cli("doctor", "--db", url).err
     postgres.rows(url, "INSERT INTO mqlite_ledger VALUES (999, 'future', '', 0)")
     assert "is newer than this version" in cli("doctor", "--db", url).err
 
