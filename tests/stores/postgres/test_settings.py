@@ -114,7 +114,8 @@ def test_doctor_creates_no_tables_and_refuses_an_incomplete_or_newer_schema(cli)
     for _ in range(2):
         assert "holds no queue" in cli("doctor", "--db", url).err
     mqlite.open(url).close()
-    assert cli("doctor", "--db", url).code == 0
+    read_only = f"{url}&options=-cdefault_transaction_read_only%3Don"
+    assert cli("doctor", "--db", read_only).code == 0
     postgres.rows(url, "DROP TABLE mqlite_checkpoints")
     assert "lacks mqlite_checkpoints" in cli("doctor", "--db", url).err
     postgres.rows(url, "INSERT INTO mqlite_ledger VALUES (999, 'future', '', 0)")

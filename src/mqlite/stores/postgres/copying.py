@@ -7,6 +7,7 @@ but lets other programs run.
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -165,7 +166,7 @@ def open_target(database: str) -> Iterator[PostgresCopyDatabase]:
 @contextmanager
 def open_for_reading(database: str) -> Iterator[CopyDatabase]:
     """Opens a snapshot of a schema of this or an earlier release. The schema may be in use."""
-    with _connected(database) as (location, connection):
+    with _connected(database, read_only=True) as (location, connection):
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
         _require_queue_tables(connection, location)
         migrating.missing_migrations(connection, location)  # raises if the schema is too new
@@ -201,10 +202,16 @@ def _exclusive_connection(database: str) -> Iterator[tuple[PostgresLocation, Con
 
 
 @contextmanager
-def _connected(database: str) -> Iterator[tuple[PostgresLocation, Connection]]:
+def _connected(
+    database: str, *, read_only: bool = False
+) -> Iterator[tuple[PostgresLocation, Connection]]:
     """Provides a connection for the block, and translates psycopg's errors into mqlite's."""
     # The URL may lead to a pooler that does not support prepared statements.
     location = replace(parse_location(database), supports_prepared_statements=False)
+    if read_only:
+        # By default, `connect` refuses a session that cannot write.
+        accepted = os.environ.get("PGTARGETSESSIONATTRS", "any")
+        location.parameters.setdefault("target_session_attrs", accepted)
     try:
         with connect(location) as connection:
             yield location, connection
