@@ -228,3 +228,10 @@ def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) 
     assert main(["doctor", "--db", database]) == 1
     assert "a FIFO group has no head" in capsys.readouterr().err
     assert execute("SELECT count(*) FROM mqlite_ledger") == migrations
+
+
+def test_only_an_upgrade_is_logged(database: str, clock: mqlite.ManualClock, caplog) -> None:
+    with mqlite.open(database, clock=clock) as mq:
+        upgrades = 1 if mq.core.store.applied_migrations else 0
+    mqlite.open(database, clock=clock).close()
+    assert caplog.text.count("was upgraded from migration") == upgrades

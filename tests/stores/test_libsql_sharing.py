@@ -298,7 +298,7 @@ def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
 
 
 def test_doctor_neither_creates_nor_upgrades_the_schema(
-    server: HranaServer, process: Open, monkeypatch: pytest.MonkeyPatch, capsys
+    server: HranaServer, process: Open, monkeypatch: pytest.MonkeyPatch, capsys, caplog
 ):
     doctor = ["doctor", "--db", server.url]
     assert main(doctor) == 1
@@ -311,6 +311,7 @@ def test_doctor_neither_creates_nor_upgrades_the_schema(
     assert main(doctor) == 0
     assert libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger") == [(12,)]
     mq = process()
+    assert "was upgraded from migration 12" in caplog.text
     mq.create_queue("q")
     mq.send("q", "x", group_id="g")
     libsql.rows(server.url, "UPDATE mqlite_messages SET head = 0")

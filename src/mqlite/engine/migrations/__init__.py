@@ -12,6 +12,7 @@ import sys
 from collections.abc import Sequence
 from functools import cache
 from importlib import import_module
+from logging import Logger
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -90,6 +91,17 @@ def pending_migrations(
     if len(applied) > len(known):
         raise SchemaMismatch(f"the schema of {database_name} is newer than this version of mqlite")
     return known[len(applied) :]
+
+
+def warn_if_upgraded(applied: Sequence[Migration], database_name: object, logger: Logger) -> None:
+    """Logs a warning if the migrations that were just applied have changed an existing database."""
+    if applied and applied[0].version > 1:  # a new database starts with migration 1
+        logger.warning(
+            "%s was upgraded from migration %d to %d: earlier versions no longer open it",
+            database_name,
+            applied[0].version - 1,
+            applied[-1].version,
+        )
 
 
 def unfinished_copy_error(database_name: object) -> SchemaMismatch:

@@ -22,7 +22,7 @@ from time import monotonic, perf_counter
 from typing import Any, Final, NoReturn, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import Migration
+from mqlite.engine.migrations import Migration, warn_if_upgraded
 from mqlite.engine.state import lease_expiry
 from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import InvalidArgument, MqliteError, OutcomeUnknown, Unsupported
@@ -111,6 +111,7 @@ class LibsqlStore(RemoteStore):
         except Exception as error:
             self.server.close()
             raise_translated(error)
+        warn_if_upgraded(self.applied_migrations, self.location, self._logger)
         self._write_lock = SharedWriteLock()
         """Makes this process's writes wait while the application holds a transaction open."""
         self._lease_holder_id = os.urandom(4).hex()

@@ -28,6 +28,7 @@ from psycopg.errors import LockNotAvailable
 
 from mqlite.clock import Clock
 from mqlite.engine.effects import Effect
+from mqlite.engine.migrations import warn_if_upgraded
 from mqlite.engine.steps import MaintenancePass, Operation
 from mqlite.errors import Unavailable
 from mqlite.observation.schema import Pool
@@ -172,6 +173,7 @@ class PostgresStore(RemoteStore):
         [(unsupported_setting,)] = connection.execute(select_unsupported).fetchall()
         settings.reject_unsupported_setting(unsupported_setting)
         self.applied_migrations = migrating.migrate(connection, self.location, self.clock.now())
+        warn_if_upgraded(self.applied_migrations, self.location, self._logger)
         self._schema_identity = joined.read_schema_identity(connection, self.location.schema)
 
     @property

@@ -13,7 +13,13 @@ from functools import cache
 from typing import Final
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, Migration, load_migrations, sha256_hex
+from mqlite.engine.migrations import (
+    SCHEMA_VERSION,
+    Migration,
+    load_migrations,
+    sha256_hex,
+    warn_if_upgraded,
+)
 from mqlite.errors import DatabaseLocked
 from mqlite.stores.sqlite.connection import retry_while_busy
 from mqlite.stores.sqlite.failures import raise_if_database_failure
@@ -66,14 +72,7 @@ def upgrade_on_open(
     except sqlite3.Error as error:
         raise_if_database_failure(error, str(location))
         raise
-    is_upgrade = bool(applied) and applied[0].version > 1  # otherwise the database is new
-    if is_upgrade:
-        logger.warning(
-            "%s was upgraded from migration %d to %d: earlier versions no longer open it",
-            location,
-            applied[0].version - 1,
-            applied[-1].version,
-        )
+    warn_if_upgraded(applied, location, logger)
     return applied
 
 
