@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import create_engine
 
 import mqlite
-from mqlite.stores.sqlite import connection_state, external_commits
+from mqlite.stores.sqlite import connection_state, wal_reset_bug
 
 from .helpers import noticed
 from .modes import alchemy_caller, async_alchemy_caller, django_caller, sqlite3_caller
@@ -21,7 +21,7 @@ from .modes import alchemy_caller, async_alchemy_caller, django_caller, sqlite3_
 
 @pytest.fixture(autouse=True)
 def affected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(external_commits, "has_log_reset_bug", lambda version: True)
+    monkeypatch.setattr(wal_reset_bug, "has_wal_reset_bug", lambda version: True)
 
 
 @pytest.fixture(autouse=True)
@@ -124,7 +124,7 @@ def test_a_sqlite_without_the_bug_does_not_warn(
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(external_commits, "has_log_reset_bug", lambda version: False)
+    monkeypatch.setattr(wal_reset_bug, "has_wal_reset_bug", lambda version: False)
     with caplog.at_level(logging.DEBUG), raw:
         mq.join(raw).send("q", b"x")
     assert not warned(mq, caplog)

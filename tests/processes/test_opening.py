@@ -77,7 +77,7 @@ def test_an_older_version_is_named_and_its_file_left_alone(path, share):
 def test_an_older_version_finds_the_file_locked(mq, path):
     with open(f"{path}.lock") as lock, pytest.raises(BlockingIOError):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    assert owner_file.read(path).alone  # or it would wait a minute to be served
+    assert owner_file.read(path).serves_no_requests  # or it would wait a minute to be served
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere any hard link is refused")
@@ -93,7 +93,7 @@ def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypa
     elsewhere = other()
     elsewhere.run(
         "from mqlite.stores.sqlite.processes import owner_file\n"
-        "owner_file._kernel_id = lambda: 'another'\n"
+        "owner_file._machine_id = lambda: 'another'\n"
         "mq = mqlite.open(path); mq.create_queue('q'); mq.receive('q')"
     )
     with pytest.raises(mqlite.DatabaseLocked, match="another machine"):

@@ -38,8 +38,8 @@ from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.sqlite import SqliteStore
-from mqlite.stores.sqlite.connection import has_log_reset_bug
 from mqlite.stores.sqlite.processes.shared_memory import CHECKPOINT_COUNT
+from mqlite.stores.sqlite.wal_reset_bug import has_wal_reset_bug
 from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, foreign, put
 
@@ -267,7 +267,7 @@ def test_effects_of_other_connections_commits_are_published(
     assert "unreadable" in caplog.text
     assert other.execute("SELECT count(*) FROM mqlite_effects").fetchone() == (0,)
     warned = any("WAL-reset" in text for text in store.status().warnings)
-    assert warned == has_log_reset_bug(sqlite3.sqlite_version_info)
+    assert warned == has_wal_reset_bug(sqlite3.sqlite_version_info)
     other.close()
 
 

@@ -28,10 +28,10 @@ from mqlite.errors import (
 )
 from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite import SqliteStore
-from mqlite.stores.sqlite.connection import has_log_reset_bug
 from mqlite.stores.sqlite.file import migration_ledger, preflight as preflights
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.stores.sqlite.wal_reset_bug import has_wal_reset_bug
 from patience import eventually, start
 from stores.toys import bodies, foreign, put
 
@@ -450,7 +450,7 @@ def test_a_forked_child_is_refused(store: SqliteStore) -> None:
 def test_sqlite_versions_with_the_wal_reset_bug_are_recognized(
     version: tuple[int, int, int], affected: bool
 ) -> None:
-    assert has_log_reset_bug(version) is affected
+    assert has_wal_reset_bug(version) is affected
 
 
 def test_opening_waits_for_another_connection(path: Path) -> None:

@@ -13,6 +13,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
+from mqlite.engine.steps import MaintenancePass
 from mqlite.stores.backlog import Backlog
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.sqlite import connection as connections
@@ -22,17 +23,22 @@ from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
+from mqlite.stores.sqlite.file_passes import file_passes
 from mqlite.stores.sqlite.fork_safety import ForkGuard, check_usable
 from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.maintenance.checkpoint_schedule import CheckpointSchedule
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.maintenance.disk_space import DiskSpaceManager
+from mqlite.stores.sqlite.maintenance.free_pages import FreePages
 from mqlite.stores.sqlite.maintenance.periodic import FileUpkeep
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
+from mqlite.stores.sqlite.outbox_effects import OutboxEffects
 from mqlite.stores.sqlite.process_watcher import ProcessWatcher
 from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
 from mqlite.stores.sqlite.reader import Reader
+from mqlite.stores.sqlite.transactions.explicit import SqliteTransactionFactory
+from mqlite.stores.sqlite.wal_reset_bug import WalResetBugMonitor
 from mqlite.stores.sqlite.write.group_commit import GroupCommitter
 from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, Store
@@ -67,7 +73,10 @@ class SqliteComponents:
     checkpointer: Checkpointer | None = None
     """Runs checkpoints, which copy SQLite's write-ahead log (WAL) into the database file."""
     checkpoint_schedule: CheckpointSchedule | None = None
+    free_pages: FreePages | None = None
+    """Shrinks the file after rows have been deleted."""
     disk_space: DiskSpaceManager | None = None
+    """Makes room when the disk is full."""
 
     def __init__(
         self,
@@ -125,9 +134,12 @@ class SqliteComponents:
             wake_all_receivers=store.waiters.wake_all_channels,
             logger=logger,
         )
+        self.wal_reset_bug_monitor = WalResetBugMonitor(logger)
+        """Warns if the application's own connections could trigger a bug in SQLite."""
         self.process_watcher = ProcessWatcher(
             coordinator,
             self.committer,
+            OutboxEffects(self.wal_reset_bug_monitor, logger),
             self.writer.exclusive_connection,
             self.upkeep.check_and_restore_files,
             store.waiters,
@@ -135,6 +147,12 @@ class SqliteComponents:
             store.clock,
             logger,
         )
+
+    def maintenance_passes(self, transactions: SqliteTransactionFactory) -> list[MaintenancePass]:
+        """Returns the periodic tasks that the file needs. A database in memory needs none."""
+        if self.free_pages is None or self.disk_space is None or self.checkpoint_schedule is None:
+            return []
+        return file_passes(transactions, self.free_pages, self.disk_space, self.checkpoint_schedule)
 
     def finish_opening(self) -> None:
         """Cleans up after earlier processes, and then lets other processes open the database."""
@@ -182,7 +200,7 @@ class SqliteComponents:
             self.connection,
             name_cache=name_cache,
             publisher=publisher,
-            external_commits=ExternalCommitWatcher(self.connection, name_cache, self._logger),
+            external_commits=ExternalCommitWatcher(self.connection, name_cache),
             coordinator=self._coordinator,
             file_monitor=self.file_monitor,
             reserve=self.reserve,
@@ -220,8 +238,9 @@ class SqliteComponents:
         fork_guard = ForkGuard(
             path,
             (self.connection, checkpoint_connection, *(reader.connection for reader in readers)),
-            (*(reader.lock for reader in readers), self.writer.mutex),
-            writer_is_waiting=lambda: self.committer.lock_wait.sleeping,
+            reader_locks=[reader.lock for reader in readers],
+            writer_lock=self.writer.mutex,
+            writer_is_sleeping=lambda: self.committer.lock_wait.sleeping,
         )
         self._cleanup.callback(fork_guard.unregister)
 
@@ -241,9 +260,16 @@ class SqliteComponents:
         self.checkpoint_schedule = CheckpointSchedule(
             checkpointer, self.committer.wal, self._coordinator.shared_state
         )
+        self.free_pages = FreePages(
+            self.connection,
+            checkpointer=checkpointer,
+            reserve=self.reserve,
+            hold_writer_connection=self.writer.exclusive_connection,
+        )
         self.disk_space = DiskSpaceManager(
             self.connection,
             checkpointer=checkpointer,
+            free_pages=self.free_pages,
             wal=self.committer.wal,
             file_monitor=self.file_monitor,
             reserve=self.reserve,

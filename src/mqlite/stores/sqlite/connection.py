@@ -26,12 +26,6 @@ extend the file."""
 FREE_SPACE_WARNING_BYTES: Final = 64 * 1024 * 1024
 """The amount of free space in a file without auto-vacuum at which the status shows a warning."""
 
-LOG_RESET_WARNING: Final = (
-    f"another connection writes to this file, and SQLite {sqlite3.sqlite_version} has "
-    "the WAL-reset bug (fixed in 3.51.3, 3.50.7 and 3.44.6): prepare every other "
-    "connection with mqlite.configure(); ignore this if all are prepared"
-)
-
 _BUSY_TIMEOUT_MS: Final = int(BUSY_TIMEOUT_S * 1000)
 _OPEN_TIMEOUT_S: Final = 5.0
 """How long opening a database waits for other connections' locks."""
@@ -149,13 +143,6 @@ def read_reported_pragmas(connection: sqlite3.Connection) -> dict[str, str | int
         if value is not None:
             values[name] = value
     return values
-
-
-def has_log_reset_bug(version: tuple[int, int, int]) -> bool:
-    """Whether this SQLite version has the WAL-reset bug: it can lose pages when two connections
-    write and checkpoint."""
-    has_backported_fix = (3, 44, 6) <= version < (3, 45, 0) or (3, 50, 7) <= version < (3, 51, 0)
-    return version < (3, 51, 3) and not has_backported_fix
 
 
 def read_pragma(connection: sqlite3.Connection, name: str) -> Any:

@@ -36,7 +36,7 @@ from mqlite.stores.sqlite.inode import duplicate_sqlite_locks
 _LOCK_WAIT_S: Final = 1.0
 """How long a fork waits for the connections to one file to become idle."""
 _WRITER_SLEEP_WAIT_S: Final = 0.01
-"""How much longer a fork waits in the special case that `ForkGuard` describes."""
+"""How much longer a fork then waits for the writer to fall asleep; see `ForkGuard`."""
 _MAX_FORK_DELAY_S: Final = 30.0
 """The longest time that a fork waits for each running `delay_forks` block."""
 
@@ -68,17 +68,16 @@ class ForkGuard:
         self,
         file: Path,
         connections: Iterable[sqlite3.Connection],
-        locks: Sequence[threading.Lock],
-        writer_is_waiting: Callable[[], bool],
+        *,
+        reader_locks: Sequence[threading.Lock],
+        writer_lock: threading.Lock,
+        writer_is_sleeping: Callable[[], bool],
     ) -> None:
-        """`locks` lists the locks of the read connections, followed by the lock of the write
-        connection. `writer_is_waiting` returns whether the writer is sleeping between two BEGINs.
-        """
         self.file = file
         self.connections = connections
-        self._all_locks = locks
-        self._reader_locks = locks[:-1]
-        self._writer_is_waiting = writer_is_waiting
+        self._all_locks = (*reader_locks, writer_lock)
+        self._reader_locks = reader_locks
+        self._writer_is_sleeping = writer_is_sleeping
         self._acquired: list[threading.Lock] = []
         _guards.add(self)
 
@@ -93,7 +92,7 @@ class ForkGuard:
         A connection was idle if `pause` took its lock, or if no thread held the lock. The write
         connection was also idle if the writer was sleeping.
         """
-        locks = self._reader_locks if self._writer_is_waiting() else self._all_locks
+        locks = self._reader_locks if self._writer_is_sleeping() else self._all_locks
         return all(lock in self._acquired or not lock.locked() for lock in locks)
 
     def pause(self) -> None:
@@ -112,7 +111,7 @@ class ForkGuard:
         A sleeping writer needs the GIL to continue. This thread normally keeps the GIL from here
         until the fork, so the writer stays asleep. (A later fork hook could release the GIL.)
         """
-        while not self._writer_is_waiting() and lock.locked() and monotonic() < deadline:
+        while not self._writer_is_sleeping() and lock.locked() and monotonic() < deadline:
             time.sleep(0)  # let other threads run
 
     def resume(self) -> None:

@@ -10,6 +10,8 @@ cache for as long as this *shared version* stays the same.
 
 from __future__ import annotations
 
+import sqlite3
+from collections.abc import Callable
 from typing import Final
 
 from mqlite.engine.catalog import Queue, Topic
@@ -19,7 +21,7 @@ from mqlite.stores.sqlite.processes.shared_memory import SHARED_CATALOG_VERSION,
 
 CATALOG_VERSION_SQL: Final = "coalesce((SELECT value FROM mqlite_meta WHERE key = 'catalog'), '')"
 """An SQL expression for the catalog version, or '' if none is stored yet."""
-SELECT_VERSION: Final = f"SELECT {CATALOG_VERSION_SQL}"
+_SELECT_VERSION: Final = f"SELECT {CATALOG_VERSION_SQL}"
 SET_VERSION: Final = Sql.write("""
     INSERT INTO mqlite_meta (key, value) VALUES ('catalog', ?)
     ON CONFLICT (key) DO UPDATE SET value = excluded.value
@@ -57,17 +59,13 @@ class SqliteNameCache(CatalogCache):
             or self._shared_state.numbers[SHARED_CATALOG_VERSION] != self._verified_shared_version
         )
 
-    def record_shared_version(self) -> None:
-        """Remembers the current shared version, so that the cache notices when it changes.
-
-        To verify the cache, call this method, then read the catalog version from the database, and
-        then pass that version to `adopt_version`.
-        """
+    def verify(self, execute: Callable[[str], sqlite3.Cursor]) -> bool:
+        """Returns whether the cache has the database's catalog version. If not, clears the cache
+        and adopts that version. `execute` runs SQL on the database."""
+        # A change reaches the database first, and shared memory second. Read the two in the
+        # opposite order, so that a change between the reads is not missed.
         self._verified_shared_version = self._shared_state.numbers[SHARED_CATALOG_VERSION]
-
-    def adopt_version(self, database_version: str) -> bool:
-        """Returns True if the cache already has this version. Otherwise clears the cache, adopts
-        the version, and returns False."""
+        [(database_version,)] = execute(_SELECT_VERSION).fetchall()
         if database_version == self.catalog_version:
             return True
         self.clear()
@@ -81,6 +79,14 @@ class SqliteNameCache(CatalogCache):
         # is unknown, write the arbitrary number 1. Other processes do not interpret the number,
         # and only check whether it has changed.
         self._shared_state.numbers[SHARED_CATALOG_VERSION] = int(self.catalog_version or "1", 16)
+
+    def take_ready_hint(self, queue_name: str) -> bool:
+        """Returns whether the queue is in `ready_queue_ids`, and removes it from there."""
+        queue = self.get_by_name(queue_name)
+        if isinstance(queue, Queue) and queue.id in self.ready_queue_ids:
+            self.ready_queue_ids.discard(queue.id)
+            return True
+        return False
 
     def clear(self) -> None:
         self.catalog_version = None

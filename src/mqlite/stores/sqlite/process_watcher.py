@@ -26,7 +26,7 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.due_times import MaintenanceDueTimes
-from mqlite.stores.sqlite.external_commits import MAX_EFFECT_ROWS
+from mqlite.stores.sqlite.outbox_effects import MAX_EFFECT_ROWS, OutboxEffects
 from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
 from mqlite.stores.sqlite.processes.shared_memory import OTHER_PROCESS_JOINED
 from mqlite.stores.sqlite.processes.wakeups import OUTBOX_BUCKET
@@ -114,6 +114,7 @@ class ProcessWatcher:
         self,
         coordinator: ProcessCoordinator,
         committer: Committer,
+        outbox_effects: OutboxEffects,
         hold_writer_connection: Callable[[float], AbstractContextManager[None]],
         files_are_in_place: Callable[[], bool],
         waiters: Waiters,
@@ -127,6 +128,7 @@ class ProcessWatcher:
         """Runs this process's write transactions."""
         self._external_commits = committer.external_commits
         """Its `detection_count` grows whenever a check finds a commit by another connection."""
+        self._outbox_effects = outbox_effects
         self._hold_writer_connection = hold_writer_connection
         self._files_are_in_place = files_are_in_place
         """Checks that the database file was not moved or deleted."""
@@ -228,7 +230,7 @@ class ProcessWatcher:
         send returns before the commit, so the send stores its effects as a row in the database.
         This method removes those rows, and carries out the effects.
         """
-        collect = self._external_commits.collect_effects_operation(
+        collect = self._outbox_effects.collect_operation(
             is_application_commit=self._application_must_have_committed()
         )
         row_count = self._committer.run_in_own_transaction(collect, deadline)
@@ -241,7 +243,7 @@ class ProcessWatcher:
         """Whether another connection has committed, although there is no other mqlite process.
 
         This is used only for a warning: some SQLite versions can lose data if the application also
-        writes to the file (see `external_commits.py`).
+        writes to the file (see `wal_reset_bug.py`).
         """
         is_only_process = not self._coordinator.shared_state.numbers[OTHER_PROCESS_JOINED]
         # The first check sets `detection_count` to 1 even if nothing was committed.

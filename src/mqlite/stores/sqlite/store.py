@@ -48,6 +48,7 @@ from mqlite.stores.sqlite.caller_connections import verify_and_record_database_p
 from mqlite.stores.sqlite.components import SqliteComponents
 from mqlite.stores.sqlite.failures import raise_if_database_failure
 from mqlite.stores.sqlite.file.preflight import check_sqlite_library
+from mqlite.stores.sqlite.file_passes import CHECKPOINT_PASS, RESTORE_RESERVE_PASS
 from mqlite.stores.sqlite.fork_safety import delay_forks
 from mqlite.stores.sqlite.location import SqliteLocation, parse_location
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
@@ -65,14 +66,6 @@ _INLINE_POLL_INTERVAL_S: Final = 0.05
 """How often a process without background threads checks for other processes' commits."""
 _INLINE_LOCK_TIMEOUT_S: Final = 0.05
 """How long inline maintenance waits for a lock."""
-
-# Names and intervals of the passes that only a SQLite file needs; see `_create_maintenance`.
-_CHECKPOINT_PASS: Final = "checkpoint"
-_CHECKPOINT_EVERY_MS: Final = 1_000
-_RESTORE_RESERVE_PASS: Final = "reserve"
-_RESTORE_RESERVE_EVERY_MS: Final = 1_000
-_LONG_TRANSACTION_CHECK_EVERY_MS: Final = 1_000
-_RECLAIM_PAGES_EVERY_MS: Final = 60_000
 
 
 class SqliteStore(Store):
@@ -134,6 +127,7 @@ class SqliteStore(Store):
                 self._storage_meter,
                 self._logger,
             )
+            self._file_passes = parts.maintenance_passes(self._transactions)
             self._maintenance = self._create_maintenance(passes=())
             parts.finish_opening()
             self._cleanup = cleanup.pop_all()
@@ -150,14 +144,14 @@ class SqliteStore(Store):
         """Runs operations on the writer's connection, and commits them."""
         self._writer = parts.writer
         self._upkeep = parts.upkeep
+        self._wal_reset_bug_monitor = parts.wal_reset_bug_monitor
         self._process_watcher = parts.process_watcher
         """Notices the commits of other processes."""
         # These are None for a database in memory.
         self._reader = parts.reader
         self._small_read_reader = parts.small_read_reader
         self._checkpointer = parts.checkpointer
-        self._checkpoint_schedule = parts.checkpoint_schedule
-        self._disk_space = parts.disk_space
+        self._free_pages = parts.free_pages
 
     def run(
         self,
@@ -320,7 +314,7 @@ class SqliteStore(Store):
                 # After a full disk has used up the reserved disk space, the store refuses sends.
                 # Try to reserve the space again right away, so that sends can resume.
                 if self.reserve.refuses_sends:
-                    self._maintenance.request_pass(_RESTORE_RESERVE_PASS)
+                    self._maintenance.request_pass(RESTORE_RESERVE_PASS)
                 self._maintenance.start()
             is_file = self._checkpointer is not None
             if is_file and (self._auto_maintenance or self._is_shared):
@@ -419,16 +413,14 @@ class SqliteStore(Store):
         """Returns free pages to the disk. `full` rewrites the file, and blocks all writers."""
         self.check_usable()
         # A database in memory has no disk space to return.
-        if self._disk_space is None:
+        if self._free_pages is None:
             return
         if full:
-            self._disk_space.vacuum()
+            self._free_pages.vacuum()
             self._pragmas = connections.read_reported_pragmas(self._connection)
         else:
             never_stop = StopRequest(InterruptibleEvent())
-            run_plan(
-                self._disk_space.reclaim_free_pages(), self._run_unchecked, self.clock, never_stop
-            )
+            run_plan(self._free_pages.reclaim(), self._run_unchecked, self.clock, never_stop)
 
     def find_problems(self) -> list[str]:
         self.check_usable()
@@ -449,29 +441,7 @@ class SqliteStore(Store):
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         """Returns a `Maintenance` that runs `passes`, and also those that a SQLite file needs."""
-        file_passes: list[MaintenancePass] = []
-        if self._disk_space is not None and self._checkpoint_schedule is not None:
-            file_passes = [
-                MaintenancePass(
-                    "transactions",
-                    _LONG_TRANSACTION_CHECK_EVERY_MS,
-                    self._transactions.warn_if_open_too_long,
-                ),
-                MaintenancePass(
-                    "reclaim", _RECLAIM_PAGES_EVERY_MS, self._disk_space.reclaim_if_due
-                ),
-                MaintenancePass(
-                    _RESTORE_RESERVE_PASS,
-                    _RESTORE_RESERVE_EVERY_MS,
-                    self._disk_space.restore_reserve,
-                ),
-                MaintenancePass(
-                    _CHECKPOINT_PASS,
-                    _CHECKPOINT_EVERY_MS,
-                    self._checkpoint_schedule.checkpoint_if_due,
-                ),
-            ]
-        return super()._create_maintenance((*passes, *file_passes))
+        return super()._create_maintenance((*passes, *self._file_passes))
 
     def _run_unchecked(self, operation: Operation[T]) -> T:
         """Runs a maintenance operation without `check_usable`, so even while the store is closing.
@@ -489,7 +459,7 @@ class SqliteStore(Store):
             and self._checkpointer is not None
             and self._checkpointer.is_checkpoint_urgent()
         ):
-            self._maintenance.request_pass(_CHECKPOINT_PASS)
+            self._maintenance.request_pass(CHECKPOINT_PASS)
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
         return {
@@ -504,7 +474,7 @@ class SqliteStore(Store):
                 self.file_monitor,
                 self.reserve,
                 self._transactions.current,
-                has_wal_reset_risk=self._committer.external_commits.has_wal_reset_risk,
+                self._wal_reset_bug_monitor,
             ),
         }
 

@@ -71,11 +71,9 @@ class WakeupRelay:
         The caller regularly checks for commits by other connections. `detection_count` is the
         number of checks so far that have found a new commit.
         """
-        external_commits = self._committer.external_commits
-        if detection_count != external_commits.detections_applied_to_due_times:
-            # The commit may also have added maintenance work, so make all maintenance due now.
-            self._due_times.invalidate(self._clock.now())
-            external_commits.detections_applied_to_due_times = detection_count
+        # Such a commit may also have added maintenance work, which outdates the due times.
+        has_new_commit = self._committer.due_times.reset_if_outdated(detection_count)
+        if has_new_commit:
             for channel in self._waiters.active_channels():
                 self._wake(channel)
 

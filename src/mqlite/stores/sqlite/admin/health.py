@@ -18,13 +18,14 @@ from mqlite.observation.schema import Pool
 from mqlite.observation.storage import StorageMeter
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.backlog import Backlog
-from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, LOG_RESET_WARNING, read_pragma
+from mqlite.stores.sqlite.connection import FREE_SPACE_WARNING_BYTES, read_pragma
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.location import SqliteLocation, bytes_on_disk
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.reader import Reader
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransaction
+from mqlite.stores.sqlite.wal_reset_bug import WAL_RESET_WARNING, WalResetBugMonitor
 from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import HealthProbe
 
@@ -99,14 +100,11 @@ def collect_warnings(
     file_monitor: FilePresenceMonitor,
     disk_reserve: DiskReserve,
     latest_transaction: SqliteTransaction | None,
-    *,
-    has_wal_reset_risk: bool,
+    wal_reset_bug_monitor: WalResetBugMonitor,
 ) -> list[str]:
     """Returns the problems that an operator should know about.
 
     `latest_transaction` is the application's most recent `mq.transaction()`, if any.
-    `has_wal_reset_risk` means that another connection's writes could trigger the WAL-reset bug,
-    with which some SQLite versions lose pages.
     """
     problems = []
     free_bytes = (probe.free_pages or 0) * int(pragmas["page_size"])
@@ -129,6 +127,6 @@ def collect_warnings(
             f"a transaction has been open for {latest_transaction.open_for_s:.1f} s; nothing else "
             "can be written"
         )
-    if has_wal_reset_risk:
-        problems.append(LOG_RESET_WARNING)
+    if wal_reset_bug_monitor.has_warned:
+        problems.append(WAL_RESET_WARNING)
     return problems

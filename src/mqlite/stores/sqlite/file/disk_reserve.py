@@ -9,12 +9,12 @@ The database also needs space for data that is already committed. A commit only 
 write-ahead log (WAL). The database file grows later, when a checkpoint copies the WAL into the
 file. The space that the next checkpoint will need is called the *pending growth*.
 
-If a checkpoint lacks space, mqlite releases the reserve for the checkpoint too. Three quarters of
-the reserve are meant for that, and the rest for consumers.
+If a checkpoint lacks space, it can borrow from the reserve. Three quarters of the reserve are meant
+for that, and the rest for consumers.
 
 Sends may use the space that is left, the *send budget*. For example, 100 MiB are free besides a
-reserve of 16 MiB, and 20 MiB of growth are pending. The reserve can absorb 12 MiB of that growth.
-The other 8 MiB must come from the free space, so the send budget is about 92 MiB.
+reserve of 16 MiB, and 20 MiB of growth are pending. The checkpoint can borrow 12 MiB. The other
+8 MiB must come from the free space, so the send budget is about 92 MiB.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ class DiskReserve:
     _pending_growth_bytes: int
     """How much the database file will grow at the next checkpoint."""
     _send_budget_bytes: int
-    """The estimated space that is left for sends. `measure_disk` sets it, and each send lowers
-    it."""
+    """The estimated space that is left for sends. `update_send_budget` sets it, and each send
+    lowers it."""
 
     def __init__(self, database: Path | None, *, is_only_process: bool = True) -> None:
         """`database` is None for a database in memory, which never runs out of space.
         `is_only_process` means that no other process has the database open."""
         self.creation_error = ""
         """Why the reserve file cannot be created, if the cause is not a full disk."""
-        self.largest_refused_send_bytes = 0
+        self._largest_refused_send_bytes = 0
         """The space needed by the largest send that was refused since the last `restore`."""
         self._file = ReserveFile(database)
         self._file_lock = new_lock()
@@ -75,9 +75,9 @@ class DiskReserve:
         self._disk = DiskMeter(database)
         self._full_reserve_bytes = min(RESERVE_BYTES, self._disk.capacity_bytes() // 8)
         """The size that the reserve file should have: at most an eighth of the disk."""
-        self.measure_disk(pending_growth_bytes=0)
+        self.update_send_budget(pending_growth_bytes=0)
 
-    def measure_disk(self, pending_growth_bytes: int) -> None:
+    def update_send_budget(self, pending_growth_bytes: int) -> None:
         """Records the pending growth, and recomputes how much space is left for sends."""
         self._pending_growth_bytes = pending_growth_bytes
         self._send_budget_bytes = self._measure_send_budget_bytes()
@@ -89,8 +89,8 @@ class DiskReserve:
         return min(self._send_budget_on_disk(), self._send_budget_below_size_limit())
 
     def _send_budget_on_disk(self) -> int:
-        """The disk must hold the whole reserve, and the growth that the reserve cannot absorb."""
-        excess_growth = max(0, self._pending_growth_bytes - self.max_absorbable_growth_bytes)
+        """The disk must hold the whole reserve, and the growth beyond what can be borrowed."""
+        excess_growth = max(0, self._pending_growth_bytes - self.borrowable_bytes)
         needed_bytes = self._full_reserve_bytes + excess_growth + _NEVER_ALLOCATED_BYTES
         return self._free_and_reserved_bytes() - needed_bytes
 
@@ -107,8 +107,8 @@ class DiskReserve:
     # Admitting sends
 
     def needs_measurement_for(self, send_bytes: int) -> bool:
-        """Whether the caller should run `measure_disk` before `charge_send`, because the send
-        exceeds the estimated budget."""
+        """Whether the caller should run `update_send_budget` before `charge_send`, because the
+        send exceeds the estimated budget."""
         if self.refuses_sends:
             return False  # `charge_send` measures the disk itself in this case
         return _COPIES_ON_DISK * send_bytes > self._send_budget_bytes
@@ -117,10 +117,10 @@ class DiskReserve:
         """Subtracts a send from the budget. Raises Unavailable if the send does not fit."""
         if self.refuses_sends:
             # Measure again, because SQLite might have truncated the WAL meanwhile.
-            self.measure_disk(self._pending_growth_bytes)
+            self.update_send_budget(self._pending_growth_bytes)
         needed_bytes = _COPIES_ON_DISK * send_bytes
         if self.refuses_sends or needed_bytes > self._send_budget_bytes:
-            self.largest_refused_send_bytes = max(self.largest_refused_send_bytes, needed_bytes)
+            self._largest_refused_send_bytes = max(self._largest_refused_send_bytes, needed_bytes)
             raise Unavailable(
                 "the disk is full; the remaining space is reserved for consumers, to drain the "
                 "queue",
@@ -129,10 +129,11 @@ class DiskReserve:
         self._send_budget_bytes -= needed_bytes
         self._pending_growth_bytes += send_bytes
 
-    @property
-    def shortfall_bytes(self) -> int:
-        """How much space must be freed before sends are accepted. Negative for a surplus."""
-        return -self._measure_send_budget_bytes()
+    def missing_bytes_for_sends(self) -> int:
+        """Returns how much space must be freed so that sends are accepted, including the largest
+        one that was refused. Negative for a surplus."""
+        budget_bytes = self._measure_send_budget_bytes()
+        return self._largest_refused_send_bytes - budget_bytes
 
     # Limiting the growth of the database file
 
@@ -140,24 +141,23 @@ class DiskReserve:
         """Returns how much the database file must grow to reach this size."""
         return self._disk.growth_bytes_to_reach(size_bytes)
 
-    @property
-    def growable_bytes(self) -> int:
-        """How much the database file can grow without a release of the reserve."""
-        return min(self._disk.free_bytes(), self._disk.bytes_below_size_limit())
+    def growth_fits_in_free_space(self, growth_bytes: int) -> bool:
+        """Whether the database file can grow by this much without a release of the reserve."""
+        return growth_bytes <= min(self._disk.free_bytes(), self._disk.bytes_below_size_limit())
 
     @property
-    def max_absorbable_growth_bytes(self) -> int:
-        """How much pending growth the reserve can absorb: three quarters of its size. The remaining
+    def borrowable_bytes(self) -> int:
+        """How much of the reserve a checkpoint can count on: three quarters. The remaining
         quarter is for the consumers' own writes."""
         return self._full_reserve_bytes * 3 // 4
 
     @property
     def needs_checkpoint(self) -> bool:
         """Whether the caller should run a checkpoint before the next write. That is the case if the
-        disk is nearly full, and the pending growth is more than the reserve can absorb."""
-        return self.is_disk_low and self._pending_growth_bytes > self.max_absorbable_growth_bytes
+        disk is nearly full, and the pending growth is more than a checkpoint can borrow."""
+        return self.is_disk_low and self._pending_growth_bytes > self.borrowable_bytes
 
-    def has_room_for_growth(self, growth_bytes: int, *, deleting: bool) -> bool:
+    def allows_commit_to_grow(self, growth_bytes: int, *, deleting: bool) -> bool:
         """Whether a commit may make the database file grow by this much.
 
         Even a deletion needs some space in the WAL. So a little space is kept back, which only a
@@ -198,7 +198,7 @@ class DiskReserve:
 
     def restore(self) -> None:
         """Restores the reserve file, or as much of it as fits on the disk."""
-        self.largest_refused_send_bytes = 0
+        self._largest_refused_send_bytes = 0
         with self._file_lock:
             current_bytes = self._file.size_bytes()
             possible_bytes = current_bytes + self._disk.free_bytes() - _NEVER_ALLOCATED_BYTES
@@ -207,7 +207,7 @@ class DiskReserve:
                 self._is_released = False
             if new_bytes > current_bytes:
                 self._extend_file_or_delete_it(new_bytes)
-        self.measure_disk(self._pending_growth_bytes)
+        self.update_send_budget(self._pending_growth_bytes)
 
     def _extend_file_or_delete_it(self, size_bytes: int) -> None:
         try:
@@ -220,11 +220,11 @@ class DiskReserve:
             self.creation_error = "" if disk_is_full else str(error)
 
     @property
-    def is_depleted(self) -> bool:
-        """Whether the disk has too little space to restore the whole reserve file."""
-        return self._free_and_reserved_bytes() < self._full_reserve_bytes
+    def fits_on_disk(self) -> bool:
+        """Whether the disk has enough space for the whole reserve file."""
+        return self._free_and_reserved_bytes() >= self._full_reserve_bytes
 
-    def reserve_pending_growth(self) -> None:
+    def keep_space_for_checkpoint(self) -> None:
         """Extends the reserve file to the size of the pending growth. The WAL could otherwise
         use up the space that the next checkpoint needs.
 

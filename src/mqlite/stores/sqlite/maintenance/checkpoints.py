@@ -207,7 +207,7 @@ class Checkpointer:
         would use up the remaining space.
         """
         growth_bytes = self.pending_growth_bytes()
-        lacks_space = growth_bytes > self._reserve.growable_bytes
+        lacks_space = not self._reserve.growth_fits_in_free_space(growth_bytes)
         reserve_released = lacks_space and self._reserve.release()
         try:
             # Record a failed attempt in advance, in case the copy is skipped or raises.
@@ -219,7 +219,7 @@ class Checkpointer:
             self._last_attempt_at = monotonic()
             self._last_was_complete = False
             # Check the space again, because releasing the reserve may have made enough room.
-            if growth_bytes <= self._reserve.growable_bytes:
+            if self._reserve.growth_fits_in_free_space(growth_bytes):
                 self._last_was_complete = (
                     self._copy_with_write_lock(wait_s)
                     if take_write_lock
@@ -297,7 +297,7 @@ class Checkpointer:
 
     def _record_complete_checkpoint(self, commit_count: int) -> None:
         self._wal.commit_count_at_checkpoint = commit_count
-        self._reserve.measure_disk(pending_growth_bytes=0)
+        self._reserve.update_send_budget(pending_growth_bytes=0)
 
 
 def checkpoint_without_write_lock(

@@ -26,8 +26,8 @@ from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path
 OWNER_FILE_SUFFIX: Final = ".owner"
 
 _NEWER_VERSION_SUFFIX: Final = ", with a newer version of mqlite"
-"""Appended to the owner's program name. An earlier version prints that name when it cannot open the
-database, so the suffix shows the user why."""
+"""An earlier version prints the owner's program name when it cannot open the database. This suffix
+to the name shows the user that the version is the cause."""
 _CHALLENGE: Final = b"\n"
 """A process appends this to the owner file to test whether the owner is alive. That is a
 *challenge*, to which a live owner responds by rewriting the file."""
@@ -37,17 +37,17 @@ _POLL_INTERVAL_S: Final = 0.05
 
 
 class OwnerRecord(msgspec.Struct, frozen=True):
-    """The JSON content of the owner file. Earlier versions read it too, so its fields are fixed."""
+    """The JSON content of the owner file. Earlier versions read it too, so its keys are fixed."""
 
     pid: int
     program: str
     since_ms: int
     secret: str
     """Required by earlier versions. This version does not read it."""
-    alone: bool = False
-    """To earlier versions, True means that the owner serves no requests. `write` always sets it."""
-    kernel: str = ""
-    """The owner's `_kernel_id()`, which identifies its machine. Empty if it is unknown."""
+    serves_no_requests: bool = msgspec.field(default=False, name="alone")
+    """Makes an earlier version fail instead of waiting for the owner. `write` always sets it."""
+    machine_id: str = msgspec.field(default="", name="kernel")
+    """The result of `_machine_id()` in the owner's process. Empty if it is unknown."""
 
     def __str__(self) -> str:
         since = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(self.since_ms / 1000))
@@ -68,19 +68,19 @@ def read(database: Path) -> OwnerRecord | None:
         return None
 
 
-def write(database: Path, *, share: bool) -> None:
+def write(database: Path, *, is_exclusive: bool) -> None:
     """Records this process as the owner. Errors, such as a full disk, are ignored.
 
-    `share` means that other processes of this version may open the database too. Earlier versions
-    are then refused only because of their version, so `_NEWER_VERSION_SUFFIX` is added.
+    `is_exclusive` means that this process keeps all others out of the database, whatever their
+    version. `_NEWER_VERSION_SUFFIX` would then name the wrong cause, so it is omitted.
     """
     record = OwnerRecord(
         pid=os.getpid(),
-        program=_program_name() + (_NEWER_VERSION_SUFFIX if share else ""),
+        program=_program_name() + ("" if is_exclusive else _NEWER_VERSION_SUFFIX),
         since_ms=time.time_ns() // 1_000_000,
         secret=os.urandom(8).hex(),
-        alone=True,
-        kernel=_kernel_id(),
+        serves_no_requests=True,
+        machine_id=_machine_id(),
     )
     text = msgspec.json.encode(record)
     with suppress(OSError), CompanionFile(database, OWNER_FILE_SUFFIX) as file:
@@ -88,7 +88,7 @@ def write(database: Path, *, share: bool) -> None:
         os.ftruncate(file.descriptor, len(text))
 
 
-def rewrite_if_missing_or_challenged(database: Path, *, share: bool) -> None:
+def rewrite_if_missing_or_challenged(database: Path, *, is_exclusive: bool) -> None:
     """Rewrites the owner file if it was deleted, or if another process has changed it to test
     whether the owner is alive."""
     path = companion_path(database, OWNER_FILE_SUFFIX)
@@ -98,7 +98,7 @@ def rewrite_if_missing_or_challenged(database: Path, *, share: bool) -> None:
         is_unchallenged = path.read_bytes().endswith(b"}") and path.stat().st_mtime_ns != 0
         if is_unchallenged:
             return
-    write(database, share=share)
+    write(database, is_exclusive=is_exclusive)
 
 
 def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
@@ -107,13 +107,13 @@ def check_not_open_on_other_machine(database: Path, *, is_locked: bool) -> None:
     `is_locked` means that file locks show that some other process has the database open.
     """
     owner = read(database)
-    if owner is None or not _kernel_id() or owner.kernel in ("", _kernel_id()):
+    if owner is None or not _machine_id() or owner.machine_id in ("", _machine_id()):
         return
     if not is_locked:
-        # The record names another kernel. But the kernel's id changes at every boot, so this
+        # The record has another machine id. But on Linux the id changes at every boot, so this
         # machine may have written the record before a reboot. Test whether the owner is alive.
         owner = _challenge_owner(database, owner)
-        if owner is None or owner.kernel == _kernel_id():
+        if owner is None or owner.machine_id == _machine_id():
             return
     raise DatabaseLocked(
         f"{database} is open on another machine or virtual machine, in {owner}: only processes of "
@@ -135,9 +135,9 @@ def _challenge_owner(database: Path, original: OwnerRecord) -> OwnerRecord | Non
     return None
 
 
-def _kernel_id() -> str:
-    """Identifies the running system: by its boot id on Linux, and elsewhere only by the platform's
-    name. Returns "" if the boot id cannot be read."""
+def _machine_id() -> str:
+    """Identifies this machine or virtual machine: by its boot id on Linux, and elsewhere only by
+    the platform's name. Returns "" if the boot id cannot be read."""
     if sys.platform != "linux":
         return sys.platform  # not the host name, which on a laptop changes with the network
     try:

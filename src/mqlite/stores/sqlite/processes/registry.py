@@ -137,7 +137,7 @@ class ProcessRegistration:
             return False
         # The exclusive lock does not prove that this process is the first. If a user has deleted
         # the state file, running processes still lock the old one. So test the slot files too.
-        any_slot_in_use = any(_is_owner_alive(file) for _, file in iter_slot_files(self._database))
+        any_slot_in_use = any(_is_slot_in_use(file) for _, file in iter_slot_files(self._database))
         self.is_first_process = self._has_exclusive_lock and not any_slot_in_use
         if self._has_exclusive_lock or any_slot_in_use:
             return True
@@ -228,8 +228,8 @@ class ProcessRegistration:
                 suppress(FileNotFoundError, PermissionError),
                 CompanionFile(self._database, slot_suffix(slot), create=False) as file,
             ):
-                if not _is_owner_alive(file) and (holder_id := _read_holder_id(file)):
-                    # Release the lock that `_is_owner_alive` took. If this process were suspended
+                if not _is_slot_in_use(file) and (holder_id := _read_holder_id(file)):
+                    # Release the lock that `_is_slot_in_use` took. If this process were suspended
                     # while it had the lock, no other process could take over the cleanup.
                     file.unlock()
                     yield holder_id
@@ -288,7 +288,7 @@ class ProcessRegistration:
         if self._has_exclusive_lock:
             # Others may still lock a state file that a user has deleted, so test the slots too.
             others = (file for slot, file in iter_slot_files(self._database) if slot != self.slot)
-            self._has_exclusive_lock = not any(_is_owner_alive(file) for file in others)
+            self._has_exclusive_lock = not any(_is_slot_in_use(file) for file in others)
         return self._has_exclusive_lock
 
     def unregister(self, *, is_last_process: bool) -> None:
@@ -314,9 +314,9 @@ class ProcessRegistration:
             remove_companion(self._database, slot_suffix(slot))
 
 
-def _is_owner_alive(slot_file: CompanionFile) -> bool:
+def _is_slot_in_use(slot_file: CompanionFile) -> bool:
     """Tests whether a process has the slot, by trying to take a shared lock on its file. If there
-    is no owner, that lock stays until the file is unlocked or closed."""
+    is no such process, that lock stays until the file is unlocked or closed."""
     return not slot_file.try_lock(shared=True)
 
 

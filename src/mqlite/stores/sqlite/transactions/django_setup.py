@@ -87,21 +87,7 @@ def current_lock_settings(
 def holds_write_lock(django_connection: Any) -> bool:
     """Whether the connection has an open transaction that holds the write lock."""
     wrapper = find_lock_wrapper(django_connection)
-    raw_connection = django_connection.connection
-    if wrapper is None or not raw_connection.in_transaction:
-        return False
-    return (
-        _begin_takes_lock(django_connection, wrapper)
-        or wrapper.took_lock  # in the mode "first_query"
-        or raw_connection.total_changes != wrapper.total_changes_at_begin  # it has written
-    )
-
-
-def _begin_takes_lock(django_connection: Any, wrapper: WriteLockWrapper) -> bool:
-    """Whether the connection uses BEGIN IMMEDIATE or BEGIN EXCLUSIVE, which take the write lock."""
-    if django_mode := getattr(django_connection, "transaction_mode", None):
-        return bool(django_mode != "DEFERRED")
-    return wrapper.mode == "first_write"  # this mode's delayed BEGIN is IMMEDIATE
+    return wrapper is not None and wrapper.holds_lock(django_connection)
 
 
 def has_transaction_without_writes(django_connection: Any) -> bool:
@@ -110,7 +96,7 @@ def has_transaction_without_writes(django_connection: Any) -> bool:
     raw_connection = django_connection.connection
     if wrapper is None or not raw_connection.in_transaction:
         return False
-    return bool(raw_connection.total_changes == wrapper.total_changes_at_begin)
+    return not wrapper.has_changed_rows(raw_connection)
 
 
 def release_locks_of_other_aliases(django_connection: Any) -> None:

@@ -77,8 +77,7 @@ class WriteLockWrapper:
 
         # The remaining attributes describe the current transaction.
         self.total_changes_at_begin = -1
-        """SQLite's count of changed rows at BEGIN, or -1 if no BEGIN was seen yet. A different
-        count shows that the transaction has written."""
+        """SQLite's count of changed rows at BEGIN, or -1 if no BEGIN was seen yet."""
         self.took_lock = False
         """Whether the transaction has taken the write lock, in the mode "first_query"."""
         self._must_try_lock = False
@@ -95,6 +94,21 @@ class WriteLockWrapper:
     def effective_mode(self, django_connection: Any) -> AtomicLock | None:
         """Returns `mode`, or None if the project has set Django's own `transaction_mode` option."""
         return None if getattr(django_connection, "transaction_mode", None) else self.mode
+
+    def holds_lock(self, django_connection: Any) -> bool:
+        """Whether the connection has an open transaction that holds the write lock."""
+        raw_connection = django_connection.connection
+        if not raw_connection.in_transaction:
+            return False
+        if django_mode := getattr(django_connection, "transaction_mode", None):
+            begin_took_lock = django_mode != "DEFERRED"  # so it is IMMEDIATE or EXCLUSIVE
+        else:
+            begin_took_lock = self.mode == "first_write"  # this mode's delayed BEGIN is IMMEDIATE
+        return begin_took_lock or self.took_lock or self.has_changed_rows(raw_connection)
+
+    def has_changed_rows(self, raw_connection: sqlite3.Connection) -> bool:
+        """Whether the open transaction has changed any row."""
+        return raw_connection.total_changes != self.total_changes_at_begin
 
     def __call__(self, execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:
         """Runs one statement, after taking the write lock if the mode requires that now."""
@@ -197,7 +211,7 @@ class WriteLockWrapper:
     def _give_up_lock_if_only_read(self, raw_connection: sqlite3.Connection) -> None:
         # The application can bypass this wrapper by using the `sqlite3` connection directly. So
         # also check SQLite's own counters for signs of a write.
-        rows_changed = raw_connection.total_changes != self.total_changes_at_begin
+        rows_changed = self.has_changed_rows(raw_connection)
         schema_changed = _read_schema_version(raw_connection) != self._schema_version_at_begin
         if self._can_give_up_lock and not rows_changed and not schema_changed:
             _restart_without_lock(raw_connection, self._savepoints_to_replay)
@@ -216,7 +230,7 @@ class WriteLockWrapper:
                 continue
             if other.alias_context is None or other.alias_context.file != self.alias_context.file:
                 continue
-            has_written = raw_connection.total_changes != other.total_changes_at_begin
+            has_written = other.has_changed_rows(raw_connection)
             if raw_connection.in_transaction and (other.took_lock or has_written):
                 yield other, raw_connection
 

@@ -40,8 +40,8 @@ from mqlite.stores.sqlite.caller_connections import (
     with_text_factory,
 )
 from mqlite.stores.sqlite.connection_state import get_connection_state
-from mqlite.stores.sqlite.external_commits import DELEGATES_CHECKPOINTS_PREFIX
 from mqlite.stores.sqlite.failures import as_unavailable_error
+from mqlite.stores.sqlite.outbox_effects import CONFIGURED_PREFIX
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.transactions import wal_limit
@@ -148,7 +148,7 @@ class SqliteJoinedTransaction:
                 # into the database file) to mqlite. If it does not, some SQLite versions can lose
                 # data, and the process that reads this row logs a warning.
                 if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
-                    text = DELEGATES_CHECKPOINTS_PREFIX + text
+                    text = CONFIGURED_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))
         except BaseException:
             # The application might still commit, so undo the partial operation. Keep ROLLBACK TO as

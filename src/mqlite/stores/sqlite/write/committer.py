@@ -29,12 +29,12 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CatalogChanged, CountMessageEvent, MessagesReady
 from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import MqliteError
-from mqlite.stores.due_times import UNKNOWN_DUE_TIME, MaintenanceDueTimes
+from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
+from mqlite.stores.sqlite.checked_due_times import CheckedDueTimes
 from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
 from mqlite.stores.sqlite.external_commits import ExternalCommitWatcher
 from mqlite.stores.sqlite.failures import (
@@ -115,21 +115,13 @@ class Committer:
         `charge_send` subtracts a send's size from the remaining space, and raises if the send does
         not fit."""
         self._clock = clock
+        self.due_times = CheckedDueTimes(due_times, external_commits, clock)
+        """When timed work, such as expiring messages, is next due."""
 
-        def earliest_due_time(kind: str) -> int:
-            """Returns when timed work of this kind is next due. For example, a receive skips its
-            search for expired messages if no message is due to expire yet."""
-            # Another connection's commit may have added timed work. So trust the in-memory
-            # `due_times` only if it was reset after the latest such commit was detected.
-            is_up_to_date = (
-                external_commits.detections_applied_to_due_times == external_commits.detection_count
-            )
-            return due_times.earliest(kind) if is_up_to_date else UNKNOWN_DUE_TIME
-
-        self.runner = SqliteRunner(connection.cursor(), clock, name_cache, earliest_due_time)
+        self.runner = SqliteRunner(connection.cursor(), clock, name_cache, self.due_times.earliest)
         """Runs an operation's statements inside a transaction, and collects its effects."""
         self._autocommit_runner = AutocommitRunner(
-            connection.cursor(), clock, name_cache, earliest_due_time, self.runner.effects
+            connection.cursor(), clock, name_cache, self.due_times.earliest, self.runner.effects
         )
         self._execute = self.runner.execute
         self._space_guard = SpaceGuard(connection, reserve)
@@ -258,24 +250,14 @@ class Committer:
         if not operation.try_without_write_lock:
             return False
         if operation.claim_queue_name:
-            # This is a receive. If its queue has messages, leasing them will need a transaction.
-            return not self._consume_messages_expected_hint(operation)
+            # A receive needs a transaction to lease messages. The hint says that some are ready.
+            return not self._name_cache.take_ready_hint(operation.claim_queue_name)
         return True
 
     def expect_messages(self, queue_id: int) -> None:
         """Makes the next receive on this queue open a transaction immediately. Normally a receive
         first checks, without a transaction, whether the queue has messages. Thread-safe."""
         self._name_cache.ready_queue_ids.add(queue_id)
-
-    def _consume_messages_expected_hint(self, receive: Operation[Any]) -> bool:
-        """Returns whether the receive's queue is expected to have messages, and clears that
-        expectation. Messages are expected after a call of `expect_messages`, and after a commit
-        that makes messages ready."""
-        queue = self._name_cache.get_by_name(receive.claim_queue_name)
-        if isinstance(queue, Queue) and queue.id in self._name_cache.ready_queue_ids:
-            self._name_cache.ready_queue_ids.discard(queue.id)
-            return True
-        return False
 
     def _run_without_transaction(self, operation: Operation[T]) -> T:
         """Runs the operation in autocommit mode. Returns its result, `BUSY` or `NEEDS_TRANSACTION`.

@@ -70,6 +70,6 @@ class DiskFullRecovery:
             return True
         # Give up. The failed attempt may have grown the WAL into the space that the reserve
         # released. Truncate the WAL in that case, so that the reserve can be restored.
-        if not is_send and self._reserve.is_depleted:
+        if not is_send and not self._reserve.fits_on_disk:
             self.reclaimer.truncate_wal_to_free_space()
         return False

@@ -126,7 +126,7 @@ class GroupCommitter(Committer):
         # Leave the operation to the group if it will probably write: if it is a send, or a receive
         # from a queue that has just got messages.
         is_send = operation.estimated_bytes != 0
-        if is_send or self._consume_messages_expected_hint(operation):
+        if is_send or self._name_cache.take_ready_hint(operation.claim_queue_name):
             return False
         return self._try_run_read_only(first, operation, backlog, taken)
 

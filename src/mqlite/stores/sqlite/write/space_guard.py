@@ -74,12 +74,12 @@ class SpaceGuard:
         # A deletion can grow the file too, because rebalancing an index may need a new page. So
         # recognize a deletion by the number of pages in use, and not by the size of the file.
         is_deletion = after.used <= before.used
-        if after.total > before.total and not self._reserve.has_room_for_growth(
+        if after.total > before.total and not self._reserve.allows_commit_to_grow(
             growth_bytes, deleting=is_deletion
         ):
             raise GrowthRefused(_REFUSAL_MESSAGE)
-        self._reserve.measure_disk(pending_growth_bytes=growth_bytes)
-        self._reserve.reserve_pending_growth()
+        self._reserve.update_send_budget(pending_growth_bytes=growth_bytes)
+        self._reserve.keep_space_for_checkpoint()
 
     def _count_pages(self) -> _PageCounts:
         total: int = read_pragma(self._connection, "page_count")
