@@ -12,7 +12,7 @@ from typing import Any
 from mqlite.expr import Budget, Env, arithmetic as a, regex
 from mqlite.expr.access import call_method, call_value, contains_value, get_member, slice_of
 from mqlite.expr.builtins import BUILTINS
-from mqlite.expr.builtins.loops import initial_locals, loop_items, require_readable
+from mqlite.expr.builtins.loop_inputs import initial_locals, loop_items, require_readable
 from mqlite.expr.checker import check
 from mqlite.expr.comparisons import (
     ORDERINGS,

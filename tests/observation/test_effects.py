@@ -17,7 +17,8 @@ from contract.ways import World
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
 from mqlite.engine.effects import CountMessageEvent
-from mqlite.observation.effects import MAX_DELETED_QUEUES, MessageEventCounter
+from mqlite.observation.deleted_queues import MAX_DELETED_QUEUES
+from mqlite.observation.effects import MessageEventCounter
 from observation.looks import ended, events
 
 
@@ -160,7 +161,7 @@ def test_deleted_queues_are_remembered_up_to_a_bound(mq: mqlite.Embedded) -> Non
 def test_queues_that_another_process_deletes_are_forgotten_too(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("mqlite.observation.effects.MAX_DELETED_QUEUES", 2)
+    monkeypatch.setattr("mqlite.observation.deleted_queues.MAX_DELETED_QUEUES", 2)
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq, mqlite.open(url) as other:
         shown = []
@@ -176,7 +177,7 @@ def test_queues_that_another_process_deletes_are_forgotten_too(
 def test_the_history_misses_nothing_when_deleted_queues_are_forgotten(
     reopen: Callable[..., mqlite.Embedded], clock: ManualClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("mqlite.observation.effects.MAX_DELETED_QUEUES", 2)
+    monkeypatch.setattr("mqlite.observation.deleted_queues.MAX_DELETED_QUEUES", 2)
     mq = reopen()
     for name in "abc":
         mq.create_queue(name)

@@ -31,7 +31,7 @@ _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 HOT: Final[dict[str, list[str]]] = {
     # What operators ask for
     "bulk_actions.SELECT_HIGHEST_SEQS": ["rowid (rowid>?)"],
-    "bulk_actions.LOCK_MESSAGES": ["rowid (rowid=?)"],
+    "bulk_changes.LOCK_MESSAGES": ["rowid (rowid=?)"],
     "bulk_actions.SELECT_IN_WORKFLOW": ["rowid (rowid=?)", "mqlite_jobs_id (job_id=?)"],
     "bulk_actions.SELECT_EXISTING_MESSAGES": ["rowid (rowid=?)"],
     "bulk_actions.SELECT_QUEUES_FROM": ["rowid (rowid>?)"],
@@ -228,7 +228,7 @@ HOT: Final[dict[str, list[str]]] = {
     # Jobs
     "job_insertion.INSERT_JOB": [],
     "job_insertion.SUSPEND_EXPIRY": [ROWID],
-    "job_predecessors.MARK_FOLLOWED": [_JOB],
+    "job_predecessors.FLAG_AS_PREDECESSORS": [_JOB],
     "job_predecessors.INSERT_DEPENDENCY": [],
     "job_limits.VACATE_SLOTS": ["mqlite_slots_holder (seq=?)", ROWID],
     "job_limits.PUT_SLOTS_ON_HOLD": ["mqlite_slots_holder (seq=?)", ROWID],
@@ -581,7 +581,7 @@ COLD: Final[dict[str, str]] = {
     "traffic.SELECT_FAILURES": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_JOBS": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_MESSAGES": "once a minute, a bounded number of the newest rows",
-    "traffic.SELECT_RECEIPTS": "once a minute, a bounded number of the newest rows",
+    "completion_counts.SELECT_RECEIPTS": "once a minute, a bounded number of the newest rows",
     "runs.SELECT_AHEAD_OF_CLOCK": "once a minute, one row of each schedule and its latest run",
     "queue_stats.COUNT_QUEUES": _ONCE,
     "queue_stats.COUNT_SUBSCRIPTIONS": _ONCE,

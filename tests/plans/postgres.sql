@@ -22,11 +22,6 @@
            dead_lettered_at
       FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- bulk_actions.LOCK_MESSAGES (for_update, may_wait_for_row_lock)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
- FOR UPDATE;
-
 -- bulk_actions.SELECT_EXISTING_MESSAGES (no_lock)
     SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
@@ -43,6 +38,11 @@
 
 -- bulk_actions.SELECT_QUEUES_FROM (no_lock)
 SELECT id, name FROM mqlite_queues WHERE id >= $1 AND +deleted_at IS NULL ORDER BY id LIMIT nullif($2::bigint, -1);
+
+-- bulk_changes.LOCK_MESSAGES (for_update, may_wait_for_row_lock)
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
+ FOR UPDATE;
 
 -- canceled_dependents.DELETE_KEPT_MESSAGES (write, may_wait_for_row_lock)
 DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 = 0 RETURNING payload_id;
@@ -453,6 +453,22 @@ SELECT coalesce(sum(size), 0) FROM (
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1);
+
+-- completion_counts.SELECT_RECEIPTS (no_lock, uses_jobs_table)
+    SELECT queue_id_digits,
+           (expires_at - 1800000) / 60000 AS epoch_minute,
+           count(*) AS completed,
+           count(CASE WHEN expires_at = $2 THEN 1 END) AS completed_in_final_ms,
+           count(CASE WHEN seq > $3 AND has_job IS NULL THEN 1 END)
+               AS not_yet_counted_as_sent,
+           max(seq) AS highest_seq
+      FROM (
+        SELECT seq, expires_at, CASE WHEN substr(digest, 2, 1) = $5 THEN substr(digest, 1, 1) WHEN substr(digest, 3, 1) = $5 THEN substr(digest, 1, 2) WHEN substr(digest, 4, 1) = $5 THEN substr(digest, 1, 3) WHEN substr(digest, 5, 1) = $5 THEN substr(digest, 1, 4) WHEN substr(digest, 6, 1) = $5 THEN substr(digest, 1, 5) WHEN substr(digest, 7, 1) = $5 THEN substr(digest, 1, 6) WHEN substr(digest, 8, 1) = $5 THEN substr(digest, 1, 7) WHEN substr(digest, 9, 1) = $5 THEN substr(digest, 1, 8) WHEN substr(digest, 10, 1) = $5 THEN substr(digest, 1, 9) WHEN substr(digest, 11, 1) = $5 THEN substr(digest, 1, 10) WHEN substr(digest, 12, 1) = $5 THEN substr(digest, 1, 11) WHEN substr(digest, 13, 1) = $5 THEN substr(digest, 1, 12) END AS queue_id_digits,
+               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
+          FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
+                 ORDER BY seq DESC LIMIT nullif($4::bigint, -1)) AS newest
+         WHERE expires_at BETWEEN $1 AND $2 AND length(digest) > 16) AS completions
+     GROUP BY 1, 2;
 
 -- content.DELETE_PAYLOAD_IF_UNREFERENCED (write, may_wait_for_row_lock)
 DELETE FROM mqlite_payloads WHERE id = $1 AND
@@ -1415,12 +1431,12 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, lim
                         WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key;
 
--- job_predecessors.INSERT_DEPENDENCY (write, may_wait_for_row_lock)
-    INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES ($1, $2, $3);
-
--- job_predecessors.MARK_FOLLOWED (write, may_wait_for_row_lock, uses_jobs_table)
+-- job_predecessors.FLAG_AS_PREDECESSORS (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
     RETURNING job_id, phase, workflow, step;
+
+-- job_predecessors.INSERT_DEPENDENCY (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES ($1, $2, $3);
 
 -- job_predecessors.PROTECT_PREDECESSORS (keep, may_wait_for_row_lock, uses_jobs_table)
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
@@ -2563,22 +2579,6 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
         SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
          WHERE seq > $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1)) AS newest
      WHERE job_id = '' GROUP BY 1, 2;
-
--- traffic.SELECT_RECEIPTS (no_lock, uses_jobs_table)
-    SELECT queue_id_digits,
-           (expires_at - 1800000) / 60000 AS epoch_minute,
-           count(*) AS completed,
-           count(CASE WHEN expires_at = $2 THEN 1 END) AS completed_in_final_ms,
-           count(CASE WHEN seq > $3 AND has_job IS NULL THEN 1 END)
-               AS not_yet_counted_as_sent,
-           max(seq) AS highest_seq
-      FROM (
-        SELECT seq, expires_at, CASE WHEN substr(digest, 2, 1) = $5 THEN substr(digest, 1, 1) WHEN substr(digest, 3, 1) = $5 THEN substr(digest, 1, 2) WHEN substr(digest, 4, 1) = $5 THEN substr(digest, 1, 3) WHEN substr(digest, 5, 1) = $5 THEN substr(digest, 1, 4) WHEN substr(digest, 6, 1) = $5 THEN substr(digest, 1, 5) WHEN substr(digest, 7, 1) = $5 THEN substr(digest, 1, 6) WHEN substr(digest, 8, 1) = $5 THEN substr(digest, 1, 7) WHEN substr(digest, 9, 1) = $5 THEN substr(digest, 1, 8) WHEN substr(digest, 10, 1) = $5 THEN substr(digest, 1, 9) WHEN substr(digest, 11, 1) = $5 THEN substr(digest, 1, 10) WHEN substr(digest, 12, 1) = $5 THEN substr(digest, 1, 11) WHEN substr(digest, 13, 1) = $5 THEN substr(digest, 1, 12) END AS queue_id_digits,
-               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
-          FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
-                 ORDER BY seq DESC LIMIT nullif($4::bigint, -1)) AS newest
-         WHERE expires_at BETWEEN $1 AND $2 AND length(digest) > 16) AS completions
-     GROUP BY 1, 2;
 
 -- ttl_expiry.POSTPONE_IF_RUNNING (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_messages SET expires_at = $1

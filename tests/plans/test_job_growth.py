@@ -7,7 +7,7 @@ import sqlite3
 import pytest
 
 from mqlite import chain, job, limit
-from mqlite.engine.activity import bulk_actions
+from mqlite.engine.activity import bulk_changes
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_enqueueing import enqueue
 from mqlite.engine.messages import receive, settle_batch
@@ -63,7 +63,7 @@ def test_the_cost_of_canceling_is_linear_in_the_branches() -> None:
         stored = database(*jobs)
         stored.run(settle_batch.complete_batch("q0", stored.claim("q0", 1)))
         heads = [*range(2, len(jobs), 20)]
-        cancel = operation()(bulk_actions._apply_to_messages)("cancel", 1, ["active"], heads)
+        cancel = operation()(bulk_changes.apply_to_messages)("cancel", 1, ["active"], heads)
         return stored.cost(lambda _: 0, lambda _: cancel)
 
     assert cost(200) <= 12 * cost(20)

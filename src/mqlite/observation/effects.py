@@ -10,26 +10,13 @@ id. If the new queue completes 2 messages, the metrics show 7 for "emails".
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
-from itertools import islice
-from typing import Final, Protocol
+from typing import Protocol
 
+from mqlite.observation.deleted_queues import CountsByEvent, DeletedQueueCounts
 from mqlite.observation.schema import FilterFailures, MessageEvents
 from mqlite.observation.vocabulary import FILTER_EVENTS, FILTER_STAGES, MESSAGE_EVENTS, FilterStage
 from mqlite.runtime.locks import new_lock
-
-MAX_DELETED_QUEUES: Final = 1_000
-"""How many deleted queues stay in the metrics. Beyond this limit, the oldest are *evicted*: their
-names and individual counts are forgotten. Otherwise a program that keeps creating and deleting
-queues would use ever more memory."""
-
-_EVICTION_BATCH: Final = 100
-"""How many deleted queues are evicted at a time. Each eviction must scan the names of all queues,
-so evicting one queue at a time would be slow."""
-
-_CountsByEvent = dict[str, int]
-"""One queue's number of messages for each event."""
 
 
 class CommittedEvent(Protocol):
@@ -41,48 +28,6 @@ class CommittedEvent(Protocol):
     def queue_id(self) -> int: ...
     @property
     def count(self) -> int: ...
-
-
-class _DeletedQueueCounts:
-    """The counts of deleted queues. Not thread-safe: the caller must hold a lock."""
-
-    def __init__(self) -> None:
-        self.counts_by_name: dict[str, _CountsByEvent] = {}
-        """The counts by queue name, oldest deletion first."""
-        self.total: Counter[str] = Counter()
-        """The total for all deleted queues, including evicted ones."""
-        self.names_by_id: dict[int, str] = {}
-        """The names of recently deleted queues, by id. An event that another process committed may
-        be noticed only after its queue was deleted, and is then counted under this name."""
-        self._evict_above = MAX_DELETED_QUEUES
-        """Eviction starts when `counts_by_name` has more entries than this."""
-
-    def add(self, name: str, counts: _CountsByEvent, names_in_use: Callable[[], set[str]]) -> None:
-        """Adds a deleted queue's counts, and evicts the oldest deleted queues if too many are kept.
-
-        `name` is empty if it is unknown. `names_in_use` returns the names of the existing queues.
-        """
-        self.total.update(counts)
-        if not name:
-            return
-        # Removing and reinserting the name moves it to the end, as the newest deletion.
-        previous = self.counts_by_name.pop(name, dict.fromkeys(MESSAGE_EVENTS, 0))
-        self.counts_by_name[name] = {
-            event: previous[event] + count for event, count in counts.items()
-        }
-        if len(self.counts_by_name) > self._evict_above:
-            self._evict_oldest(names_in_use())
-
-    def _evict_oldest(self, names_in_use: set[str]) -> None:
-        # Keep a name that an existing queue has reused, or the metrics of that queue would drop.
-        evictable = (name for name in self.counts_by_name if name not in names_in_use)
-        target_size = MAX_DELETED_QUEUES - _EVICTION_BATCH
-        eviction_count = len(self.counts_by_name) - target_size
-        for oldest in list(islice(evictable, eviction_count)):
-            del self.counts_by_name[oldest]
-        # If many names are reused, the dict may still be too large. Wait until it has grown by
-        # another batch, or every further deletion would start a useless eviction.
-        self._evict_above = max(MAX_DELETED_QUEUES, len(self.counts_by_name) + _EVICTION_BATCH)
 
 
 class MessageEventCounter:
@@ -98,7 +43,7 @@ class MessageEventCounter:
         self._lock = new_lock()
         """Held while a queue's counts move to `_deleted`, so that `snapshot` does not find them in
         both places."""
-        self._counts_by_queue: dict[int, _CountsByEvent] = {}
+        self._counts_by_queue: dict[int, CountsByEvent] = {}
         self._names_by_id: dict[int, str] = {}
         """The names of the queues in `_counts_by_queue`, as far as the names are known."""
         self._unnamed_ids: set[int] = set()
@@ -106,8 +51,8 @@ class MessageEventCounter:
         `snapshot` fills in their names later."""
         self._names_at_last_snapshot: Mapping[int, str] = {}
         """The names of all queues that were live at the last `snapshot`, even those without events.
-        Used only to keep these names from being evicted."""
-        self._deleted = _DeletedQueueCounts()
+        `_deleted` forgets its oldest names to save memory, but must not forget these."""
+        self._deleted = DeletedQueueCounts()
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
     def count_event(self, committed: CommittedEvent) -> None:
@@ -125,10 +70,7 @@ class MessageEventCounter:
             if not name:  # an earlier call for the same queue may have supplied the name
                 name = self._deleted.names_by_id.get(queue_id, "")
             self._unnamed_ids.discard(queue_id)
-            self._deleted.names_by_id[queue_id] = name
-            if len(self._deleted.names_by_id) > MAX_DELETED_QUEUES:
-                oldest_id = next(iter(self._deleted.names_by_id))
-                del self._deleted.names_by_id[oldest_id]
+            self._deleted.remember_name(queue_id, name)
             counts = self._counts_by_queue.pop(queue_id, None)
             if counts is not None:
                 self._deleted.add(name, counts, self._names_in_use)
@@ -143,7 +85,7 @@ class MessageEventCounter:
         `live_names` maps the ids of all live queues to their names. The result includes all of
         these queues, with a count of zero for each event that has not happened.
         """
-        totals: dict[str, _CountsByEvent] = {}
+        totals: dict[str, CountsByEvent] = {}
         with self._lock:
             self._names_at_last_snapshot = live_names
             self._save_missing_names(live_names)
@@ -217,7 +159,7 @@ class MessageEventCounter:
         counts[committed.event] += committed.count
 
 
-def _add_to_totals(totals: dict[str, _CountsByEvent], name: str, counts: _CountsByEvent) -> None:
+def _add_to_totals(totals: dict[str, CountsByEvent], name: str, counts: CountsByEvent) -> None:
     total = totals.setdefault(name, dict.fromkeys(MESSAGE_EVENTS, 0))
     for event, count in counts.copy().items():
         total[event] += count

@@ -2,8 +2,9 @@
 HTTP API and the command line all use this structure.
 
 The field names are also the JSON keys. A name ends in its unit, such as `_ms` or `_bytes`. Points
-in time are epoch milliseconds. Counters start at zero when the database is opened. An unavailable
-value is None, never zero.
+in time are epoch milliseconds. Counters start at zero when the database is opened.
+
+None means that no value is available. The time of an event that has not happened yet is 0.
 
 Label fields, such as `outcome`, take the values that `vocabulary.py` lists. Their type is still
 `str`, because a newer broker may send other values. The two fields named `state` are stricter: they
@@ -68,15 +69,15 @@ class QueueGauges(ObservationPart):
     unexpected: Count
     """The rows in an unknown state."""
     retained: Count
-    """The total of all states."""
+    """How many messages the queue holds in total: the sum of the six counts above."""
     oldest_message_age_seconds: Seconds
     """The time since the oldest active or locked message was first enqueued. 0 if there is no such
     message."""
 
 
 class Runtime(ObservationPart):
-    """The state of the database. The sizes are None if there is no local file or it is
-    inaccessible."""
+    """The state of the database. The Go version of mqlite lacks `wal_size_bytes`, `free_pages`,
+    `file_in_place` and `sends_refused`."""
 
     schema_version: str
     read_available: bool
@@ -84,9 +85,11 @@ class Runtime(ObservationPart):
     """The duration of a test read, or None if it failed."""
     db_size_available: bool
     db_size_bytes: Count | None
-    # The Go version of mqlite lacks the following four fields.
+    """None if there is no local file, or it is inaccessible."""
     wal_size_bytes: Count | None
+    """The size of SQLite's write-ahead log, or None if it is unknown."""
     free_pages: Count | None
+    """The number of unused pages in the database file, or None if it is unknown."""
     file_in_place: bool = True
     """False once the file was deleted, moved or replaced."""
     sends_refused: bool = False
@@ -106,7 +109,7 @@ class ErrorDetail(ObservationPart):
 
     at_ms: Millis
     step: str
-    """The name of the operation that failed."""
+    """What mqlite was doing: the name of the failed operation, such as "send"."""
     category: str
     explanation: str
     fingerprint: str
@@ -227,22 +230,22 @@ class Http(ObservationPart):
 
 
 class Observation(ObservationPart):
-    """A metrics snapshot.
-
-    `queues` holds each queue's message counts at the time `sampled_at_ms`, or None if counting
-    failed. If counting takes over a second, the later counts may reflect newer data.
-    """
+    """A metrics snapshot."""
 
     sampled_at_ms: Millis
     started_at_ms: Millis
     backend: str
     version: str
-    # The access level of the client that requested the snapshot; see `vocabulary.AccessLevel`.
     access: str
+    """The access level of the client that requested the snapshot; see `vocabulary.AccessLevel`."""
     collection: CollectionStatus
     queue_count: Count
+    """0 if `queues` is None."""
     subscription_count: Count
+    """0 if `queues` is None."""
     queues: list[QueueGauges] | None
+    """Each queue's message counts at the time `sampled_at_ms`, or None if counting failed. If
+    counting takes over a second, the later counts may reflect newer data."""
     runtime: Runtime
     messages: list[MessageEvents]
     storage: Storage
@@ -253,30 +256,35 @@ class Observation(ObservationPart):
 
 class Samples(ObservationPart):
     """A history of statistics, with one sample every `interval_ms`. Each list has one entry per
-    sample, oldest first, and `at_ms` holds the times of the samples.
-
-    The lists from `enqueued` to `dead_lettered` count events in all processes since the previous
-    sample. `failed` counts abandoned messages, rejected messages and expired leases.
-
-    The lists from `active` to `dead_letters` hold the number of messages in each state.
-    `oldest_message_age_ms` is the age of the oldest active or locked message. `write_ms` is the
-    average duration of a write since the previous sample. An entry is None if it is unknown.
-    """
+    sample, oldest first. An entry is None if it is unknown. Event counts cover all processes."""
 
     interval_ms: Millis
     at_ms: list[Millis]
+    """The time of the sample."""
     enqueued: list[Count]
+    """Messages enqueued since the previous sample."""
     delivered: list[Count]
+    """Deliveries since the previous sample."""
     completed: list[Count]
+    """Messages completed since the previous sample."""
     failed: list[Count]
+    """Abandoned messages, rejected messages and expired leases since the previous sample."""
     dead_lettered: list[Count]
+    """Messages that became dead letters since the previous sample."""
     active: list[Count | None]
+    """Messages waiting for a receiver at the time of the sample."""
     locked: list[Count | None]
+    """Messages held by a receiver at the time of the sample."""
     scheduled: list[Count | None]
+    """Messages waiting for their due time at the time of the sample."""
     deferred: list[Count | None]
+    """Messages set aside at the time of the sample."""
     dead_letters: list[Count | None]
+    """Dead letters in storage at the time of the sample."""
     oldest_message_age_ms: list[Count | None]
+    """The age of the oldest active or locked message, or 0 if there is no such message."""
     write_ms: list[FractionalMillis | None]
+    """The average duration of a write since the previous sample."""
 
 
 NO_HTTP = Http(state="not_applicable", requests=[], handlers=[], authentication=[])

@@ -14,10 +14,6 @@ goes through these stages:
 This module searches with `peek` and `find_jobs`, the functions that also list messages and jobs for
 users. A filter therefore selects the same items in a listing and in an action.
 
-When a job fails, the jobs that were to run after it (its *dependents*) are canceled. With the
-option `restore_dependents`, retrying the failed job also *restores* the dependents: it undoes their
-cancellation. Without the option, the retry only reports which dependents stay canceled.
-
 The functions here are generators, which the store (the database backend) runs. An `OperationSteps`
 generator yields SQL statements within one transaction. A `TransactionPlan` generator yields whole
 operations, and the store runs each operation in a separate transaction.
@@ -33,27 +29,17 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from mqlite.engine.activity.bulk_selection import (
-    BulkCursor,
-    BulkFilter,
-)
-from mqlite.engine.catalog import Queue, require_queue
-from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.activity.bulk_changes import apply_to_messages
+from mqlite.engine.activity.bulk_selection import BulkCursor, BulkFilter
+from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_retry, job_search
-from mqlite.engine.messages import dependents, redriving
+from mqlite.engine.messages import dependents
 from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_choice, check_name
-from mqlite.engine.state import chunks, delayed, message_refs, removal
+from mqlite.engine.state import chunks
 from mqlite.engine.state.jobs import job_retention
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    GetQueueById,
-    Operation,
-    OperationSteps,
-    Statement,
-    TransactionPlan,
-    operation,
-)
+from mqlite.engine.steps import Operation, OperationSteps, Statement, TransactionPlan, operation
 from mqlite.errors import InvalidArgument
 from mqlite.types.activity import BulkProgress
 from mqlite.types.jobs import JOB_STATES, MAX_JOBS_PER_PAGE, JobPage
@@ -64,7 +50,6 @@ T = TypeVar("T")
 PAGE_SIZE: Final = 500
 _MAX_QUEUES_PER_CALL: Final = 50
 """How many queues one call of `apply_to_next_page` may search."""
-_CANCEL_REASON: Final = "canceled by a bulk action"
 _MESSAGE_STATES_BY_ACTION: Final[dict[str, Sequence[str]]] = {
     "retry": ("dead_lettered", "scheduled"),
     "cancel": ("active", "locked", "deferred", "scheduled"),
@@ -82,13 +67,6 @@ SELECT_QUEUES_FROM: Final = Sql.no_lock(
     "SELECT id, name FROM mqlite_queues WHERE id >= ? AND +deleted_at IS NULL ORDER BY id LIMIT ?"
 )
 """Selects the queues that are not deleted, starting at the given id."""
-LOCK_MESSAGES: Final = Sql.for_update(
-    f"""
-    SELECT {message_refs.MESSAGE_REF_COLUMNS}, state FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
-    """
-)
-"""Locks the given messages of a queue. Each row is a `MessageRef`, followed by the state."""
 SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
        AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
@@ -109,7 +87,8 @@ class _ProgressTally(msgspec.Struct):
     examined: int = 0
     changed: int = 0
     restore_outcomes: list[dependents.RestoreOutcome] = []
-    """Which dependents of the retried jobs were restored, and which stay canceled."""
+    """When a job fails, the jobs that were to run after it (its *dependents*) are canceled. A retry
+    can *restore* them, which undoes that. This lists the restored and the still canceled ones."""
 
     def to_progress(self, next_cursor: BulkCursor | None) -> BulkProgress:
         outcomes = self.restore_outcomes
@@ -280,10 +259,10 @@ def _perform_action(
     """Applies the action to these messages, and adds the results to `tally`."""
     if restore_dependents:
         # A retry can restore only dependents that are already canceled. Their cancellation may
-        # still be waiting as background work (a follow-up), so run that work first.
+        # still be waiting as background work, so run that work first.
         yield job_retry.run_pending_follow_ups()
     change = partial(
-        _apply_to_messages, action, queue_id, states, restore_dependents=restore_dependents
+        apply_to_messages, action, queue_id, states, restore_dependents=restore_dependents
     )
     for changed, restore_outcome in (yield from _run_in_chunks(change, seqs)):
         tally.changed += changed
@@ -337,84 +316,6 @@ def _preview_dependents(
     rows = [] if restore_dependents else (yield Statement(SELECT_FAILED_JOBS, (json.dumps(seqs),)))
     failed_job_ids = {job_id for (job_id,) in rows}
     return (yield from dependents.mark_dependents_left_canceled(failed_job_ids, dry_run=True))
-
-
-def _apply_to_messages(
-    action: str,
-    queue_id: int,
-    states: Sequence[str],
-    seqs: Sequence[int],
-    restore_dependents: bool = False,
-) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
-    """Locks the messages, and applies the action to those that are still in one of `states`.
-    Returns how many it changed, and what became of the dependents of retried jobs."""
-    no_dependents = dependents.RestoreOutcome(restored=[], still_canceled=[])
-    queue: Queue | None = yield GetQueueById(queue_id)
-    if queue is None:
-        return 0, no_dependents
-    dead_letters: list[message_refs.MessageRef] = []
-    unfinished: list[message_refs.MessageRef] = []
-    for row in (yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))):
-        state = row[-1]
-        if state in states:
-            ref = message_refs.message_ref_from_row(row)
-            if state == "dead_lettered":
-                dead_letters.append(ref)
-            else:
-                unfinished.append(ref)
-    if action == "retry":
-        # For a retry, the only unfinished state in `states` is "scheduled".
-        return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))
-    yield from _cancel_or_delete(queue, dead_letters, unfinished, delete=action == "delete")
-    return len(dead_letters) + len(unfinished), no_dependents
-
-
-def _retry(
-    queue: Queue,
-    dead_letters: list[message_refs.MessageRef],
-    scheduled: list[message_refs.MessageRef],
-    restore_dependents: bool,
-) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
-    """Puts the dead letters back into the queue, and makes the scheduled messages due now. Returns
-    how many messages it retried, and what became of the dependents."""
-    redriven = yield from redriving.redrive_messages(queue, [ref.seq for ref in dead_letters])
-    seq_by_job_id = {
-        ref.job_id: ref.seq for ref in dead_letters if ref.job_id and ref.seq in redriven
-    }
-    if not seq_by_job_id:
-        outcome = dependents.RestoreOutcome(restored=[], still_canceled=[])
-    elif restore_dependents:
-        outcome = yield from job_retry.restore_dependents_and_waits(seq_by_job_id)
-    else:
-        outcome = yield from dependents.mark_dependents_left_canceled(seq_by_job_id)
-    # `create_steps` makes `deliver_now` run in the current transaction, instead of in its own.
-    yield from delayed.deliver_now(queue.name, [ref.seq for ref in scheduled]).create_steps()
-    return len(redriven) + len(scheduled), outcome
-
-
-def _cancel_or_delete(
-    queue: Queue,
-    dead_letters: list[message_refs.MessageRef],
-    unfinished: list[message_refs.MessageRef],
-    *,
-    delete: bool,
-) -> OperationSteps[None]:
-    """Cancels the unfinished messages, and deletes the dead letters. If `delete` is true, also
-    deletes the jobs of all these messages."""
-    if unfinished:
-        # A queue may be configured to keep a copy of each canceled message. A delete should leave
-        # no copy. The exception is a message with an idempotency key: its copy is needed to
-        # recognize a repeated send of the same message.
-        yield from removal.finish_messages(
-            queue, unfinished, "canceled", _CANCEL_REASON, retain_only_with_idempotency_key=delete
-        )
-        yield CountMessageEvent("canceled", queue.id, len(unfinished))
-    if dead_letters:
-        yield from removal.delete_and_clean_up(queue.id, dead_letters)
-        yield CountMessageEvent("purged", queue.id, len(dead_letters))
-    if delete:
-        job_ids = [ref.job_id for ref in unfinished + dead_letters if ref.job_id]
-        yield from job_retention.delete_finished(job_ids)
 
 
 def _run_in_chunks(

@@ -6,9 +6,7 @@ tracked in `mqlite_jobs`. The job and its message have the same sequence number,
 No single table lists all attempts. The earlier attempts come from `mqlite_failures`, which is
 called the *history*. The latest attempt comes from the job's row or from the message's row.
 
-Each attempt is labeled with a number and a maximum, as in "attempt 2 of 5". A worker may store a
-*report* about an attempt, which can include both values. Otherwise, the number is derived from how
-often the message was delivered or has failed, and the maximum is the queue's delivery limit.
+A worker may store a *report* with an attempt, with details such as its number and running time.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -18,11 +16,11 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from mqlite.engine.activity.attempt_numbering import AttemptTimeline
 from mqlite.engine.activity.uncounted_runs import UNCOUNTED_OUTCOME_BY_CODE
 from mqlite.engine.activity.workers import list_workers
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs.job_tracking import job_not_found_error
-from mqlite.engine.messages.receive import UNLIMITED_DELIVERIES
 from mqlite.engine.names import check_name
 from mqlite.engine.state import failure_history, removal, text_truncation
 from mqlite.engine.statements import Sql
@@ -133,7 +131,7 @@ def attempts(
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
     history = [_HistoryRow(*row) for row in history_rows]
 
-    timeline = _Timeline(queue, _initial_max_attempts(queue, job, history))
+    timeline = AttemptTimeline(queue, _initial_max_attempts(queue, job, history))
     _add_history(timeline, history, include_uncounted)
     message = _MessageRow(*message_rows[0]) if message_rows else None
     yield from _add_latest_attempt(timeline, queue, seq, job, message, history)
@@ -151,8 +149,8 @@ def _require_job(job_id: str) -> OperationSteps[_JobRow]:
 def _initial_max_attempts(
     queue: Queue | None, job: _JobRow | None, history: list[_HistoryRow]
 ) -> int:
-    """Returns the maximum number of attempts to show, or 0 if it is unknown. It comes from the
-    earliest report that has one, or else from the queue's delivery limit."""
+    """Returns the 5 of the label "attempt 1 of 5", or 0 if that maximum is unknown. It comes from
+    the earliest report that has one, or else from the queue's delivery limit."""
     reports = [failure_history.report_from_json(row.report_json) for row in history]
     if job is not None:
         reports.append(failure_history.report_from_json(job.report_json))
@@ -170,62 +168,9 @@ def _initial_max_attempts(
     return queue.config.max_delivery_count
 
 
-class _Timeline:
-    """Collects attempts, and labels each as attempt `number` of `max_attempts`."""
-
-    def __init__(self, queue: Queue | None, max_attempts: int) -> None:
-        self.attempts: list[JobAttempt] = []
-        self._max_attempts = max_attempts
-        self._only_failures_count = queue is not None and queue.config.max_counts == "failures"
-        """Whether the queue's limit applies to a message's failures instead of its deliveries."""
-
-    def add(
-        self,
-        outcome: AttemptOutcome,
-        report: AttemptReport,
-        *,
-        delivery_count: int,
-        earlier_failures: int,
-        ended_at: int,
-        error: str = "",
-    ) -> JobAttempt:
-        """Adds an attempt. If `report` has no attempt number, the number is derived from
-        `delivery_count` or `earlier_failures`."""
-        self._max_attempts = report.max_attempts or self._max_attempts
-        derived_number = earlier_failures + 1 if self._only_failures_count else delivery_count
-        number = report.number or derived_number
-        attempt = JobAttempt(
-            number=number,
-            max_attempts=self._displayed_max_attempts(number, outcome, report),
-            outcome=outcome,
-            worker=report.worker,
-            started_at_ms=0 if report.ran_ms is None else max(ended_at - report.ran_ms, 0),
-            finished_at_ms=0 if outcome == "running" else ended_at,
-            waited_ms=report.waited_ms,
-            ran_ms=report.ran_ms,
-            error=error,
-        )
-        self.attempts.append(attempt)
-        return attempt
-
-    def _displayed_max_attempts(
-        self, number: int, outcome: AttemptOutcome, report: AttemptReport
-    ) -> int:
-        """Returns the maximum to show for the attempt `number`, or 0 to show none."""
-        if self._max_attempts >= UNLIMITED_DELIVERIES:
-            return 0
-        # A job can get extra attempts after a crash. Do not show "attempt 4 of 3".
-        if number > self._max_attempts:
-            return 0
-        # Do not show "attempt 3 of 3" if the job gets a fourth. For a report that has a maximum,
-        # "failed" means that the job is retried, because a final failure would be "rejected".
-        has_next_attempt = bool(report.max_attempts) and outcome == "failed"
-        if number == self._max_attempts and has_next_attempt:
-            return 0
-        return self._max_attempts
-
-
-def _add_history(timeline: _Timeline, history: list[_HistoryRow], include_uncounted: bool) -> None:
+def _add_history(
+    timeline: AttemptTimeline, history: list[_HistoryRow], include_uncounted: bool
+) -> None:
     for row in history:
         outcome = _outcome_of(row)
         is_uncounted = row.outcome_code in UNCOUNTED_OUTCOME_BY_CODE
@@ -253,7 +198,7 @@ def _outcome_of(row: _HistoryRow) -> AttemptOutcome:
 
 
 def _add_latest_attempt(
-    timeline: _Timeline,
+    timeline: AttemptTimeline,
     queue: Queue | None,
     seq: int,
     job: _JobRow | None,
@@ -273,7 +218,7 @@ def _add_latest_attempt(
 
 
 def _add_attempt_that_ended_job(
-    timeline: _Timeline, outcome: AttemptOutcome, job: _JobRow, history: list[_HistoryRow]
+    timeline: AttemptTimeline, outcome: AttemptOutcome, job: _JobRow, history: list[_HistoryRow]
 ) -> None:
     """Adds the attempt that completed the job, or during which the job was canceled."""
     recorded_failures = history[-1].failure_count if history else 0
@@ -289,7 +234,7 @@ def _add_attempt_that_ended_job(
 
 
 def _add_running_attempt(
-    timeline: _Timeline, seq: int, message: _MessageRow
+    timeline: AttemptTimeline, seq: int, message: _MessageRow
 ) -> OperationSteps[None]:
     now: int = yield GET_TIME
     report = yield from _report_from_heartbeats(seq, message.delivery_count, now)
@@ -303,7 +248,7 @@ def _add_running_attempt(
 
 
 def _add_attempt_that_ended_message(
-    timeline: _Timeline, message: _MessageRow, history: list[_HistoryRow]
+    timeline: AttemptTimeline, message: _MessageRow, history: list[_HistoryRow]
 ) -> None:
     """Adds the attempt that completed or rejected the message, if there was one."""
     outcome: AttemptOutcome

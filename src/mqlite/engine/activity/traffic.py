@@ -31,12 +31,16 @@ from collections import Counter, defaultdict
 from typing import Final, NamedTuple
 
 from mqlite.engine.activity import task_history
-from mqlite.engine.state.receipts import RECEIPT_LIFETIME_MS
+from mqlite.engine.activity.completion_counts import (
+    MINUTE_MS,
+    CompletionRow,
+    completions_query,
+    completions_with_queue_id,
+)
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Row, Statement, operation
 
 MAX_ROWS_PER_TABLE: Final = 200_000
-MINUTE_MS: Final = 60_000
 
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
@@ -70,63 +74,6 @@ job. The column `rejected` is a code for how the attempt ended. Only 0 (an error
 message) are failures. The queue id is 0 if both the message and its job have been deleted.
 """
 
-# The parameters of `SELECT_RECEIPTS`.
-_MIN_EXPIRY: Final = "?1"
-_MAX_EXPIRY: Final = "?2"
-_HIGHEST_COUNTED_SEQ: Final = "?3"  # earlier reads have counted the sends up to this `seq`
-_MAX_RECEIPTS: Final = "?4"
-_SPACE: Final = "?5"  # always b" ", the separator in a receipt's `digest`
-
-# A receipt has no column for the queue id. But in the receipt of a completion, the column `digest`
-# starts with the queue id and a space, as in "42 abc...". These branches of an SQL CASE extract the
-# id: the first branch handles an id of one digit, the second an id of two digits, and so on.
-_QUEUE_ID_CASES: Final = " ".join(
-    f"WHEN substr(digest, {digits + 1}, 1) = {_SPACE} THEN substr(digest, 1, {digits})"
-    for digits in range(1, 13)
-)
-_COMPLETION_RECEIPTS: Final = f"""
-        SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue_id_digits,
-               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
-          FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
-                 ORDER BY seq DESC LIMIT {_MAX_RECEIPTS}) AS newest
-         WHERE expires_at BETWEEN {_MIN_EXPIRY} AND {_MAX_EXPIRY} AND length(digest) > 16"""
-"""Selects the receipts of the completions in a time range. Other operations leave receipts too, but
-their `digest` is only 16 bytes long. `has_job` is 1 for the message of a job, otherwise NULL."""
-SELECT_RECEIPTS: Final = Sql.no_lock(f"""
-    SELECT queue_id_digits,
-           (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS} AS epoch_minute,
-           count(*) AS completed,
-           count(CASE WHEN expires_at = {_MAX_EXPIRY} THEN 1 END) AS completed_in_final_ms,
-           count(CASE WHEN seq > {_HIGHEST_COUNTED_SEQ} AND has_job IS NULL THEN 1 END)
-               AS not_yet_counted_as_sent,
-           max(seq) AS highest_seq
-      FROM ({_COMPLETION_RECEIPTS}) AS completions
-     GROUP BY 1, 2
-""")
-"""Counts completions by queue and minute. `_CompletionRow` explains the columns. A receipt stores
-only its expiry time, so the time of the completion is that minus the receipt's lifetime."""
-
-
-class _CompletionRow(NamedTuple):
-    """A row of `SELECT_RECEIPTS`: the completions of one queue in one minute."""
-
-    queue_id_digits: bytes | None
-    """The queue id as text, such as b"42"."""
-    epoch_minute: int
-    completed: int
-    completed_in_final_ms: int
-    """How many of the completions happened in the last millisecond of the time range.
-
-    Suppose that a read covers the times 0 to 1000. More messages can be completed at time 1000,
-    just after that read. The next read must therefore start at 1000, and not at 1001. To avoid
-    counting a completion twice, the next read subtracts this number.
-    """
-    not_yet_counted_as_sent: int
-    """How many of the completed messages must also be counted as sent, because only their receipt
-    is left. These messages have no job, and were sent after the previous read."""
-    highest_seq: int
-
-
 CountsByMinute = defaultdict[int, Counter[int]]
 """Maps the start of a minute to the counts by queue id."""
 
@@ -147,7 +94,8 @@ class TrafficPosition(NamedTuple):
     highest_failure_id: int
     """The highest id in `mqlite_failures` that has been counted."""
     completed_in_final_ms: Counter[int]
-    """The completions in the millisecond `read_at` that have been counted, by queue id."""
+    """The completions in the millisecond `read_at` that have been counted, by queue id. More can
+    follow in that same millisecond, so the next read covers it again, and subtracts these."""
     attempt_totals: dict[task_history.TaskKey, AttemptTotals]
     """The totals that workers had reported at `read_at`, by queue name and task name."""
 
@@ -177,17 +125,15 @@ def read_traffic_since(
     after_seq = previous.highest_seq if previous else 0
     after_failure_id = previous.highest_failure_id if previous else 0
     from_time = previous.read_at if previous else first_read_from
-    # A receipt stores only its expiry time, which is `RECEIPT_LIFETIME_MS` after the completion.
-    expiry_range = (from_time + RECEIPT_LIFETIME_MS, now + RECEIPT_LIFETIME_MS)
     # Read the receipts first. Otherwise a message that is completed between two statements would
     # count as sent twice: once for its own row, and once for its receipt.
     receipt_rows, failure_rows, job_rows, message_rows = yield (
-        Statement(SELECT_RECEIPTS, (*expiry_range, after_seq, MAX_ROWS_PER_TABLE, b" ")),
+        completions_query(from_time, now, after_seq, MAX_ROWS_PER_TABLE),
         Statement(SELECT_FAILURES, (after_failure_id, MAX_ROWS_PER_TABLE)),
         Statement(SELECT_JOBS, (after_seq, MAX_ROWS_PER_TABLE)),
         Statement(SELECT_MESSAGES, (after_seq, MAX_ROWS_PER_TABLE)),
     )
-    completions = _completions_with_queue_id(receipt_rows)
+    completions = completions_with_queue_id(receipt_rows)
     completed, completed_in_final_ms = _count_completions(completions, previous)
     sent, highest_seq = _sum_by_minute(
         [*_sends_from_receipts(completions), *job_rows, *message_rows]
@@ -210,18 +156,8 @@ def read_traffic_since(
     return Traffic(sent, completed, failed, attempts, position)
 
 
-def _completions_with_queue_id(receipt_rows: list[Row]) -> list[tuple[int, _CompletionRow]]:
-    """Pairs each row with its queue's id. Skips rows whose receipts do not start with an id."""
-    completions = []
-    for row in map(_CompletionRow._make, receipt_rows):
-        digits = bytes(row.queue_id_digits or b"")
-        if digits.isdigit():
-            completions.append((int(digits), row))
-    return completions
-
-
 def _count_completions(
-    completions: list[tuple[int, _CompletionRow]], previous: TrafficPosition | None
+    completions: list[tuple[int, CompletionRow]], previous: TrafficPosition | None
 ) -> tuple[CountsByMinute, Counter[int]]:
     """Returns the new completions by minute, and those of the final millisecond by queue id."""
     by_minute: CountsByMinute = defaultdict(Counter)
@@ -236,7 +172,7 @@ def _count_completions(
     return by_minute, in_final_ms
 
 
-def _sends_from_receipts(completions: list[tuple[int, _CompletionRow]]) -> list[Row]:
+def _sends_from_receipts(completions: list[tuple[int, CompletionRow]]) -> list[Row]:
     """Returns rows like those of `SELECT_JOBS`, for the sent messages of which only a receipt is
     left. Their send time is lost, so they count as sent in the minute of their completion."""
     return [

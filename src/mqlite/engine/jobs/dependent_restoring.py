@@ -215,7 +215,7 @@ def _lock_with_predecessors(
         for job_id in (dependent.id, *dependent.predecessor_ids)
     }
     # This UPDATE flags the jobs as having dependents, which locks their rows.
-    rows = yield Statement(job_predecessors.MARK_FOLLOWED, (json.dumps([*job_ids]),))
+    rows = yield Statement(job_predecessors.FLAG_AS_PREDECESSORS, (json.dumps([*job_ids]),))
     return {job_id: phase for job_id, phase, *_ in rows}
 
 

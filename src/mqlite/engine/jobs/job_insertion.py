@@ -24,17 +24,9 @@ from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import removal
 from mqlite.engine.state.jobs import job_phases, job_propagation
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    ExecuteMany,
-    OperationSteps,
-    Row,
-)
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
 from mqlite.errors import InvalidArgument
-from mqlite.types.jobs import (
-    DEFAULT_RETAIN_MS,
-    Limit,
-    OutJob,
-)
+from mqlite.types.jobs import DEFAULT_RETAIN_MS, Limit, OutJob
 
 MAX_SUBJECT_CHARS: Final = 255
 """How much of the message's subject is copied to the job's row."""
@@ -67,7 +59,7 @@ def insert_jobs(
     # A predecessor is either part of this batch, or already stored in the database.
     stored_predecessors = yield from job_predecessors.lock_stored_predecessors(new_jobs)
     # A job's position is its workflow, its depth there, and how many predecessors block it.
-    positions = yield from job_predecessors.place_in_workflows(new_jobs, seqs, stored_predecessors)
+    positions = yield from job_predecessors.join_workflows(new_jobs, seqs, stored_predecessors)
     jobs_by_seq = dict(zip(seqs, new_jobs, strict=True))
     yield ExecuteMany(INSERT_JOB, _job_rows(jobs_by_seq, positions, queues, now, call_id))
 

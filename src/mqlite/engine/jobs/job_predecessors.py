@@ -18,31 +18,28 @@ from mqlite.engine.jobs import job_tracking
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_ending, workflows
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    IN_APP_TRANSACTION,
-    OperationSteps,
-    Statement,
-)
-from mqlite.types.jobs import (
-    OutJob,
-)
+from mqlite.engine.steps import IN_APP_TRANSACTION, OperationSteps, Statement
+from mqlite.types.jobs import OutJob
 
-MARK_FOLLOWED: Final = Sql.write("""
+FLAG_AS_PREDECESSORS: Final = Sql.write("""
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
     RETURNING job_id, phase, workflow, step
 """)
-"""Locks predecessors, and sets their `followed` flag. When a job with that flag ends, the jobs that
-wait for it are started or canceled. Returns each id with the fields of its `WorkflowPosition`; the
-column `step` is the depth."""
+"""Sets the flag `followed`, which means "other jobs run after this one". Only a job with that flag
+starts or cancels those other jobs when it ends. The update also locks the rows.
+
+Each row has a job's id, phase, workflow and depth. (The depth's column is named `step`.)
+"""
 PROTECT_PREDECESSORS: Final = Sql.for_key_share("""
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-"""Returns the same rows as `MARK_FOLLOWED`, but only protects the jobs from deletion."""
+"""Returns the same rows as `FLAG_AS_PREDECESSORS`, but only protects the jobs from deletion."""
 INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
 """)
-"""Records that the job `job_id` waits for the job `after_id`. `place` orders a job's rows."""
+"""Records that the job `job_id` waits for the job `after_id`. For a predecessor, `place` is its
+index in the list `OutJob.after`."""
 
 
 class WorkflowPosition(NamedTuple):
@@ -71,11 +68,11 @@ def lock_stored_predecessors(
         earlier_ids_in_batch.add(job.id)
     if not predecessor_ids:
         return {}
-    # Setting `followed` locks a predecessor, which then cannot end until this transaction does. If
+    # Setting the flag locks a predecessor, which then cannot end until this transaction does. If
     # the application enqueues inside its own PostgreSQL transaction, that could take a long time.
     # In that case, only protect the predecessors from deletion, and set the flag after the commit.
     in_app_transaction = yield IN_APP_TRANSACTION
-    sql = PROTECT_PREDECESSORS if in_app_transaction else MARK_FOLLOWED
+    sql = PROTECT_PREDECESSORS if in_app_transaction else FLAG_AS_PREDECESSORS
     rows = yield Statement(sql, (json.dumps([*predecessor_ids]),))
     positions = {
         id_: WorkflowPosition(phase, workflow, depth) for id_, phase, workflow, depth in rows
@@ -85,7 +82,7 @@ def lock_stored_predecessors(
     return {id_: positions[id_] for id_ in predecessor_ids}
 
 
-def place_in_workflows(
+def join_workflows(
     new_jobs: Sequence[OutJob],
     seqs: Sequence[int],
     stored_predecessors: Mapping[str, WorkflowPosition],
@@ -114,30 +111,35 @@ def place_in_workflows(
         positions[job.id] = WorkflowPosition(
             "open", workflow=seq, depth=depth, blocker_count=blocker_count
         )
-    yield from _store_merge(merged_workflows, new_jobs, stored_predecessors)
+    # So far, the workflows are merged only in memory.
+    renumbered = yield from _try_renumber_stored_jobs(merged_workflows, stored_predecessors)
+    if not renumbered:
+        yield from _link_after_commit(new_jobs, stored_predecessors)
     return {
         id_: position._replace(workflow=merged_workflows.find(position.workflow))
         for id_, position in positions.items()
     }
 
 
-def _store_merge(
-    merged_workflows: workflows.WorkflowUnion,
-    new_jobs: Sequence[OutJob],
-    stored_predecessors: Mapping[str, WorkflowPosition],
-) -> OperationSteps[None]:
-    """Writes the new workflow number to the stored jobs of the merged workflows.
+def _try_renumber_stored_jobs(
+    merged_workflows: workflows.WorkflowUnion, stored_predecessors: Mapping[str, WorkflowPosition]
+) -> OperationSteps[bool]:
+    """Writes the merges to the database: if workflow 8 was merged into 3, its jobs get number 3.
 
-    The write needs a lock on each of those jobs. It is postponed if another transaction holds such
-    a lock, or if this is the application's own transaction, which might hold the locks too long.
-    A *follow-up* is then recorded: a row that asks background maintenance to merge the workflows,
-    and to mark the predecessors as `followed`, after the commit.
+    That needs a lock on each of those jobs. Returns False, and writes nothing, if another
+    transaction holds such a lock, or if this is the application's own transaction.
     """
-    in_app_transaction = yield IN_APP_TRANSACTION
-    if not in_app_transaction:
-        stored_workflows = {each.workflow for each in stored_predecessors.values()}
-        if (yield from merged_workflows.try_renumber(stored_workflows)):
-            return
+    if (yield IN_APP_TRANSACTION):
+        return False  # it might hold the locks for too long
+    stored_workflows = {each.workflow for each in stored_predecessors.values()}
+    return (yield from merged_workflows.try_renumber(stored_workflows))
+
+
+def _link_after_commit(
+    new_jobs: Sequence[OutJob], stored_predecessors: Mapping[str, WorkflowPosition]
+) -> OperationSteps[None]:
+    """Asks background maintenance to flag the stored predecessors and to merge their workflows,
+    once this transaction has committed."""
     ids_to_link = [
         job.id for job in new_jobs if not stored_predecessors.keys().isdisjoint(job.after)
     ]

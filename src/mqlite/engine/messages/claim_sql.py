@@ -1,4 +1,4 @@
-"""The SQL that takes the next ready messages of a queue for a receiver; `receive.py` runs it.
+"""The SQL that takes the next ready messages of a queue for a receiver.
 
 Taking messages is called a *claim*. A claim normally *leases* the messages: it reserves them for
 the receiver until a deadline, and gives them the state 'locked'. In the mode receive-and-delete, a

@@ -1,6 +1,6 @@
 """The builtin functions of the expression language in which message filters are written.
 
-Each module holds one family of functions. Importing this package registers all of them in
+Each family of functions has its own module. Importing this package registers all of them in
 `BUILTINS`, where the parser, the type checker and the compiler look them up by name.
 """
 

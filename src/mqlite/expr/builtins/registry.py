@@ -60,8 +60,8 @@ class BuiltinFunction:
     """The function type that error messages show for the builtin itself. If it is None, the `type`
     property derives one."""
     loop: LoopRule | None = None
-    """Set only for a loop, such as `filter`. A loop's `call` takes a `LoopRun` instead, and returns
-    a generator."""
+    """Set only for a loop, such as `filter`. A loop's `call` takes `LoopInputs` instead, and
+    returns a generator."""
 
     def accepts_argument_count(self, count: int) -> bool:
         """Returns whether `call` accepts this many arguments.

@@ -16,9 +16,10 @@ from collections.abc import Callable
 from typing import Any
 
 from mqlite.expr.budget import Budget
-from mqlite.expr.builtins.loops import (
+from mqlite.expr.builtins.loop_inputs import (
+    SLOTS_PER_LOOP,
     UNREADABLE,
-    Loop,
+    LoopGenerator,
     initial_locals,
     loop_items,
     require_readable,
@@ -202,16 +203,13 @@ class ChainLink(CompoundExecutable):
 
 # -- loops -----------------------------------------------------------------------------------
 
-SLOTS_PER_LOOP = 3
-"""A loop has three local variables: the current element `#`, its index `#index`, and the
-accumulator `#acc`. They occupy consecutive slots (indexes) of `Budget.locals`, in this order."""
-
 
 class LoopElement(Executable):
     """`#`, the current element of a loop. Reading it is an error in a loop over a map."""
 
     def __init__(self, slot: int, pos: int) -> None:
         self.slot = slot
+        """The index of `#` in `Budget.locals`."""
         self.pos = pos
 
     def build_closure(self) -> Evaluator:
@@ -236,7 +234,7 @@ class LoopOver(CompoundExecutable):
 
     def __init__(
         self,
-        start_loop: Callable[..., Loop],
+        start_loop: Callable[..., LoopGenerator],
         pos: int,
         slot: int,
         collection: Executable,
@@ -249,7 +247,8 @@ class LoopOver(CompoundExecutable):
         arguments after the body, such as the initial value of `reduce`."""
         self.pos = pos
         self.slot = slot
-        """The first of the loop's slots, which holds `#`."""
+        """The index of `#` in `Budget.locals`. The loop's other variables, `#index` and `#acc`,
+        come directly after it."""
 
     def build_closure(self) -> Evaluator:
         pos, slot, start_loop = self.pos, self.slot, self.start_loop

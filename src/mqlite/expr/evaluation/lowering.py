@@ -19,8 +19,14 @@ from mqlite.expr import nodes, operators, regex, trampoline
 from mqlite.expr.access import call_method, call_value, contains_value, get_member, slice_of
 from mqlite.expr.arithmetic import add, divide, int_range, modulo, multiply, negate, power, subtract
 from mqlite.expr.budget import Budget
-from mqlite.expr.builtins import BUILTINS, loops
-from mqlite.expr.builtins.loops import Loop, LoopRun
+from mqlite.expr.builtins import BUILTINS, merged_loops
+from mqlite.expr.builtins.loop_inputs import (
+    ACCUMULATOR_SLOT_OFFSET,
+    INDEX_SLOT_OFFSET,
+    SLOTS_PER_LOOP,
+    LoopGenerator,
+    LoopInputs,
+)
 from mqlite.expr.comparisons import ORDERINGS, equal, equal_ints, equal_strings
 from mqlite.expr.errors import EvaluationError, ExprTypeError
 from mqlite.expr.nodes import Node, is_literal
@@ -28,15 +34,7 @@ from mqlite.expr.trampoline import Walk, completed_walk
 from mqlite.expr.types import INT, STRING, Env
 from mqlite.expr.values import MAX_INT, EnvValue
 
-from .control_flow import (
-    SLOTS_PER_LOOP,
-    ChainLink,
-    Coalesce,
-    IfElse,
-    LoopElement,
-    LoopOver,
-    end_optional_chain,
-)
+from .control_flow import ChainLink, Coalesce, IfElse, LoopElement, LoopOver, end_optional_chain
 from .executables import (
     FALSE,
     AllVariables,
@@ -100,9 +98,9 @@ _BINARY_OPERATORS: dict[str, Callable[..., Any]] = {
 # The optimiser can merge two loops, such as `map(filter(xs, p), e)`, into one. This table gives the
 # function for the merged loop, by the name of the inner builtin.
 _LOOPS_WITH_MERGED_MAP = {
-    "filter": loops.filter_map,
-    "find": loops.find_map,
-    "findLast": loops.find_last_map,
+    "filter": merged_loops.filter_map,
+    "find": merged_loops.find_map,
+    "findLast": merged_loops.find_last_map,
 }
 
 
@@ -114,8 +112,8 @@ _WRONG_ARGUMENT_COUNT_MESSAGE = "runtime error: index out of range"
 # three variables: the current element `#`, its position `#index`, and the accumulator `#acc`. This
 # table gives the slots of the last two, relative to the slot of `#`.
 _LOOP_VARIABLE_SLOT_OFFSETS = {
-    "index": loops.INDEX_SLOT_OFFSET,
-    "acc": loops.ACCUMULATOR_SLOT_OFFSET,
+    "index": INDEX_SLOT_OFFSET,
+    "acc": ACCUMULATOR_SLOT_OFFSET,
 }
 
 
@@ -336,7 +334,9 @@ class _Lowering(nodes.Visitor[Executable]):
             # The optimiser has merged `map(filter(xs, p), e)` into one loop. Its body gives the
             # value of `e`, or SKIP for an element that does not match `p`.
             mapped: Executable = yield self.visit(node.merged_map_body)
-            body = IfElse(node.pos, condition=body, then=mapped, otherwise=Constant(loops.SKIP))
+            body = IfElse(
+                node.pos, condition=body, then=mapped, otherwise=Constant(merged_loops.SKIP)
+            )
             loop_function = _LOOPS_WITH_MERGED_MAP[node.name]
         # An argument after the body, such as the initial value of `reduce`, is also in the loop's
         # scope. It is evaluated once, before the first iteration.
@@ -365,14 +365,18 @@ class _Lowering(nodes.Visitor[Executable]):
         return reduce(partial(Apply, return_second, node.pos), items)
 
 
-def _make_loop_starter(loop: Callable[[LoopRun], Loop], node: nodes.Builtin) -> Callable[..., Loop]:
+def _make_loop_starter(
+    loop: Callable[[LoopInputs], LoopGenerator], node: nodes.Builtin
+) -> Callable[..., LoopGenerator]:
     """Returns the function that `LoopOver` calls to start one run of the loop."""
     stop_at_count = node.stop_at_count
     fails_if_not_found = node.fails_if_not_found
 
-    def start_loop(budget: Budget, items: Any, slot: int, extra_arguments: Sequence[Any]) -> Loop:
+    def start_loop(
+        budget: Budget, items: Any, slot: int, extra_arguments: Sequence[Any]
+    ) -> LoopGenerator:
         return loop(
-            LoopRun(budget, items, slot, extra_arguments, stop_at_count, fails_if_not_found)
+            LoopInputs(budget, items, slot, extra_arguments, stop_at_count, fails_if_not_found)
         )
 
     return start_loop

@@ -30,17 +30,13 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import (
-    OperationSteps,
-    Row,
-    Statement,
-)
+from mqlite.engine.steps import OperationSteps, Row, Statement
 
-IfFailedRange = tuple[int, int]
+DependentKinds = tuple[int, int]
 """Selects dependents by kind, as the two parameters of `if_failed BETWEEN ? AND ?`."""
-ORDINARY_DEPENDENTS: Final[IfFailedRange] = (0, 0)
-FAILURE_HANDLERS: Final[IfFailedRange] = (1, 1)
-ALL_DEPENDENTS: Final[IfFailedRange] = (0, 1)
+ORDINARY_DEPENDENTS: Final[DependentKinds] = (0, 0)
+FAILURE_HANDLERS: Final[DependentKinds] = (1, 1)
+ALL_DEPENDENTS: Final[DependentKinds] = (0, 1)
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SELECT_DEPENDENTS: Final = Sql.no_lock("""
@@ -121,7 +117,7 @@ class LockedDependent(NamedTuple):
 
 
 def lock_dependents(
-    job_ids: Collection[str], kinds: IfFailedRange
+    job_ids: Collection[str], kinds: DependentKinds
 ) -> OperationSteps[list[LockedDependent]]:
     """Locks and returns the waiting dependents of these jobs.
 

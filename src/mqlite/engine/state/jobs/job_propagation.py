@@ -35,7 +35,7 @@ from mqlite.engine.state.jobs.job_dependents import (
     ALL_DEPENDENTS,
     FAILURE_HANDLERS,
     ORDINARY_DEPENDENTS,
-    IfFailedRange,
+    DependentKinds,
 )
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.message_refs import MessageRef
@@ -265,7 +265,7 @@ def _cancel_one_level(error_by_seq: Mapping[int, str]) -> OperationSteps[dict[st
 
 
 def _count_down_dependents(
-    ended_ids: Sequence[str], kinds: IfFailedRange, depth: int
+    ended_ids: Sequence[str], kinds: DependentKinds, depth: int
 ) -> OperationSteps[CanceledMessagesByQueue]:
     """Subtracts these ended jobs from each dependent's count of unfinished predecessors, and
     unblocks a dependent whose count reaches 0. `kinds` is `ALL_DEPENDENTS`, or `FAILURE_HANDLERS`

@@ -72,7 +72,8 @@ DEFER: Final = Sql.write(
 )
 SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
 """Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
-`missed` is 1 if a worker tried to claim the job while the job had no slot."""
+`missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is
+then reserved."""
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -94,6 +95,15 @@ class _LockedMessage(NamedTuple):
     state: str
     sort_at: int
     delivery_count: int
+
+
+def set_standby_flag(seqs_json: str, *, on: bool) -> ExecuteMany:
+    return ExecuteMany(SET_STANDBY, [(int(on), seqs_json)])
+
+
+def mark_waiting(seqs_json: str, *, reserve_next_slot: bool) -> ExecuteMany:
+    """Returns the statement that records that these jobs wait for a slot."""
+    return ExecuteMany(SET_PHASE, [("limited", int(reserve_next_slot), seqs_json)])
 
 
 def _lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, _LockedMessage]]:
@@ -119,9 +129,7 @@ def give_slots(
     for key, job in chosen:
         if job.seq not in delivery_count_by_seq:
             continue  # another transaction has locked the message
-        key.add_occupied(1)
-        if key.lowest_holder_priority is None or job.priority < key.lowest_holder_priority:
-            key.lowest_holder_priority = job.priority
+        key.add_holder(job.priority)
         attempts = delivery_count_by_seq[job.seq]
         reserved_until = now + SLOT_RESERVATION_MS if job.missed_claim else 0
         slot_rows.append(
@@ -211,18 +219,16 @@ def revoke_slots(
     revoked_seqs = {seq for seq, message in messages.items() if message.state == "active"}
     for key, job in holders:
         if job.seq in revoked_seqs:
-            key.add_occupied(-1)
+            key.remove_holder()
         else:
             key.skipped_seqs.add(job.seq)
     if revoked_seqs:
         seqs_json = json.dumps([*revoked_seqs])
         if make_standbys:
-            standby = 1
-            yield ExecuteMany(SET_STANDBY, [(standby, seqs_json)])
+            yield set_standby_flag(seqs_json, on=True)
         else:
             yield ExecuteMany(DEFER, [(seqs_json,)])
-        missed_claim = 0
-        yield ExecuteMany(SET_PHASE, [("limited", missed_claim, seqs_json)])
+        yield mark_waiting(seqs_json, reserve_next_slot=False)
         yield ExecuteMany(DELETE_SLOTS, [(seqs_json,)])
     return [*dict.fromkeys(key for key, job in holders if job.seq in revoked_seqs)]
 
@@ -234,5 +240,4 @@ def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:
     """
     messages = yield from _lock_messages(seqs)
     active_seqs = [seq for seq, message in messages.items() if message.state == "active"]
-    standby = 1
-    yield ExecuteMany(SET_STANDBY, [(standby, json.dumps(active_seqs))])
+    yield set_standby_flag(json.dumps(active_seqs), on=True)

@@ -25,13 +25,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.statements import LockKeySpec, Sql
-from mqlite.engine.steps import (
-    GET_TIME,
-    ExecuteMany,
-    OperationSteps,
-    Row,
-    Statement,
-)
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
 _WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
@@ -208,10 +202,17 @@ class LimitKeyState:
                 return jobs[:jobs_ahead]
         return jobs[:]
 
-    def add_occupied(self, slots: int) -> None:
-        """Updates the counts after slots were given out or, if `slots` is negative, taken away."""
-        self.occupied_slots += slots
-        self.slots_in_rate_period += slots
+    def add_holder(self, priority: int) -> None:
+        """Records that a job with this priority got a slot."""
+        self.occupied_slots += 1
+        self.slots_in_rate_period += 1
+        if self.lowest_holder_priority is None or priority < self.lowest_holder_priority:
+            self.lowest_holder_priority = priority
+
+    def remove_holder(self) -> None:
+        """Updates the counts after an unstarted job has lost its slot."""
+        self.occupied_slots -= 1
+        self.slots_in_rate_period -= 1
 
 
 def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list[Row]]]:

@@ -195,18 +195,14 @@ def _clear_flags_and_defer_waiting(
     """Clears the `standby` flag of these messages, and defers each message whose job got no slot.
     Returns the limit keys of the jobs without a slot."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
-    flag_off = 0
-    yield ExecuteMany(slot_changes.SET_STANDBY, [(flag_off, json.dumps(seqs))])
+    yield slot_changes.set_standby_flag(json.dumps(seqs), on=False)
     # The phase "limited" means that the job still waits for a slot.
     key_by_waiting_seq = {seq: limit_key for seq, limit_key, phase in rows if phase == "limited"}
     if key_by_waiting_seq:
         seqs_json = json.dumps([*key_by_waiting_seq])
         yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
         if claimant.is_worker:
-            # Mark these jobs, so that their next slots are reserved. `SET_PHASE` writes that mark
-            # together with the phase, which stays "limited".
-            missed_claim = 1
-            yield ExecuteMany(slot_changes.SET_PHASE, [("limited", missed_claim, seqs_json)])
+            yield slot_changes.mark_waiting(seqs_json, reserve_next_slot=True)
     return {*key_by_waiting_seq.values()}
 
 

@@ -1,0 +1,114 @@
+"""Retries, cancels or deletes the messages that `bulk_actions` has selected, in one transaction.
+
+Messages are identified by `seq`, their sequence number. A *dead letter* is a message that has
+failed, and stays in its queue without being delivered.
+
+A message may carry a job. When a job fails, the jobs that were to run after it (its *dependents*)
+are canceled. With `restore_dependents`, a retry undoes their cancellation. Without that option, it
+only reports which dependents stay canceled.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.jobs import job_retry
+from mqlite.engine.messages import dependents, redriving
+from mqlite.engine.state import delayed, message_refs, removal
+from mqlite.engine.state.jobs import job_retention
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GetQueueById, OperationSteps, Statement
+
+_CANCEL_REASON: Final = "canceled by a bulk action"
+
+LOCK_MESSAGES: Final = Sql.for_update(
+    f"""
+    SELECT {message_refs.MESSAGE_REF_COLUMNS}, state FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
+    """
+)
+"""Locks the given messages of a queue. Each row is a `MessageRef`, followed by the state."""
+
+
+def apply_to_messages(
+    action: str,
+    queue_id: int,
+    states: Sequence[str],
+    seqs: Sequence[int],
+    restore_dependents: bool = False,
+) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
+    """Locks the messages, and applies the action to those that are still in one of `states`.
+    Returns how many it changed, and what became of the dependents of retried jobs."""
+    no_dependents = dependents.RestoreOutcome(restored=[], still_canceled=[])
+    queue: Queue | None = yield GetQueueById(queue_id)
+    if queue is None:
+        return 0, no_dependents
+    dead_letters: list[message_refs.MessageRef] = []
+    unfinished: list[message_refs.MessageRef] = []
+    for row in (yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))):
+        state = row[-1]
+        if state in states:
+            ref = message_refs.message_ref_from_row(row)
+            if state == "dead_lettered":
+                dead_letters.append(ref)
+            else:
+                unfinished.append(ref)
+    if action == "retry":
+        # For a retry, the only unfinished state in `states` is "scheduled".
+        return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))
+    yield from _cancel_or_delete(queue, dead_letters, unfinished, delete=action == "delete")
+    return len(dead_letters) + len(unfinished), no_dependents
+
+
+def _retry(
+    queue: Queue,
+    dead_letters: list[message_refs.MessageRef],
+    scheduled: list[message_refs.MessageRef],
+    restore_dependents: bool,
+) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
+    """Puts the dead letters back into the queue, and makes the scheduled messages due now. Returns
+    how many messages it retried, and what became of the dependents."""
+    redriven = yield from redriving.redrive_messages(queue, [ref.seq for ref in dead_letters])
+    seq_by_job_id = {
+        ref.job_id: ref.seq for ref in dead_letters if ref.job_id and ref.seq in redriven
+    }
+    if not seq_by_job_id:
+        outcome = dependents.RestoreOutcome(restored=[], still_canceled=[])
+    elif restore_dependents:
+        outcome = yield from job_retry.restore_dependents_and_waits(seq_by_job_id)
+    else:
+        outcome = yield from dependents.mark_dependents_left_canceled(seq_by_job_id)
+    # `create_steps` makes `deliver_now` run in the current transaction, instead of in its own.
+    yield from delayed.deliver_now(queue.name, [ref.seq for ref in scheduled]).create_steps()
+    return len(redriven) + len(scheduled), outcome
+
+
+def _cancel_or_delete(
+    queue: Queue,
+    dead_letters: list[message_refs.MessageRef],
+    unfinished: list[message_refs.MessageRef],
+    *,
+    delete: bool,
+) -> OperationSteps[None]:
+    """Cancels the unfinished messages, and deletes the dead letters. If `delete` is true, also
+    deletes the jobs of all these messages."""
+    if unfinished:
+        # A queue may be configured to keep a copy of each canceled message. A delete should leave
+        # no copy. The exception is a message with an idempotency key: its copy is needed to
+        # recognize a repeated send of the same message.
+        yield from removal.finish_messages(
+            queue, unfinished, "canceled", _CANCEL_REASON, retain_only_with_idempotency_key=delete
+        )
+        yield CountMessageEvent("canceled", queue.id, len(unfinished))
+    if dead_letters:
+        yield from removal.delete_and_clean_up(queue.id, dead_letters)
+        yield CountMessageEvent("purged", queue.id, len(dead_letters))
+    if delete:
+        job_ids = [ref.job_id for ref in unfinished + dead_letters if ref.job_id]
+        yield from job_retention.delete_finished(job_ids)

@@ -1,0 +1,91 @@
+"""The query that counts recently completed messages, which `traffic.py` runs periodically.
+
+Completing a message deletes its row, but leaves a *receipt* for 30 minutes: a row that lets a
+client safely retry its request. The query counts these receipts. Each run is called a *read*.
+
+`seq` is a message's sequence number, which is higher for newer messages.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from mqlite.engine.state.receipts import RECEIPT_LIFETIME_MS
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Row, Statement
+
+MINUTE_MS: Final = 60_000
+
+# The parameters of `SELECT_RECEIPTS`.
+_MIN_EXPIRY: Final = "?1"
+_MAX_EXPIRY: Final = "?2"
+_HIGHEST_COUNTED_SEQ: Final = "?3"  # earlier reads have counted the sends up to this `seq`
+_MAX_RECEIPTS: Final = "?4"
+_SPACE: Final = "?5"  # always b" ", the separator in a receipt's `digest`
+
+# A receipt has no column for the queue id. But in the receipt of a completion, the column `digest`
+# starts with the queue id and a space, as in "42 abc...". These branches of an SQL CASE extract the
+# id: the first branch handles an id of one digit, the second an id of two digits, and so on.
+_QUEUE_ID_CASES: Final = " ".join(
+    f"WHEN substr(digest, {digits + 1}, 1) = {_SPACE} THEN substr(digest, 1, {digits})"
+    for digits in range(1, 13)
+)
+_COMPLETION_RECEIPTS: Final = f"""
+        SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue_id_digits,
+               (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
+          FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
+                 ORDER BY seq DESC LIMIT {_MAX_RECEIPTS}) AS newest
+         WHERE expires_at BETWEEN {_MIN_EXPIRY} AND {_MAX_EXPIRY} AND length(digest) > 16"""
+"""Selects the receipts of the completions in a time range. Other operations leave receipts too, but
+their `digest` is only 16 bytes long. `has_job` is 1 for the message of a job, otherwise NULL."""
+SELECT_RECEIPTS: Final = Sql.no_lock(f"""
+    SELECT queue_id_digits,
+           (expires_at - {RECEIPT_LIFETIME_MS}) / {MINUTE_MS} AS epoch_minute,
+           count(*) AS completed,
+           count(CASE WHEN expires_at = {_MAX_EXPIRY} THEN 1 END) AS completed_in_final_ms,
+           count(CASE WHEN seq > {_HIGHEST_COUNTED_SEQ} AND has_job IS NULL THEN 1 END)
+               AS not_yet_counted_as_sent,
+           max(seq) AS highest_seq
+      FROM ({_COMPLETION_RECEIPTS}) AS completions
+     GROUP BY 1, 2
+""")
+"""Counts completions by queue and minute. `CompletionRow` explains the columns. A receipt stores
+only its expiry time, so the time of the completion is that minus the receipt's lifetime."""
+
+
+class CompletionRow(NamedTuple):
+    """A row of `SELECT_RECEIPTS`: the completions of one queue in one minute."""
+
+    queue_id_digits: bytes | None
+    """The queue id as text, such as b"42"."""
+    epoch_minute: int
+    completed: int
+    completed_in_final_ms: int
+    """How many of the completions happened in the last millisecond of the time range.
+
+    Suppose that a read covers the times 0 to 1000. More messages can be completed at time 1000,
+    just after that read. The next read must therefore start at 1000, and not at 1001. To avoid
+    counting a completion twice, the next read subtracts this number.
+    """
+    not_yet_counted_as_sent: int
+    """How many of the completed messages must also be counted as sent, because only their receipt
+    is left. These messages have no job, and were sent after the previous read."""
+    highest_seq: int
+
+
+def completions_query(
+    from_time: int, to_time: int, highest_counted_seq: int, max_receipts: int
+) -> Statement:
+    """Returns the query for the completions between the two times, inclusive."""
+    expiry_range = (from_time + RECEIPT_LIFETIME_MS, to_time + RECEIPT_LIFETIME_MS)
+    return Statement(SELECT_RECEIPTS, (*expiry_range, highest_counted_seq, max_receipts, b" "))
+
+
+def completions_with_queue_id(receipt_rows: list[Row]) -> list[tuple[int, CompletionRow]]:
+    """Pairs each row with its queue's id. Skips rows whose receipts do not start with an id."""
+    completions = []
+    for row in map(CompletionRow._make, receipt_rows):
+        digits = bytes(row.queue_id_digits or b"")
+        if digits.isdigit():
+            completions.append((int(digits), row))
+    return completions

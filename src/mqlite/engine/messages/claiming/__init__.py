@@ -1,0 +1,1 @@
+"""The parts of `receive.claim`, which takes messages from a queue for a receiver."""

@@ -1,0 +1,58 @@
+"""Handles a *claim* (an attempt to take messages from a queue) that came back empty.
+
+Usually the queue simply has no ready message. But there are two obstacles that can be removed:
+
+- A job is on *standby*: it is not yet decided whether the job may run. For example, the queues A
+  and B each have a job, and the two jobs share a limit of "one at a time". The decision is left
+  until a receiver comes for one of them. A claim that meets such a job takes nothing.
+- A *follow-up* is due. That is work which an earlier transaction postponed until after its commit,
+  and which can make messages ready.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.messages.claim_sql import LOCK_NEXT_READY_ROWS, SELECT_OBSTACLES
+from mqlite.engine.state import follow_up_runner
+from mqlite.engine.state.limits import standbys
+from mqlite.engine.steps import FinalStatement, OperationSteps, Statement
+
+
+def remove_obstacles(
+    queue: Queue,
+    max_messages: int,
+    now: int,
+    claimant: standbys.Claimant,
+    *,
+    is_first_try: bool,
+    may_commit: bool,
+) -> OperationSteps[bool]:
+    """Removes any obstacle that it can, and returns whether the claim should try again.
+
+    `claimant` describes the receiver. `may_commit` says that the caller runs no more SQL if the
+    result is False.
+    """
+    check = Statement(SELECT_OBSTACLES, (queue.id, now, max_messages, now))
+    # The check usually finds nothing to do, so `FinalStatement` lets the store commit in the same
+    # round trip. If more statements follow after all, they may get a new transaction.
+    commit_now = may_commit and is_first_try
+    [(any_standby, follow_up_id)] = yield (FinalStatement(check) if commit_now else check)
+    # `any_standby` is None if no message is ready, and otherwise 1 or 0.
+    has_ready_messages = any_standby is not None
+    if any_standby:
+        rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, max_messages))
+        standby_seqs = [seq for seq, is_standby in rows if is_standby]
+        if standby_seqs:
+            # Decide which of the competing jobs may run.
+            yield from standbys.reassign_slots(queue, standby_seqs, max_messages, claimant)
+            return True
+    # No standby was in the way. Any other cause gets at most one retry.
+    if not is_first_try:
+        return False
+    if follow_up_id:
+        yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
+    # Retry if this claim has just run follow-ups. Also retry if a message is ready by now, because
+    # another transaction may have run the follow-ups since the first try.
+    return follow_up_id is not None or has_ready_messages

@@ -1,0 +1,41 @@
+"""Limits how many messages of a received batch are on their last delivery.
+
+A queue delivers a message only a limited number of times (`max_delivery_count`). If a receiver
+crashes during the *last delivery*, the message gets no further chance. A receiver can therefore ask
+for a batch with at most `max_last_deliveries` such messages.
+
+The generators here yield SQL for the store to run; see `engine/steps.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine.catalog import Queue
+from mqlite.engine.messages.claimed import ClaimedMessages
+from mqlite.engine.state import lease_release, retries
+from mqlite.engine.steps import OperationSteps
+
+UNLIMITED_DELIVERIES: Final = 1_000_000
+"""A `max_delivery_count` so high that, in practice, no message reaches it."""
+
+
+def release_excess_last_deliveries(
+    queue: Queue, claimed: ClaimedMessages, max_last_deliveries: int, now: int
+) -> OperationSteps[None]:
+    """Shortens the batch until at most `max_last_deliveries` of its messages are on their last
+    delivery. The removed messages go back into the queue.
+
+    A batch rarely needs shortening, so this is done here, and not in the SQL that leases it.
+    """
+    last_delivery_indexes = [
+        index
+        for index, message in enumerate(claimed)
+        if retries.was_last_delivery(
+            queue, message.delivery_count, message.failure_count, added_failures=1
+        )
+    ]
+    if len(last_delivery_indexes) > max_last_deliveries:
+        first_excess = last_delivery_indexes[max_last_deliveries]
+        yield from lease_release.release(queue, claimed.leases()[first_excess:], now)
+        del claimed[first_excess:]

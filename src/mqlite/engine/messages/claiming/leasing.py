@@ -1,0 +1,101 @@
+"""Leases a queue's next ready messages: reserves them for one receiver until a deadline.
+
+The receiver gets a *lock token* for each message, with which it later proves that it has the lease.
+
+The generators here yield SQL for the store (the database backend) to run. They also yield notices:
+`WorkDue` schedules the check for expired leases, and `CountMessageEvent` updates the metrics.
+"""
+
+from __future__ import annotations
+
+from operator import itemgetter
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import LEASE_EXPIRY_DUE, CountMessageEvent, WorkDue
+from mqlite.engine.messages.claim_sql import (
+    LEASE_BATCH,
+    LEASE_ONE,
+    MORE_READY_INDEX,
+    SELECT_BATCH_BYTES,
+    SEQ_INDEX,
+    TOKEN_SUFFIX_CHARS,
+    VISIBLE_AT_INDEX,
+    sort_in_claim_order,
+)
+from mqlite.engine.messages.claimed import ClaimedMessages, count_deliveries
+from mqlite.engine.sizes import size_of
+from mqlite.engine.steps import FinalStatement, OperationSteps, Row, Statement
+from mqlite.types.limits import ReserveMemory
+
+
+def lease_one(
+    queue: Queue,
+    claimed: ClaimedMessages,
+    now: int,
+    deadline: int,
+    token: str,
+    reserve_memory: ReserveMemory | None,
+    may_commit: bool,
+) -> OperationSteps[None]:
+    """Leases the next ready message, if there is one, and adds it to `claimed`.
+
+    - `reserve_memory` is called with the message's size in bytes, and raises if memory is short. A
+      single message needs little memory, so it is read before that call.
+    - `may_commit` says that the caller runs no SQL after a successful lease. The statement can then
+      be a `FinalStatement`, which the store may send together with the commit.
+    """
+    statement = Statement(LEASE_ONE, (deadline, token, queue.id, now))
+    # If `reserve_memory` raises, the lease must be rolled back, so it must not be committed yet.
+    commit_now = may_commit and reserve_memory is None
+    rows: list[Row] = yield (FinalStatement(statement) if commit_now else statement)
+    if not rows:
+        return
+    row = rows[0]
+    message = columns.message_from_row(row)
+    claimed.append(message)
+    claimed.has_more = bool(row[MORE_READY_INDEX])
+    claimed.visible_at_by_seq[row[SEQ_INDEX]] = row[VISIBLE_AT_INDEX]
+    if reserve_memory is not None:
+        reserve_memory(size_of(message))
+    yield WorkDue(LEASE_EXPIRY_DUE, deadline)
+    yield CountMessageEvent("delivered", queue.id)
+    if message.delivery_count > 1:
+        yield CountMessageEvent("redelivered", queue.id)
+
+
+def lease_batch(
+    queue: Queue,
+    claimed: ClaimedMessages,
+    limit: int,
+    max_bytes: int,
+    now: int,
+    deadline: int,
+    token: str,
+    reserve_memory: ReserveMemory | None,
+    may_commit: bool,
+) -> OperationSteps[None]:
+    """Like `lease_one`, for up to `limit` messages. The batch ends once it reaches `max_bytes`.
+
+    A batch can be large, so a query measures it first, and `reserve_memory` is called before any
+    message is leased. Unlike in `lease_one`, the commit therefore need not wait for that call.
+    """
+    batch_parameters = (queue.id, now, limit, max_bytes)
+    if reserve_memory is not None:
+        [(batch_bytes,)] = yield Statement(SELECT_BATCH_BYTES, batch_parameters)
+        reserve_memory(int(batch_bytes))
+    # Each message needs its own token. The SQL replaces the end of `token` with the last digits of
+    # the message's sequence number.
+    token_prefix = token[:-TOKEN_SUFFIX_CHARS]
+    statement = Statement(LEASE_BATCH, (deadline, token_prefix, *batch_parameters))
+    rows: list[Row] = yield (FinalStatement(statement) if may_commit else statement)
+    if not rows:
+        return
+    sort_in_claim_order(rows)
+    claimed.extend(map(columns.message_from_row, rows))
+    # SQLite computes "another message is ready" as it leases each row. If the queue has just three
+    # messages, the rows can say yes, yes, no. So messages remain only if every row says yes.
+    claimed.has_more = all(map(itemgetter(MORE_READY_INDEX), rows))
+    claimed.visible_at_by_seq = {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
+    yield WorkDue(LEASE_EXPIRY_DUE, deadline)
+    yield from count_deliveries(claimed)
