@@ -82,9 +82,8 @@ class OpenDatabase:
         self._stats_sampling_started = False
         self._stop_callbacks: set[Callable[[], object]] = set()
         """`close` calls these functions to stop the `run_plan` calls that are in progress."""
-        if settings.is_short_lived and store.supports_visit:
-            # On libSQL, a short-lived process such as a CLI command only "visits" the database. It
-            # leaves background maintenance, such as expiring old messages, to other processes. The
+        if settings.is_short_lived and store.short_lived_process_skips_maintenance:
+            # A CLI command, for example, leaves background maintenance to other processes. The
             # messages that it has received stay locked after it closes, so that a later command can
             # complete them.
             store.keeps_leases_on_close = True

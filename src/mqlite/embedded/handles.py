@@ -19,10 +19,10 @@ import msgspec
 
 from mqlite.clock import Clock
 from mqlite.embedded.core import OpenDatabase
+from mqlite.embedded.database_holder import DatabaseHolder
 from mqlite.embedded.dispatch import LocalContext, dispatch, dispatch_async
 from mqlite.embedded.joined import AsyncConnection, AsyncJoined, Joined, join
 from mqlite.embedded.open_options import OpenOptions
-from mqlite.embedded.shared_core import SharedCore
 from mqlite.embedded.transaction import (
     AsyncTransaction,
     Transaction,
@@ -70,10 +70,10 @@ class AsyncMaintenanceMethods:
 class _Handle:
     """What the sync and the async handle have in common."""
 
-    def __init__(self, shared_core: SharedCore) -> None:
-        self.opened = shared_core
-        """Holds the open database as `opened.core`, and reopens it in a forked child process.
-        Several handles can share one `SharedCore`."""
+    def __init__(self, holder: DatabaseHolder) -> None:
+        self.opened = holder
+        """The holder of the open database, which several handles can share. Get the database from
+        it for each call, because the holder reopens the database in a forked child process."""
         self._context = LocalContext()
         """The state that belongs to this handle alone. It tracks the handle's *long polls*: calls
         that are blocked while they wait, for example for a message."""
@@ -81,7 +81,7 @@ class _Handle:
     @property
     def core(self) -> OpenDatabase:
         """The open database for this process."""
-        return self.opened.core
+        return self.opened.database
 
     @property
     def clock(self) -> Clock:
@@ -98,35 +98,20 @@ class _Handle:
         database open, and only makes that handle's long polls return early."""
         return BorrowedHandle(self.opened)
 
-    def _finish_request(self, result: Any) -> Any:
-        """Prepares a request's result for the user, by adding a deadline to each lease in it.
+    def _to_user_result(self, result: Any) -> Any:
+        """Converts the database's result for a request into the result that the user gets.
 
-        A *lease* reserves a message for one receiver for a limited time. The database stores the
-        end of a lease as wall-clock time. The wall clock can jump, so the receiver also needs that
-        time on the monotonic clock. A result without leases is returned unchanged.
+        They differ only if the result contains *leases*. A lease reserves a message for one
+        receiver for a limited time. Receiving a message starts a lease, and renewing extends it.
         """
-        # Only the results of receives and renewals contain leases. `isinstance` would have to
-        # import their lazily loaded classes, so recognize them by a method that only they have.
+        # Such results are recognized by a method that only they have. `isinstance` would import
+        # their classes, which are loaded lazily.
         has_leases = hasattr(result, "check_leases_after_commit")
         if not has_leases:
             return result
         if isinstance(result, RenewResult):  # A single renewal returns None, as it does over HTTP.
             return None
-        clock = self.opened.clock
-        # Adding this offset converts a wall-clock time to a monotonic one.
-        monotonic_offset_ms = clock.elapsed() - clock.now()
-        if isinstance(result, receive.ClaimedMessages):
-            return Received(
-                result,
-                [_monotonic_deadline(each.locked_until_ms, monotonic_offset_ms) for each in result],
-            )
-        # What remains is the result of a batch renewal, with one item for each lease.
-        return [
-            msgspec.structs.replace(
-                each, lease_deadline=_monotonic_deadline(each.locked_until_ms, monotonic_offset_ms)
-            )
-            for each in result
-        ]
+        return _with_monotonic_deadlines(result, self.opened.clock)
 
 
 class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMethods, MQ):
@@ -136,31 +121,30 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
     database again at the child's first call.
     """
 
-    def __init__(self, shared_core: SharedCore) -> None:
-        super().__init__(shared_core)
+    def __init__(self, holder: DatabaseHolder) -> None:
+        super().__init__(holder)
         self._background_close = ThreadCall(self._release_resources)
         """Finishes closing in another thread, if Ctrl-C interrupts the end of a `with` block."""
 
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
-        return dispatch(self.opened.core, request, self._context, self._finish_request)  # type: ignore[no-any-return]
+        return dispatch(self.opened.database, request, self._context, self._to_user_result)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         """Runs a receive request, which *claims* (leases) messages, and passes its result to
         `deliver`. If the request or `deliver` is interrupted, for example by Ctrl-C, the messages
         are returned to their queue."""
         return dispatch(
-            self.opened.core,
+            self.opened.database,
             request,
             self._context,
-            lambda result: deliver(self._finish_request(result)),
+            lambda result: deliver(self._to_user_result(result)),
         )
 
     @property
     def _needs_round_trips(self) -> bool:
         """Whether the database is on a server."""
-        # Only the backends for PostgreSQL and libSQL set this flag.
-        return self.core.store.merges_operations
+        return self.opened.database.store.is_on_server
 
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
         """Arranges for `wake` to be called when one of a worker's queues may have new messages.
@@ -171,7 +155,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         """
         from mqlite.embedded.worker_wakeups import StoreWakeups  # only workers need it
 
-        wakeups = StoreWakeups(self.core.store, wake)
+        wakeups = StoreWakeups(self.opened.database.store, wake)
         return _WorkerHandle(self.opened, wakeups), wakeups
 
     def _enter_and_exit(self) -> Generator[Embedded]:
@@ -199,7 +183,8 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         transaction. Inside the block, use the transaction object: calls on this handle raise
         InTransaction.
         """
-        return TransactionContextManager(self.core.store, self.core.send_builder)
+        database = self.opened.database
+        return TransactionContextManager(database.store, database.send_builder)
 
     @overload
     def join(self, connection: AsyncConnection) -> AsyncJoined: ...
@@ -214,7 +199,8 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         commits. Raises InvalidArgument for a connection to another database or without a
         transaction, TransactionNotWritable, and TransactionConflict.
         """
-        return join(self.core.store, self.core.send_builder, connection)
+        database = self.opened.database
+        return join(database.store, database.send_builder, connection)
 
     def serve(
         self,
@@ -263,8 +249,8 @@ class _WorkerHandle(BorrowedHandle):
     """The handle through which a worker receives. It reports each receive to the worker's
     `StoreWakeups`, which thereby learns which queues to watch."""
 
-    def __init__(self, shared_core: SharedCore, wakeups: StoreWakeups) -> None:
-        super().__init__(shared_core)
+    def __init__(self, holder: DatabaseHolder, wakeups: StoreWakeups) -> None:
+        super().__init__(holder)
         self._wakeups = wakeups
         self._current_queue = ""
         """The name of the queue that the worker is receiving from."""
@@ -274,10 +260,10 @@ class _WorkerHandle(BorrowedHandle):
         self._wakeups.before_claim(request.queue)
         return super()._claim(request, deliver)
 
-    def _finish_request(self, result: Any) -> Any:
+    def _to_user_result(self, result: Any) -> Any:
         # The worker uses this handle only to receive messages, so every `result` has a `queue_id`.
         self._wakeups.after_claim(self._current_queue, result.queue_id)
-        return super()._finish_request(result)
+        return super()._to_user_result(result)
 
 
 class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
@@ -289,8 +275,8 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
 
     async def do(self, request: Request[T], /) -> T:
         """Run a request and return its result."""
-        result = await dispatch_async(self.opened.core, request, self._context)
-        return self._finish_request(result)  # type: ignore[no-any-return]
+        result = await dispatch_async(self.opened.database, request, self._context)
+        return self._to_user_result(result)  # type: ignore[no-any-return]
 
     def transaction(self) -> AbstractAsyncContextManager[AsyncTransaction]:
         """Return a context manager for a transaction on mqlite's own connection.
@@ -300,7 +286,8 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
         transaction. Inside the block, use the transaction object: calls on this handle raise
         InTransaction.
         """
-        return transaction_async(self.core.store, self.core.send_builder)
+        database = self.opened.database
+        return transaction_async(database.store, database.send_builder)
 
     @overload
     def join(self, connection: AsyncConnection) -> AsyncJoined: ...
@@ -308,7 +295,8 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
     def join(self, connection: Any) -> Joined: ...
     def join(self, connection: Any) -> Joined | AsyncJoined:
         """See `Embedded.join`. The result is async only if the connection is async."""
-        return join(self.core.store, self.core.send_builder, connection)
+        database = self.opened.database
+        return join(database.store, database.send_builder, connection)
 
     async def close(self) -> None:
         await self._stop_waiting_for_replies()
@@ -318,13 +306,31 @@ class AsyncEmbedded(_Handle, AsyncMaintenanceMethods, AsyncMQ):
         return f"<AsyncEmbedded {self.opened.location!r}>"
 
 
+def _with_monotonic_deadlines(
+    result: receive.ClaimedMessages | list[RenewResult], clock: Clock
+) -> Received | list[RenewResult]:
+    """Adds each lease's end on the monotonic clock to the result of a receive or a batch renewal.
+    The database reports the end only on the wall clock, which can jump."""
+    offset_ms = clock.elapsed() - clock.now()  # monotonic time minus wall-clock time
+    if isinstance(result, receive.ClaimedMessages):
+        deadlines = [_monotonic_deadline(message.locked_until_ms, offset_ms) for message in result]
+        return Received(result, deadlines)
+    return [
+        msgspec.structs.replace(
+            renewal, lease_deadline=_monotonic_deadline(renewal.locked_until_ms, offset_ms)
+        )
+        for renewal in result
+    ]
+
+
 def _monotonic_deadline(locked_until_ms: int, monotonic_offset_ms: int) -> float:
     """Converts a lease's end from epoch milliseconds to seconds on the monotonic clock. Returns 0
     if `locked_until_ms` is 0, which means that there is no lease."""
     return (locked_until_ms + monotonic_offset_ms) / 1000 if locked_until_ms else 0.0
 
 
-def open_queue(
+# Exported as `mqlite.open`.
+def open_sync(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> Embedded:
     """Open a database of queues in this process.
@@ -345,13 +351,14 @@ def open_queue(
     - `logger`: where to log; `logging.getLogger("mqlite")` by default.
     - `share`: whether other processes can open the file; true by default, unless there is a
       `clock`.
-    - `visit`: on libSQL, run no maintenance in this process, so that a read-only token suffices.
+    - `visit`: set this if the process uses the database only briefly, as a CLI command does. On
+      libSQL it then runs no maintenance, so a read-only token suffices. Other databases ignore it.
 
     Any number of processes on the machine may open a file, and each writes to it directly, with its
     own options. Raises DatabaseLocked if another process has opened the file with `share=False`.
     Can also raise SchemaMismatch, InvalidArgument or Unavailable.
     """
-    return run_uninterrupted(lambda: Embedded(SharedCore(database, options)), Embedded.close)
+    return run_uninterrupted(lambda: Embedded(DatabaseHolder(database, options)), Embedded.close)
 
 
 async def open_async(
@@ -359,9 +366,9 @@ async def open_async(
 ) -> AsyncEmbedded:
     """Like `open`, for async callers. Opening the database does not block the event loop."""
 
-    def open_and_start() -> SharedCore:
-        shared_core = SharedCore(database, options)
-        shared_core.core.store.start()
-        return shared_core
+    def open_and_start() -> DatabaseHolder:
+        holder = DatabaseHolder(database, options)
+        holder.database.store.start()
+        return holder
 
     return AsyncEmbedded(await asyncio.to_thread(open_and_start))

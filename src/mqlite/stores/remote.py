@@ -49,6 +49,7 @@ T = TypeVar("T")
 class RemoteStore(Store):
     """A store on a database server: a few threads run the operations, and callers wait for them."""
 
+    is_on_server = True
     merges_operations = True
     _thread_pool: OperationPool
 
@@ -100,9 +101,9 @@ class RemoteStore(Store):
     ) -> T:
         """Like `run`, but without `check_usable`."""
         with MeasuredBlock(self._storage_meter, operation):
-            return self._dispatch(operation, monotonic() + timeout, on_abandoned)
+            return self._run_and_wait(operation, monotonic() + timeout, on_abandoned)
 
-    def _dispatch(
+    def _run_and_wait(
         self, operation: Operation[T], deadline: float, on_abandoned: Callable[[T], object] | None
     ) -> T:
         """Runs the operation in the thread pool. If the wait is interrupted but the operation

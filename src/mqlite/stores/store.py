@@ -5,7 +5,12 @@ sending a message. A *store* runs these operations on one database. Several oper
 transaction.
 
 A store also runs the *maintenance passes*, which are recurring background work. For example, one
-pass ends expired leases. A *lease* is a worker's time-limited lock on a message.
+pass ends expired leases. A *lease* is a worker's time-limited lock on a message. The passes run in
+one of three ways:
+
+- Normally, a background thread of the store runs them.
+- While the store has no such thread, its callers run them, with `run_overdue_maintenance`.
+- If the store was given a `clock`, as in a test, they run only when `maintain` is called.
 """
 
 from __future__ import annotations
@@ -83,9 +88,10 @@ class Store(ABC):
     """
 
     schema_version: Final = SCHEMA_VERSION
-    supports_visit: ClassVar[bool] = False
-    """Whether a short-lived process, such as a CLI command, can open the store without running any
-    maintenance. The option that requests this is called `visit`."""
+    is_on_server: ClassVar[bool] = False
+    """Whether the database is on a server, so that each operation needs a round trip."""
+    short_lived_process_skips_maintenance: ClassVar[bool] = False
+    """Whether a process that exits soon, such as a CLI command, installs no maintenance passes."""
     keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     merges_operations: ClassVar[bool] = False
@@ -102,9 +108,7 @@ class Store(ABC):
         default_clock: Clock,
         logger: logging.Logger | None,
     ) -> None:
-        """Pass `clock` to control time, for example in a test. With such an *injected* clock,
-        maintenance runs only when `maintain` is called. If `clock` is None, the store uses
-        `default_clock`, and runs maintenance automatically."""
+        """Pass `clock` to control time. If it is None, the store uses `default_clock`."""
         self.location = location
         self.clock: Clock = clock or default_clock
         self.closing = False
@@ -124,6 +128,7 @@ class Store(ABC):
         """The functions to call after a commit, with events such as the delivery of a message. They
         can be called on any thread. They must be quick, and must not run an operation."""
         self._auto_maintenance = clock is None
+        """Whether the maintenance passes run without a call of `maintain`."""
         self._pid = forks.reset_if_forked_and_get_pid()
         """The process that opened the store. Other processes must not use it."""
         self._thread_start_lock = new_lock()
@@ -190,13 +195,17 @@ class Store(ABC):
     def submit(
         self, operation: Operation[Any], waiter: ResultSink, *, is_only_request: bool = False
     ) -> None:
-        """Like `run_async`, but needs no asyncio task. The store passes the result or error to
-        `waiter`, on the running event loop. LockContended arrives through `set_result`, not
-        `set_exception`, because it is not final: the caller must retry its requests separately.
+        """Starts an operation from an event loop, without the cost of creating an asyncio task.
 
-        The store normally waits for other requests that could share the commit. Set
-        `is_only_request` if no other request is expected in this iteration of the event loop. The
-        store may then run the operation immediately, and call `waiter` before this method returns.
+        `waiter` is like a future. On the loop's thread, the store calls one of its methods:
+
+        - `set_result(result)` if the operation has committed.
+        - `set_exception(error)` if the operation has failed.
+        - `set_result(LockContended())` if the operation combines several requests and ran into a
+          lock. The requests have not failed: the caller must submit each of them separately.
+
+        Set `is_only_request` if this iteration of the loop will submit nothing else that could
+        share the commit. The store may then run the operation before this method returns.
         """
 
     async def run_small_read_async(self, operation: Operation[T]) -> T:
@@ -225,8 +234,7 @@ class Store(ABC):
 
     @abstractmethod
     def install_maintenance_passes(self, passes: Sequence[MaintenancePass]) -> None:
-        """Installs the engine's maintenance passes; called once. Unless a clock was injected, the
-        passes run in the background, either from now on or once `start` is called."""
+        """Gives the store the maintenance passes to run. Called once, right after opening."""
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
         """Creates the scheduler for these passes. A subclass may add passes or change their
@@ -241,14 +249,16 @@ class Store(ABC):
 
     @abstractmethod
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        """Starts the store's background threads, and runs overdue maintenance.
+        """Prepares the store for a call that relies on background work, such as a receive. If the
+        background threads are not running yet, runs overdue maintenance and tries to start them.
 
-        A broker (mqlite's HTTP server) and the main process of `mqlite worker` set
-        `prefer_for_maintenance`, so that other processes leave the maintenance to them.
+        `prefer_for_maintenance` asks the other processes on a SQLite file to leave the maintenance
+        to this one. mqlite's HTTP server and the main process of `mqlite worker` set it.
         """
 
     def delegate_maintenance(self) -> None:  # noqa: B027
-        """Leaves periodic maintenance to another process, which is known to run it."""
+        """Allows the store to skip periodic maintenance. A child process of `mqlite worker` calls
+        this, because its parent runs the maintenance."""
 
     @abstractmethod
     def run_overdue_maintenance(self) -> None:

@@ -43,8 +43,8 @@ _BATCHES_IN_FLIGHT: Final = 2
 other commits. A higher number would only spread the tickets over smaller batches."""
 
 RunOperation = Callable[[Operation[Any], float, bool], Any]
-"""A function `run(operation, deadline, waits_for_locks)` that returns the operation's result. The
-deadline is in monotonic seconds. Unless `waits_for_locks` is true, the function raises
+"""A function `run(operation, deadline, may_wait_long)` that returns the operation's result. The
+deadline is in monotonic seconds. Unless `may_wait_long` is true, the function raises
 LockContended instead of waiting long for a lock."""
 
 
@@ -58,7 +58,7 @@ class _Lane:
         *,
         merge_key: Hashable = None,
         max_batch_size: int = 1,
-        waits_for_locks: bool = False,
+        may_wait_long: bool = False,
     ) -> None:
         self.priority = priority
         self.startable_batch_count = max_batches
@@ -66,7 +66,7 @@ class _Lane:
         self.merge_key = merge_key
         """The `MergeSpec.key` that the operations share, or None if they are not merged."""
         self.max_batch_size = max_batch_size
-        self.waits_for_locks = waits_for_locks
+        self.may_wait_long = may_wait_long
         """Whether the operations wait for database locks until their deadline."""
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         """The tickets that have not started, as an ordered set."""
@@ -80,7 +80,7 @@ class _PriorityLevel:
 
     def __init__(self, max_threads: int, max_lock_waits: int) -> None:
         self.unmerged_lane = _Lane(self, max_threads)
-        self.lock_wait_lane = _Lane(self, max_lock_waits, waits_for_locks=True)
+        self.lock_wait_lane = _Lane(self, max_lock_waits, may_wait_long=True)
         self.ready_lanes: deque[_Lane] = deque()
         """The lanes that wait for a thread to take their next batch. They are served in turn."""
         self.running_batch_count = 0
@@ -332,7 +332,7 @@ class OperationPool:
         if len(tickets) == 1:
             [ticket] = tickets
             try:
-                self._run_single(ticket, waits_for_locks=lane.waits_for_locks)
+                self._run_single(ticket, may_wait_long=lane.may_wait_long)
             except LockContended:
                 return [(ticket, lane.priority.lock_wait_lane)]
         elif not self._try_run_merged(tickets):
@@ -342,13 +342,13 @@ class OperationPool:
         deliver_outcomes(finished)
         return [(ticket, lane.priority.unmerged_lane) for ticket in to_retry]
 
-    def _run_single(self, ticket: Ticket, *, waits_for_locks: bool) -> None:
+    def _run_single(self, ticket: Ticket, *, may_wait_long: bool) -> None:
         """Runs one ticket, and stores its result or error. Raises LockContended if it must run
         again in a lane that waits for locks."""
         operation = ticket.operation
         assert operation is not None
         try:
-            ticket.result = self._run(operation, ticket.deadline, waits_for_locks)
+            ticket.result = self._run(operation, ticket.deadline, may_wait_long)
         except LockContended as error:
             if operation.combines_requests:
                 # The caller has itself combined several sends into this operation. They should not
@@ -369,10 +369,10 @@ class OperationPool:
         first_spec = specs[0]
         assert first_spec is not None
         operation = first_spec.build_operation([spec.item for spec in specs if spec])
-        waits_for_locks = False  # a wait for one ticket's lock would delay all the others
+        may_wait_long = False  # a wait for one ticket's lock would delay all the others
         try:
             deadline = max(ticket.deadline for ticket in tickets)
-            results = self._run(operation, deadline, waits_for_locks)
+            results = self._run(operation, deadline, may_wait_long)
         except LockContended:
             return False  # perhaps only one of the tickets needs that lock
         except (Unavailable, OutcomeUnknown) as error:

@@ -17,7 +17,7 @@ changed the tables.
 Three classes make up the cache:
 
 - `VersionedCatalogCache` holds the *entries* (the cached queues and topics) of one version.
-- `LibsqlCatalogCache` belongs to the store, and points to the latest `VersionedCatalogCache`.
+- `SharedCatalogCache` belongs to the store, and points to the latest `VersionedCatalogCache`.
 - `TransactionCatalogCache` belongs to one transaction, and chooses its version query.
 """
 
@@ -68,7 +68,7 @@ class VersionedCatalogCache(CatalogCache):
         return copy
 
 
-class LibsqlCatalogCache:
+class SharedCatalogCache:
     """The cache that all of a store's transactions share. It holds the entries of the latest
     catalog version that this process has seen."""
 
@@ -112,7 +112,7 @@ class TransactionCatalogCache:
     transactions see the change only after the commit."""
 
     def __init__(
-        self, shared: LibsqlCatalogCache, *, read_only: bool, use_shared_cache: bool
+        self, shared: SharedCatalogCache, *, read_only: bool, use_shared_cache: bool
     ) -> None:
         """With `use_shared_cache=False`, the transaction starts with an empty cache."""
         self._shared = shared

@@ -44,7 +44,7 @@ from mqlite.stores.libsql.failures import (
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.hrana_json import QueryResult
 from mqlite.stores.libsql.inserts import insert_queries, inserted_keys
-from mqlite.stores.libsql.name_cache import LibsqlCatalogCache, TransactionCatalogCache
+from mqlite.stores.libsql.name_cache import SharedCatalogCache, TransactionCatalogCache
 from mqlite.stores.libsql.row_limit import CLAIM_STATEMENTS, RowLimiter, can_be_paged
 from mqlite.stores.libsql.text_lists import rewrite_list_parameters
 from mqlite.stores.libsql.turso_variants import TURSO_VARIANTS
@@ -68,7 +68,7 @@ class LibsqlRunner(Driver):
         self,
         server: HranaClient,
         clock: Clock,
-        shared_catalog_cache: LibsqlCatalogCache,
+        shared_catalog_cache: SharedCatalogCache,
         deadline: float,
         get_due_time: Callable[[str], int] = unknown_due_time,
         *,

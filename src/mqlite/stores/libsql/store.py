@@ -38,7 +38,7 @@ from mqlite.stores.libsql.failures import (
 )
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation, parse_location
-from mqlite.stores.libsql.name_cache import LibsqlCatalogCache, OutdatedCatalogCache
+from mqlite.stores.libsql.name_cache import OutdatedCatalogCache, SharedCatalogCache
 from mqlite.stores.libsql.runner import LibsqlRunner
 from mqlite.stores.libsql.transactions import LibsqlTransaction
 from mqlite.stores.libsql.watcher import Watcher
@@ -77,10 +77,9 @@ _SELECT_SIZE: Final = Query(
 class LibsqlStore(RemoteStore):
     """A store whose database is on a libSQL server."""
 
-    # A *visit* is a brief use of the store by a short-lived process, which skips maintenance.
-    supports_visit = True
+    short_lived_process_skips_maintenance = True
     location: LibsqlLocation
-    name_cache: LibsqlCatalogCache  # the catalog cache
+    name_cache: SharedCatalogCache
 
     def __init__(
         self,
@@ -99,7 +98,7 @@ class LibsqlStore(RemoteStore):
         parse_synchronous(synchronous)
         self._server_clock = LibsqlClock()
         super().__init__(
-            parse_location(database), LibsqlCatalogCache(), clock, self._server_clock, logger
+            parse_location(database), SharedCatalogCache(), clock, self._server_clock, logger
         )
         self.server = HranaClient(self.location)
         self.server.on_retry = self._storage_meter.record_retry
@@ -164,9 +163,9 @@ class LibsqlStore(RemoteStore):
         is_read = ticket.operation is not None and ticket.operation.read_only
         return self._read_pool if is_read else self._thread_pool
 
-    def _run(self, operation: Operation[T], deadline: float, waits_for_locks: bool) -> T:
+    def _run(self, operation: Operation[T], deadline: float, may_wait_long: bool) -> T:
         """Runs the operation in its own transaction, and retries it when that is safe.
-        `waits_for_locks` is ignored; only the PostgreSQL store uses it."""
+        `may_wait_long` is ignored; only the PostgreSQL store uses it."""
 
         def run() -> T:
             self._sync_clock(deadline)
@@ -360,7 +359,7 @@ class LibsqlStore(RemoteStore):
         with suppress(MqliteError):
             while True:
                 deadline = monotonic() + _END_LEASES_TIMEOUT_S
-                ended_count = self._run(end_chunk_of_leases, deadline, waits_for_locks=False)
+                ended_count = self._run(end_chunk_of_leases, deadline, may_wait_long=False)
                 if ended_count < lease_expiry.CHUNK_ROWS:
                     return
 

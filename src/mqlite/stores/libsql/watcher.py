@@ -34,7 +34,7 @@ from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, translate_error
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.hrana_json import QueryResult
-from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, LibsqlCatalogCache
+from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, SharedCatalogCache
 from mqlite.stores.libsql.signals import SignalReader
 from mqlite.stores.waiters import Waiters
 
@@ -93,7 +93,7 @@ class Watcher:
         self,
         server: HranaClient,
         clock: LibsqlClock,
-        catalog_cache: LibsqlCatalogCache,
+        catalog_cache: SharedCatalogCache,
         waiters: Waiters,
         maintenance_due_times: MaintenanceDueTimes,
         logger: logging.Logger | InterruptSafeLogger,

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import insertion
-from mqlite.engine.steps import InsertSingleMessage
+from mqlite.engine.steps import InsertSingleMessage, Operation
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
 _MESSAGE_COLUMN_LIST: Final = (
@@ -46,6 +46,14 @@ _SET_SHORT_LOCK_TIMEOUT: Final = "set_config('lock_timeout', '50', true) = '50ms
 """A condition that is always true. Its purpose is its side effect: it sets the lock timeout to 50
 ms. The insert could otherwise wait a long time, if another open transaction has inserted a job with
 the same id."""
+
+
+def may_be_single_insert(operation: Operation[Any]) -> bool:
+    """Whether the operation is a send that may need only one INSERT."""
+    # Two kinds of operation ask to be tried without SQLite's write lock: those sends, and
+    # operations that often write nothing, such as receives. Only the sends add data.
+    adds_data = operation.estimated_bytes > 0
+    return operation.try_without_write_lock and adds_data
 
 
 def build_parameters(

@@ -11,15 +11,8 @@ Normally the runner begins a transaction before the first statement, and the cal
 save the round trips for BEGIN and COMMIT, the runner sends some statements without a transaction.
 Such a statement *autocommits*: the server commits it immediately.
 
-Operations look up queues and topics (the *catalog*) in a cache, which becomes stale when another
-process changes them. Each change increments a *catalog version* in the database, and the cache
-remembers the version that it was filled from. An operation restarts if it has used the cache and
-the two versions differ. The runner compares them at three points:
-
-- The request that begins a transaction also reads the version.
-- An autocommitted INSERT has a condition on the version, and inserts nothing if the cache is stale.
-- If an operation had no transaction and found no rows, or ran no statement at all, a stale cache
-  may be the cause. An extra query then reads the version.
+Operations look up queues and topics (the *catalog*) in a cache. To detect a stale cache, the runner
+reads the *catalog version*, a counter that each change increments, and passes it to `CatalogView`.
 """
 
 from __future__ import annotations
@@ -34,7 +27,7 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.effects import CatalogChanged, Effect
+from mqlite.engine.effects import Effect
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     DeleteWithReceipts,
@@ -48,14 +41,14 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, unknown_due_time
-from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.postgres import autocommit_send, catalog_version, columns, settings, statements
 from mqlite.stores.postgres.catalog_version import CHECK_VERSION
+from mqlite.stores.postgres.catalog_view import CatalogView, RestartOperation
 from mqlite.stores.postgres.columns import Columns
 from mqlite.stores.postgres.failures import CatalogLockBusy, classify_commit_errors
 from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, KeyLocks
 from mqlite.stores.postgres.locking.locker import TransactionLocker, open_transaction_error
-from mqlite.stores.postgres.name_cache import SharedNameCache, VersionedNameCache
+from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.scan_floors import FloorScanner, ScanFloorsByQueue
 from mqlite.stores.postgres.statements import qualify_tables, render, render_insert
 from mqlite.stores.retries import NeedsExclusiveLock
@@ -63,11 +56,6 @@ from mqlite.stores.retries import NeedsExclusiveLock
 T = TypeVar("T")
 
 _MAX_INSERT_ROWS: Final = 4096
-
-
-class RestartOperation(Exception):
-    """The operation must restart, usually because it relied on cached queues or topics that have
-    since changed. Nothing was written."""
 
 
 class NeedsTransaction(Exception):
@@ -102,9 +90,9 @@ class PostgresRunner(Driver):
         """Only the store uses this, to decide when to discard the connection's query plans."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
         """Publishes effects before the operation has ended; see `begin_transaction`."""
+        self.catalog = CatalogView(shared_cache, self.execute)
         self._connection = connection
         self._cursor = connection.cursor()
-        self._shared_cache = shared_cache
         self._schema = schema
         self._encoding = encoding
         if floors_by_queue is None:
@@ -123,7 +111,7 @@ class PostgresRunner(Driver):
         if synchronous == "OFF":
             self._insert_guard_query += f" AND {statements.ASYNC_COMMIT_CONDITION}"
         self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
-        super().__init__(clock, shared_cache, get_due_time)
+        super().__init__(clock, self.catalog, get_due_time)
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self.reset()
 
@@ -170,22 +158,8 @@ class PostgresRunner(Driver):
         )
         self._has_unpublished_autocommit = False
         """Whether a write has autocommitted, and its effects have not been published yet."""
-        self._reset_cache_state()
-
-    def _reset_cache_state(self) -> None:
-        self._initial_cache = self._shared_cache.latest
-        """The shared cache that the operation started with. Its version is the one to check."""
-        self._name_cache = self._initial_cache
-        """The cache that lookups use, at first `_initial_cache`. When the transaction changes the
-        catalog, the runner switches to a private cache. Other operations then do not see the
-        uncommitted change."""
-        self.has_changed_catalog = False
-        """Whether the transaction has changed a queue or topic."""
-        self._incremented_version: int | None = None
-        """The catalog version that this transaction has written, if any."""
-
-        # These three flags are the input of `_check_version_if_result_is_suspect`.
-        self._has_used_cache = False
+        self.catalog.reset(can_restart=operation is not None)
+        # `_check_version_if_result_is_suspect` reads these two flags.
         self._has_contacted_server = False
         self._autocommit_found_no_rows = False
 
@@ -214,12 +188,7 @@ class PostgresRunner(Driver):
             self.publish_autocommitted_effects(self.take_effects())
         version = self._send_begin()
         self._autocommit_found_no_rows = False  # `run` need not repeat the version check below
-        if version != self._initial_cache.catalog_version:
-            if self._has_used_cache:
-                self._shared_cache.latest = VersionedNameCache(version)  # an empty cache
-                raise RestartOperation
-            # The operation has not looked at the stale cache yet, so it can simply switch.
-            self._name_cache = self._initial_cache = self._shared_cache.advance_to(version)
+        self.catalog.on_begin(version)
         self._locker.take_initial_locks()
 
     def _send_begin(self) -> int:
@@ -245,7 +214,7 @@ class PostgresRunner(Driver):
         self._has_contacted_server = True
         return int(version)
 
-    # Keeping the cache of queues and topics valid.
+    # Detecting a stale cache without a transaction, whose BEGIN would have read the version.
 
     def _check_version_if_result_is_suspect(self) -> None:
         """Raises RestartOperation if a stale cache may have given the operation a wrong result.
@@ -254,7 +223,7 @@ class PostgresRunner(Driver):
         receive finds no rows. Or it says that a queue is paused, so a receive runs no statement.
         """
         is_suspect = self._autocommit_found_no_rows or not self._has_contacted_server
-        if self._has_used_cache and is_suspect:
+        if self.catalog.was_used and is_suspect:
             self._check_version()
 
     def _check_version(self) -> None:
@@ -263,33 +232,7 @@ class PostgresRunner(Driver):
         sql = qualify_tables(self._schema, catalog_version.SELECT_VERSION_AND_ISOLATION)
         [(version, is_read_committed)] = self._query_raw(sql, ())
         self._may_autocommit = is_read_committed
-        if version != self._initial_cache.catalog_version:
-            self._shared_cache.latest = VersionedNameCache(version)
-            raise RestartOperation
-
-    def clear_private_cache(self) -> None:
-        """Empties the private cache. Call this after a rollback to a savepoint, which may have
-        undone changes to the catalog."""
-        if self.has_changed_catalog:
-            self._name_cache = CatalogCache()
-
-    def increment_version_if_changed(self) -> None:
-        """Increments the catalog version if the transaction has changed a queue or topic. Call it
-        just before the commit."""
-        if self.has_changed_catalog:
-            [(self._incremented_version,)] = self.execute(catalog_version.INCREMENT_VERSION)
-            had_concurrent_change = (
-                self._incremented_version != self._initial_cache.catalog_version + 1
-            )
-            if had_concurrent_change and not self.in_application_transaction:
-                # Another transaction has changed the catalog too, and might have created a queue or
-                # topic with the same name. (An application's transaction cannot be restarted.)
-                raise RestartOperation
-
-    def invalidate_cache_after_commit(self) -> None:
-        """Invalidates the shared cache if the committed transaction changed a queue or topic."""
-        if self._incremented_version:
-            self._shared_cache.advance_to(self._incremented_version)
+        self.catalog.restart_if_stale(version)
 
     # Sending SQL to the server.
 
@@ -333,20 +276,13 @@ class PostgresRunner(Driver):
             # Report "not found", as SQLite does. PostgreSQL would raise a type error.
             return None
         found = super()._resolve_name(step)
-        self._has_used_cache = True
+        self.catalog.was_used = True
         return found
 
     def _get_queue_by_id(self, step: Any) -> Queue | None:
         found = super()._get_queue_by_id(step)
-        self._has_used_cache = True
+        self.catalog.was_used = True
         return found
-
-    def _handle_catalog_change(self, step: CatalogChanged) -> None:
-        if not self.has_changed_catalog:
-            self.has_changed_catalog = True
-            # Switch to a private cache until the change is committed.
-            self._name_cache = CatalogCache()
-        super()._handle_catalog_change(step)
 
     def _execute_statement(self, step: Statement) -> list[Row]:
         rendered = render(self._schema, step.sql, self._lease_commit_skips_disk_wait)
@@ -435,15 +371,13 @@ class PostgresRunner(Driver):
         FIFO group, whose messages must be delivered in order.
         """
         queue_id = step.row[0]  # the first column of the message's row
-        queue = self._name_cache.get_queue_by_id(queue_id)
+        queue = self.catalog.get_queue_by_id(queue_id)
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
         sql = autocommit_send.build_sql(
             self._insert_guard_query, separate_payload=step.has_separate_payload
         )
-        parameters = autocommit_send.build_parameters(
-            step, self._initial_cache.catalog_version, queue.name
-        )
+        parameters = autocommit_send.build_parameters(step, self.catalog.cached_version, queue.name)
         rows = self._query_autocommit(qualify_tables(self._schema, sql), parameters)
         if not rows:
             # Nothing was inserted. Restart if a stale cache is the reason. Any other reason, such
@@ -514,9 +448,7 @@ class PostgresRunner(Driver):
             is_single_row=len(rows) == 1,
         )
         if autocommit:
-            id_rows = self._query_autocommit(
-                sql, [self._initial_cache.catalog_version, *parameters]
-            )
+            id_rows = self._query_autocommit(sql, [self.catalog.cached_version, *parameters])
         else:
             id_rows = self._query_in_transaction(sql, parameters)
         return [id_ for (id_,) in id_rows]

@@ -25,7 +25,7 @@ ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) =
 _GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || line"
 """An SQL expression for the name of the advisory lock on a message's FIFO group. The column `line`
 holds the group's name, or NULL if the message is in no group."""
-_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_engine_lock_sql(_GROUP_LOCK_KEY)})"
+_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_coarse_lock_sql(_GROUP_LOCK_KEY)})"
 """An SQL condition that tries to lock the message's FIFO group. The condition is false if another
 transaction holds that lock."""
 _ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {

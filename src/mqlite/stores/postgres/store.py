@@ -24,7 +24,6 @@ from time import monotonic, perf_counter
 from typing import Any, Final, TypeVar
 
 import psycopg
-from psycopg.errors import LockNotAvailable
 
 from mqlite.clock import Clock
 from mqlite.engine.effects import Effect
@@ -37,22 +36,22 @@ from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.postgres import failures, joined, settings
+from mqlite.stores.postgres.autocommit_send import may_be_single_insert
 from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import Connection, connect, probe_prepared_statements
 from mqlite.stores.postgres.failures import classify_commit_errors, raise_translated
 from mqlite.stores.postgres.location import PostgresLocation, parse_location
-from mqlite.stores.postgres.locking.key_locks import NO_LOCKS
-from mqlite.stores.postgres.locking.locker import RestartWithLocks
+from mqlite.stores.postgres.locking.timeouts import run_with_lock_timeout
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.poller import Poller
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from mqlite.stores.postgres.pool import ConnectionPool
-from mqlite.stores.postgres.runner import NeedsTransaction, PostgresRunner, RestartOperation
+from mqlite.stores.postgres.restarts import run_with_restarts
+from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.postgres.scan_floors import ScanFloorsByQueue
 from mqlite.stores.postgres.schema import migrating, vacuuming
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.remote import RemoteStore
-from mqlite.stores.retries import NeedsExclusiveLock
 from mqlite.stores.store import (
     DEFAULT_LOCK_TIMEOUT_S,
     AsyncJoinedTransaction,
@@ -69,26 +68,12 @@ _SELECT_DATABASE_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLEMENT_CONNECTIONS: Final = 2
 """The size of a second connection pool, for *settlements*: operations that complete, abandon or
 otherwise act on received messages. Workers can thus finish messages while the main pool is full."""
-_FIRST_LOCK_WAIT_S: Final = 0.05
-"""How long an operation waits for a database lock on its first try.
-
-The wait is short, so that blocked operations cannot occupy every connection. If the short wait
-times out, the thread pool runs the operation again with a long wait. The thread pool limits how
-many operations wait that long at the same time.
-"""
-_FAIL_FAST_LOCK_WAIT_S: Final = 0.25
-"""How long an operation with `fail_fast_if_locked` waits for a lock before it gives up. This is
-long enough for one of mqlite's own transactions to end."""
 _SHORT_POOL_WAIT_S: Final = 1
 """How long a notification, poll or status query waits for a connection."""
 REPLAN_S: Final = 1.0
 """A connection discards its cached query plans each time it has spent this many seconds running
 operations. A plan that was made for a nearly empty table gets slow as the table grows. Idle time
 does not count, so the slower the plans are, the sooner they are discarded."""
-_MAX_CATALOG_CONFLICTS: Final = 2
-"""The *catalog* is the set of queues and topics. An operation that changes the catalog must
-restart if another operation changes it at the same time. After this many restarts, the operation
-blocks all other catalog changes. Otherwise short changes could restart a long one indefinitely."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
 """An application can call mqlite inside its own transaction. Such a call may store *follow-ups*:
 work that mqlite must do after the application commits. For this long after the call, each receive
@@ -101,13 +86,13 @@ _MIN_POLLED_PASS_INTERVAL_MS: Final = 300_000
 _MIN_OTHER_PASS_INTERVAL_MS: Final = 60_000
 
 
-def _is_simple_send(operation: Operation[Any]) -> bool:
-    """Whether the operation is a send that may need only one INSERT.
-
-    Such a send sets `try_without_write_lock`. Receives and some other operations set that flag too,
-    but their `estimated_bytes` (the amount of data to add) is 0.
-    """
-    return operation.try_without_write_lock and operation.estimated_bytes > 0
+def _may_run_inline(operation: Operation[Any], is_caller_interruptible: bool) -> bool:
+    if may_be_single_insert(operation):
+        return True  # such a send leaves nothing to undo if it is interrupted
+    if is_caller_interruptible:
+        return False  # in the thread pool, an interrupt cannot stop the operation halfway
+    can_be_batched = bool(operation.merge_spec)
+    return not can_be_batched  # only the thread pool batches operations
 
 
 class PostgresStore(RemoteStore):
@@ -203,19 +188,18 @@ class PostgresStore(RemoteStore):
         pool.run(work, _SHORT_POOL_WAIT_S)
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
-        # Poll every second, even while no caller waits. Receives use cached queue settings, and
-        # rely on the poller to clear that cache when another process has changed a queue.
-        self._wakeups.polls_without_waiters = True
+        # Receives use cached queue settings, which another process may change.
+        self._wakeups.keeps_cache_current = True
         super().start()
 
     def delegate_maintenance(self) -> None:
         """Leaves periodic maintenance to another process, and polls only often enough to keep
         `_server_clock` accurate. Normal polling resumes after `start`, or once a caller waits for a
         message or an event."""
-        self._wakeups.polls_without_waiters = False
+        self._wakeups.keeps_cache_current = False
         self._maintenance.runs_at_intervals = False
 
-    def _dispatch(
+    def _run_and_wait(
         self, operation: Operation[T], deadline: float, on_abandoned: Callable[[T], object] | None
     ) -> T:
         """Runs the operation, either in the thread pool or inline (on the calling thread).
@@ -227,15 +211,7 @@ class PostgresStore(RemoteStore):
         is_interruptible = (
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
-        if _is_simple_send(operation):
-            may_run_inline = True  # an interrupted send leaves nothing to undo
-        elif is_interruptible:
-            may_run_inline = False  # so that interrupting the caller cannot stop it halfway
-        else:
-            # An operation with a `merge_spec` can be batched with others, but only in the
-            # thread pool.
-            may_run_inline = not operation.merge_spec
-        if may_run_inline and not self._thread_pool.is_busy:
+        if _may_run_inline(operation, is_interruptible) and not self._thread_pool.is_busy:
             # This line means `acquired = lock.acquire(blocking=False)`. In that plain form, a
             # signal handler could raise between the call and the assignment, and the lock would
             # never be released. Python runs no signal handler while it unpacks a `map`.
@@ -243,19 +219,22 @@ class PostgresStore(RemoteStore):
             if acquired:
                 self._is_inline_run_interruptible = is_interruptible
                 try:
-                    return self._run_with_retries(operation, deadline, waits_for_locks=False)
+                    return self._run_with_retries(operation, deadline, may_wait_long=False)
                 except LockContended:
-                    pass  # the thread pool runs it again, and can wait longer
+                    pass  # it needs a database lock that is taken; wait for that in the thread pool
                 finally:
                     self._inline_run_lock.release()
-        return super()._dispatch(operation, deadline, on_abandoned)
+        return super()._run_and_wait(operation, deadline, on_abandoned)  # uses the thread pool
 
-    def _run_with_retries(
-        self, operation: Operation[T], deadline: float, waits_for_locks: bool
-    ) -> T:
+    def _run_with_retries(self, operation: Operation[T], deadline: float, may_wait_long: bool) -> T:
         """Runs the operation on a pooled connection, and retries it after conflicts. Unless
-        `waits_for_locks` is set, it raises LockContended after a short wait for a lock."""
-        work = partial(self._run_with_lock_timeout, operation, deadline, waits_for_locks)
+        `may_wait_long` is set, it raises LockContended after a short wait for a database lock."""
+
+        def work(connection: Connection) -> T:
+            run = partial(self._run_and_commit, connection, operation)
+            return run_with_lock_timeout(
+                run, deadline, may_wait_long=may_wait_long, fails_fast=operation.fail_fast_if_locked
+            )
 
         def try_once() -> T:
             pool = self._main_connections
@@ -265,89 +244,23 @@ class PostgresStore(RemoteStore):
 
         return failures.with_retries(try_once, deadline, self._storage_meter.record_retry)
 
-    def _run_with_lock_timeout(
-        self,
-        operation: Operation[T],
-        deadline: float,
-        waits_for_locks: bool,
-        connection: Connection,
-    ) -> T:
-        """Chooses how long the operation may wait for a database lock, and runs the operation."""
-        started = monotonic()
-        if operation.fail_fast_if_locked:
-            lock_timeout_s = _FAIL_FAST_LOCK_WAIT_S
-        elif waits_for_locks:
-            lock_timeout_s = max(deadline - started, _FIRST_LOCK_WAIT_S)
-        else:
-            lock_timeout_s = _FIRST_LOCK_WAIT_S
-        try:
-            return self._run_and_commit(connection, operation, lock_timeout_s)
-        except LockNotAvailable as error:
-            if waits_for_locks:
-                raise  # this was already the long wait; `with_retries` handles the error
-            if monotonic() - started < lock_timeout_s:
-                # The runner ends a wait early if it could deadlock. A longer timeout would not
-                # help, so leave this error to `with_retries` too.
-                raise
-            # The short wait has run out. Have the thread pool retry with a long wait.
-            raise LockContended from error
-
     def _run_and_commit(
         self, connection: Connection, operation: Operation[T], lock_timeout_s: float
     ) -> T:
-        """Runs and commits the operation on this connection.
-
-        Partway through, the runner may find that the operation must start differently, for example
-        by taking more locks first. The runner then raises an exception that says what to change.
-        This method rolls back, makes that change, and runs the operation again.
-        """
+        """Runs and commits the operation on this connection, and publishes its effects."""
         runner = self.runner_for(connection)
         # Without this, PostgreSQL would keep an outdated query plan until the next ANALYZE.
         if runner.busy_s_since_plan_reset >= REPLAN_S:
             runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started = monotonic()
-
-        # Start in the cheapest way: take no extra locks, and run a simple send without BEGIN and
-        # COMMIT. The `except` clauses below change these settings for the next run.
-        exclude_other_writers = False
-        initial_locks = NO_LOCKS
-        catalog_conflict_count = 0
-        allow_autocommit_send = _is_simple_send(operation)
-        while True:
-            runner.reset(
-                operation,
-                lock_timeout_s=lock_timeout_s,
-                initial_locks=initial_locks,
-                exclude_other_writers=exclude_other_writers,
-                block_catalog_changes=catalog_conflict_count >= _MAX_CATALOG_CONFLICTS,
-                allow_autocommit_send=allow_autocommit_send,
-            )
-            try:
-                result = runner.run(operation)
-                runner.increment_version_if_changed()  # the catalog's version, which caches check
-                break
-            except RestartOperation:  # usually because cached queues or topics were stale
-                connection.rollback()
-                if runner.has_changed_catalog:
-                    catalog_conflict_count += 1
-            except NeedsTransaction:  # a send cannot run as one autocommitted statement after all
-                connection.rollback()
-                allow_autocommit_send = False
-            except NeedsExclusiveLock:  # it must run while no other transaction writes
-                connection.rollback()
-                allow_autocommit_send = False
-                exclude_other_writers = True
-            except RestartWithLocks as restart:  # it must take these locks first
-                connection.rollback()
-                allow_autocommit_send = False
-                initial_locks = restart.locks
+        result = run_with_restarts(runner, connection, operation, lock_timeout_s)
         runner.busy_s_since_plan_reset += monotonic() - started
 
         if runner.in_transaction:
             with classify_commit_errors(connection, repeatable=runner.is_safe_to_retry):
                 connection.commit()
-        runner.invalidate_cache_after_commit()
+        runner.catalog.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
         # A received message is *leased*: reserved for its receiver for a limited time. The lease
         # can expire during a slow commit, so let the result check its leases, if it has any.

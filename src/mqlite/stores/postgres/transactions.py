@@ -95,7 +95,7 @@ class PostgresTransaction(BackendTransaction):
         except BaseException as error:
             # The savepoint was rolled back, so forget the operation's effects and cached changes.
             del self._runner.effects[earlier_effect_count:]
-            self._runner.clear_private_cache()
+            self._runner.catalog.clear_private_cache()
             if is_lost_insert_race(error) and not is_retry:
                 self._check_open()
                 return self._run(operation, is_retry=True)
@@ -106,7 +106,7 @@ class PostgresTransaction(BackendTransaction):
         # If the application rolls back to a savepoint, it may undo changes to queues or topics. The
         # runner has cached those changes, so it must drop that cache.
         if "rollback" in sql.lower():
-            self._runner.clear_private_cache()
+            self._runner.catalog.clear_private_cache()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
 
     def _executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
@@ -127,10 +127,10 @@ class PostgresTransaction(BackendTransaction):
             self._runner.run(collect_effects)
         # Other processes cache queues and topics too. If this transaction has changed any, bump
         # a version number in the database, so that those processes drop their stale copies.
-        self._runner.increment_version_if_changed()
+        self._runner.catalog.increment_version_if_changed()
         with classify_commit_errors(self._connection, repeatable=False):
             self._connection.commit()
-        self._runner.invalidate_cache_after_commit()
+        self._runner.catalog.invalidate_cache_after_commit()
         return self._runner.take_effects()
 
     def _commit_failed(self, error: BaseException) -> NoReturn:

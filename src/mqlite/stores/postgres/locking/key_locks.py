@@ -6,7 +6,7 @@ delivered in order). Each lock lasts until its transaction ends.
 mqlite's own transactions are short. But an application can also call mqlite inside the
 application's transaction, which may stay open for a long time. So there are two types of lock:
 
-- An *engine lock* is for mqlite's own transactions only. It is an exclusive advisory lock, which in
+- A *coarse lock* is for mqlite's own transactions only. It is an exclusive advisory lock, which in
   PostgreSQL locks a number. Keys are hashed to just 1,024 numbers, so it can block unrelated keys.
 - A *row lock* locks the key's row in the table `mqlite_locks`. It is safe to hold for long: it
   blocks no other key, and unlike an advisory lock it uses none of the server's shared memory.
@@ -28,7 +28,7 @@ class KeyLocks(NamedTuple):
     """A set of locks. Each field has the keys that need one type of lock."""
 
     legacy_lock_keys: frozenset[str] = frozenset()
-    engine_lock_keys: frozenset[str] = frozenset()
+    coarse_lock_keys: frozenset[str] = frozenset()
     row_lock_keys: frozenset[str] = frozenset()
 
     @classmethod
@@ -36,17 +36,17 @@ class KeyLocks(NamedTuple):
         """Returns the locks that these keys need. `kind` says what the keys are used for."""
         key_set: frozenset[str] = frozenset(keys)
         if kind in ("engine", "named"):
-            # An application's transaction never locks these two kinds, so an engine lock is enough.
-            return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set)
+            # An application's transaction never locks these two kinds, so a coarse lock is enough.
+            return cls(legacy_lock_keys=key_set, coarse_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
         if kind == "unique":  # the unique keys of jobs
             # No legacy lock: a unique index already keeps version 0.2 from inserting a duplicate.
             return cls(row_lock_keys=row_keys)
         if kind == "group_send" and not in_app_transaction:
             # A send to a FIFO group must keep out two kinds of transaction. The row lock keeps out
-            # other sends to the group. The engine lock keeps out a transaction that is making the
+            # other sends to the group. The coarse lock keeps out a transaction that is making the
             # group's next message deliverable.
-            return cls(legacy_lock_keys=key_set, engine_lock_keys=key_set, row_lock_keys=row_keys)
+            return cls(legacy_lock_keys=key_set, coarse_lock_keys=key_set, row_lock_keys=row_keys)
         # All other keys, such as deduplication ids, or FIFO groups in an application's transaction.
         return cls(legacy_lock_keys=key_set, row_lock_keys=row_keys)
 
@@ -59,7 +59,7 @@ class KeyLocks(NamedTuple):
     def build_statement(self) -> tuple[str, Sequence[Any]]:
         """Returns the SQL and parameters that take these locks. All transactions take them in the
         same order, to avoid deadlocks."""
-        advisory_parameters = [[*self.legacy_lock_keys], [*self.engine_lock_keys]]
+        advisory_parameters = [[*self.legacy_lock_keys], [*self.coarse_lock_keys]]
         if self.row_lock_keys:
             return LOCK_ROWS_THEN_ADVISORY, [*advisory_parameters, [*self.row_lock_keys]]
         return LOCK_ADVISORY, advisory_parameters
@@ -79,21 +79,21 @@ _LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
 the object id of an mqlite table, so that installations in different schemas have separate locks."""
 _BUCKET_COUNT: Final = 1024
 """The number of buckets for each type of advisory lock. A key's hash selects its bucket. Buckets
-0 to 1023 are the legacy locks, and buckets 1024 to 2047 are the engine locks."""
+0 to 1023 are the legacy locks, and buckets 1024 to 2047 are the coarse locks."""
 
 
 def _legacy_bucket_sql(key_sql: str) -> str:
     return f"(hashtextextended({key_sql}, 0) & {_BUCKET_COUNT - 1})::int"
 
 
-def _engine_bucket_sql(key_sql: str) -> str:
+def _coarse_bucket_sql(key_sql: str) -> str:
     return f"{_BUCKET_COUNT} + {_legacy_bucket_sql(key_sql)}"
 
 
-def try_engine_lock_sql(key_sql: str) -> str:
-    """Returns an SQL condition that tries to take a key's legacy lock and its engine lock."""
+def try_coarse_lock_sql(key_sql: str) -> str:
+    """Returns an SQL condition that tries to take a key's legacy lock and its coarse lock."""
     return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_legacy_bucket_sql(key_sql)})
-        AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_engine_bucket_sql(key_sql)}))"""
+        AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_coarse_bucket_sql(key_sql)}))"""
 
 
 # The next three statements share their parameters: `$1`, `$2` and `$3` are the three fields of
@@ -103,10 +103,10 @@ LOCK_ADVISORY: Final = f"""
                       ELSE pg_advisory_xact_lock({_LOCK_NAMESPACE}, bucket) END)
       FROM (SELECT {_legacy_bucket_sql("name")} AS bucket FROM unnest($1::text[]) AS name
              UNION
-            SELECT {_engine_bucket_sql("name")} FROM unnest($2::text[]) AS name
+            SELECT {_coarse_bucket_sql("name")} FROM unnest($2::text[]) AS name
              ORDER BY bucket) AS buckets
 """
-"""Takes the legacy locks for the keys in `$1`, and the engine locks for those in `$2`, in the order
+"""Takes the legacy locks for the keys in `$1`, and the coarse locks for those in `$2`, in the order
 of their buckets. `count` only reduces the result to one row."""
 LOCK_ROWS: Final = """
     INSERT INTO mqlite_locks (hash)
@@ -120,11 +120,11 @@ LOCK_ROWS_THEN_ADVISORY: Final = f"""
 """
 """Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`.
 
-The order matters: the wait for a row lock can be long, and holding an engine lock meanwhile would
+The order matters: the wait for a row lock can be long, and holding a coarse lock meanwhile would
 block unrelated keys. The WHERE clause is always true, but PostgreSQL must finish the INSERT to
 evaluate it, and so takes the row locks first.
 """
-TRY_ENGINE_LOCKS: Final = (
-    f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_engine_lock_sql('name')}"
+TRY_COARSE_LOCKS: Final = (
+    f"SELECT 1 FROM unnest($1::text[]) AS name WHERE NOT {try_coarse_lock_sql('name')}"
 )
-"""Tries to take the engine locks for the keys in `$1`. Returns no row if it got all of them."""
+"""Tries to take the coarse locks for the keys in `$1`. Returns no row if it got all of them."""

@@ -8,10 +8,10 @@ text, so the transaction locks a substitute, which `KeyLocks` chooses. Two types
 
 - A *row lock* locks a row of the table `mqlite_locks` that stands for the key. It blocks no other
   key, so an application's transaction, which may stay open for a long time, can take it too.
-- An *engine lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share an
-  engine lock, so only operations, which are short, take engine locks.
+- A *coarse lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share a
+  coarse lock, so only operations, which are short, take coarse locks.
 
-An operation that holds the engine lock of key A never waits for a further key B, because B's holder
+An operation that holds the coarse lock of key A never waits for a further key B, because B's holder
 might be waiting for A. If B is taken, the operation rolls back and restarts. Its new transaction
 begins by locking A and B together, in an order that all transactions share.
 
@@ -32,7 +32,7 @@ from psycopg.errors import LockNotAvailable
 from mqlite.engine.statements import LockKeySpec
 from mqlite.engine.steps import Operation, Row
 from mqlite.errors import Unavailable
-from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, TRY_ENGINE_LOCKS, KeyLocks
+from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, TRY_COARSE_LOCKS, KeyLocks
 
 _SHORT_TIMEOUT_MS: Final = 150
 """The lock timeout of a statement that might deadlock. PostgreSQL takes much longer to detect a
@@ -105,7 +105,7 @@ class TransactionLocker:
         missing = needed.minus(self._held_locks)
         if missing == NO_LOCKS:
             return
-        waiting_could_deadlock = bool(self._held_locks.engine_lock_keys)
+        waiting_could_deadlock = bool(self._held_locks.coarse_lock_keys)
         if not waiting_could_deadlock:
             self._set_timeout(self._normal_timeout_ms)  # undo any short timeout
             self._wait_and_take(missing)
@@ -155,8 +155,8 @@ class TransactionLocker:
         try:
             self._execute(*wanted.build_statement())
         except LockNotAvailable as error:
-            # Fail fast only for a row lock, which an application may hold for a long time. An
-            # engine lock is released soon, so after that timeout the operation is retried.
+            # Fail fast only for a row lock, which an application may hold for a long time. A
+            # coarse lock is released soon, so after that timeout the operation is retried.
             if self._fails_fast and wanted.row_lock_keys:
                 raise open_transaction_error("key") from error
             raise
@@ -164,7 +164,7 @@ class TransactionLocker:
     def _try_take_without_waiting(self, wanted: KeyLocks) -> bool:
         """Takes the locks if they are free, and returns whether it got all of them."""
         if not wanted.row_lock_keys:
-            refusals = self._execute(TRY_ENGINE_LOCKS, ([*wanted.engine_lock_keys],))
+            refusals = self._execute(TRY_COARSE_LOCKS, ([*wanted.coarse_lock_keys],))
             return not refusals
         previous_timeout_ms = self._current_timeout_ms
         # A row lock is taken with an INSERT into `mqlite_locks`, and INSERT has no NOWAIT option.

@@ -61,8 +61,8 @@ class NotificationSender:
         if not self.has_work.is_set():
             self.has_work.set()
 
-    def wake_all_waiters(self, queue_or_signal_id: int) -> None:
-        self._unsent_codes.add(str(-queue_or_signal_id))  # a negative code wakes all waiters
+    def send_soon(self, wake_code: str) -> None:
+        self._unsent_codes.add(wake_code)
         if not self.has_work.is_set():
             self.has_work.set()
 

@@ -25,7 +25,7 @@ from typing import Final
 
 import psycopg
 
-from mqlite.engine.effects import Effect, QueueDeleted, QueuePaused, WakeWaiters
+from mqlite.engine.effects import Effect
 from mqlite.errors import Unavailable
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
 from mqlite.runtime.threads import new_daemon_thread
@@ -40,6 +40,10 @@ from mqlite.stores.postgres.notifications.channels import (
 from mqlite.stores.postgres.notifications.outages import OutageTracker
 from mqlite.stores.postgres.notifications.poller import Poller
 from mqlite.stores.postgres.notifications.sender import NotificationSender
+from mqlite.stores.postgres.notifications.wake_codes import (
+    wake_all_codes_for,
+    wake_matching_waiters,
+)
 from mqlite.stores.postgres.silence import is_direct_connection
 from mqlite.stores.waiters import Waiters
 
@@ -75,10 +79,9 @@ class Wakeups:
         waiters: Waiters,
         logger: logging.Logger | InterruptSafeLogger,
     ) -> None:
-        self.polls_without_waiters = True
-        """Applies only until the first waiter arrives. If True, the listener polls every second,
-        which keeps the cached queue settings current. If False, it polls only when the local clock
-        is due to be compared with the server's."""
+        self.keeps_cache_current = True
+        """Whether to poll even before the first waiter arrives. A poll also drops the cached queue
+        settings if another process has changed them."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
         self._poller = poller
@@ -144,11 +147,8 @@ class Wakeups:
         A new message needs only one receiver, so new messages take a different path: `Waiters`
         calls the sender's `wake_one_receiver`.
         """
-        for effect in effects:
-            if isinstance(effect, QueuePaused | QueueDeleted):
-                self._sender.wake_all_waiters(effect.queue_id)
-            elif isinstance(effect, WakeWaiters):
-                self._sender.wake_all_waiters(queue_or_signal_id=effect.channel)
+        for wake_code in wake_all_codes_for(effects):
+            self._sender.send_soon(wake_code)
 
     def _subscribe_for_waiter(self, id_: int) -> None:
         """Asks the listener to subscribe to the channel for a new waiter's id.
@@ -170,7 +170,8 @@ class Wakeups:
 
     def _poll_until_first_waiter(self) -> None:
         while not self._first_waiter_arrived.wait(_POLL_S):
-            if self.polls_without_waiters or self._poller.is_clock_sync_due:
+            # Some polls also compare the local clock with the server's. Never skip those.
+            if self.keeps_cache_current or self._poller.is_clock_sync_due:
                 # Do not log a failed poll. If the server is down, the application's own calls fail
                 # too, and report the outage.
                 with suppress(psycopg.Error, Unavailable):
@@ -256,18 +257,12 @@ class Wakeups:
         return False
 
     def _handle_wake_codes(self, wake_codes: set[str]) -> None:
-        """Acts on the entries of a notification's payload. A code such as "7" wakes one receiver of
-        queue 7. A code with a minus sign, such as "-9", wakes all waiters on id 9."""
+        """Acts on the entries of a notification's payload, each of which names an id to wake."""
         if FOLLOW_UP_WAKE_CODE in wake_codes:
             # This special code wakes no waiter. It announces a *follow-up*: work that a
             # transaction has left for background maintenance to do.
             self._poller.schedule_follow_ups()
-        # In the method names of `Waiters`, "channel" means an id, not a NOTIFY channel.
-        for id_ in self._waiters.active_channels():
-            if f"-{id_}" in wake_codes:
-                self._waiters.wake_channel(id_)
-            elif str(id_) in wake_codes:
-                self._waiters.wake_one_receiver(id_)
+        wake_matching_waiters(self._waiters, wake_codes)
 
     def _fall_back_to_polling(self, connection: Connection) -> None:
         # The proxy will lend this session to other clients, which must not get our notifications.

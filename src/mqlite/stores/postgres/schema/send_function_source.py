@@ -70,65 +70,57 @@ def _as_perform(select: str) -> str:
     return select.strip().replace("SELECT", "PERFORM", 1)
 
 
-def _key_locking_sql(kind: LockKind, key_expression: str) -> str:
-    """Returns SQL that locks one key of the queue, so that sends with the same key take turns.
-
-    The key is a FIFO group or a deduplication key, as `kind` says. In the SQL, the variable
-    `target` holds the queue's row. The locks are the same as those of a send from Python in an
-    application's transaction.
-    """
-    key = f"target.id || E'\\n' || {key_expression}"
-    keys_by_lock_type = {
-        # An advisory lock that keeps out processes of mqlite 0.2 during an upgrade.
+def _lock_key_sql(kind: LockKind, key_variable: str) -> str:
+    """Returns SQL that locks a FIFO group or a deduplication key, as `kind` says, until the
+    transaction ends. Other sends to the queue with the same key wait, also those from Python."""
+    key = f"target.id || E'\\n' || {key_variable}"  # the queue's id, a newline, and the key
+    kind_prefix = key_locks.row_lock_key(kind, "")
+    # Both statements below take these three arrays of keys, one for each type of lock.
+    arrays = {
         "legacy_locks": f"ARRAY[{key}]",
-        # None of these: they also block unrelated keys, and the sender's transaction may be long.
-        "engine_locks": "ARRAY[]::text[]",
-        # The main lock, on a row of `mqlite_locks`. It blocks only this key.
-        "row_locks": f"ARRAY['{key_locks.row_lock_key(kind, '')}' || {key}]",
+        "coarse_locks": "ARRAY[]::text[]",  # empty, as these locks would block unrelated keys too
+        "row_locks": f"ARRAY['{kind_prefix}' || {key}]",
     }
-    lock_rows = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), **keys_by_lock_type).strip()
-    lock_advisory = _inline_parameters(Sql.no_lock(key_locks.LOCK_ADVISORY), **keys_by_lock_type)
-    return f"{lock_rows}; {_as_perform(lock_advisory)}"
+    # The main lock is on the key's row in the table `mqlite_locks`.
+    take_row_lock = _inline_parameters(Sql.no_lock(key_locks.LOCK_ROWS), **arrays).strip()
+    # mqlite 0.2, which may still run during an upgrade, uses an advisory lock instead.
+    take_legacy_lock = _inline_parameters(Sql.no_lock(key_locks.LOCK_ADVISORY), **arrays)
+    return f"{take_row_lock}; {_as_perform(take_legacy_lock)}"
 
 
-# The function's variables. Times are in epoch milliseconds.
-#
-#   target        the queue's row in `mqlite_queues`
-#   subscription  the current subscription, while sending to a topic
-#   known         the record of an earlier send with the same deduplication key
-#   sent_at       the current time
-#   due           the time for which the message is scheduled, or 0 if it is not scheduled
-#   visible       the time from which the message can be received
-#   life          the message's time to live, or 0 for no limit
-#   described     the message's properties as JSON text
-#   digest        the hash of the body
-#   identity      the deduplication key: the message id, or `digest` if the message has no id.
-#                 An id that is too long for the index is replaced by its hash.
-#   place         the name of the message's FIFO group, or NULL if the message is in no group.
-#                 The messages of a FIFO group are delivered one at a time, in order.
-#   first         0 if the message must wait for an earlier message of its group, and otherwise 1
-#   payload       the id of the separate row that holds a large body
-#   number        the message's sequence number, which the function returns
+# Each of these constants is the name of a PL/pgSQL variable. Databases store the function's text,
+# so the variables keep their original, less descriptive names there.
+_SCHEDULED_AT: Final = "due"  # 0 if the message is not scheduled for later
+_TTL_MS: Final = "life"  # the message's time to live, or 0 for no limit
+_PROPERTIES_JSON: Final = "described"
+_DEDUP_KEY: Final = "identity"  # the message id (hashed if it is long), or else the body's hash
+_EARLIER_SEND: Final = "known"  # the record of a send with the same deduplication key
+_FIFO_GROUP: Final = "place"  # NULL if the message is in no group
+_IS_UNBLOCKED: Final = "first"  # 0 if an earlier message of the group must finish first, else 1
+_SEQ: Final = "number"  # the message's sequence number, which the function returns
+
+# `target` is the queue's row, and `payload` is the id of a separate row that holds a large body.
+# `visible` is the time from which the message can be received. Times are in epoch milliseconds.
 _DECLARATIONS: Final = f"""
 #variable_conflict use_column
 DECLARE
     target record;
     subscription record;
-    known record;
+    {_EARLIER_SEND} record;
     sent_at bigint := floor(extract(epoch FROM clock_timestamp()) * 1000);
-    due bigint := coalesce(floor(extract(epoch FROM at) * 1000), 0);
-    visible bigint := greatest(due, sent_at);
-    life bigint := coalesce(floor(extract(epoch FROM ttl) * 1000), 0);
-    described text := coalesce(nullif(properties, '{{}}')::text, '');
+    {_SCHEDULED_AT} bigint := coalesce(floor(extract(epoch FROM at) * 1000), 0);
+    visible bigint := greatest({_SCHEDULED_AT}, sent_at);
+    {_TTL_MS} bigint := coalesce(floor(extract(epoch FROM ttl) * 1000), 0);
+    {_PROPERTIES_JSON} text := coalesce(nullif(properties, '{{}}')::text, '');
     digest bytea := sha256(body);
-    identity text := CASE
+    {_DEDUP_KEY} text := CASE
         WHEN coalesce(message_id, '') = '' THEN encode(digest, 'hex')
         WHEN length(convert_to(message_id, 'UTF8'), 'UTF8') <= {names.MAX_INDEXED_CHARS} THEN message_id
         ELSE 'sha256:' || encode(sha256(convert_to(message_id, 'UTF8')), 'hex') END;
-    place text;
-    first bigint := 1;
+    {_FIFO_GROUP} text;
+    {_IS_UNBLOCKED} bigint := 1;
     payload bigint;
-    number bigint := 0;"""
+    {_SEQ} bigint := 0;"""
 
 _TEXT_ARGUMENT_LIST: Final = ", ".join(
     name for name, declaration in OPTIONAL_ARGUMENTS.items() if declaration.startswith("text")
@@ -152,18 +144,18 @@ _VALIDATE_ARGUMENTS: Final = f"""
         RAISE 'priority must be -{MAX_PRIORITY} to {MAX_PRIORITY}' USING ERRCODE = 'invalid_parameter_value';
     ELSIF jsonb_typeof(properties) <> 'object' OR properties @? 'strict $.* ? (@.type() != "string")' THEN
         RAISE 'properties must be an object of texts' USING ERRCODE = 'invalid_parameter_value';
-    ELSIF octet_length(described) > {MAX_PROPERTIES_BYTES}
+    ELSIF octet_length({_PROPERTIES_JSON}) > {MAX_PROPERTIES_BYTES}
        OR (SELECT count(*) FROM jsonb_object_keys(properties)) > {MAX_PROPERTIES} THEN
         RAISE 'properties are over the limit of {MAX_PROPERTIES_BYTES} bytes of JSON, or {MAX_PROPERTIES} keys'
             USING ERRCODE = 'program_limit_exceeded';
     {_TEXT_LIMIT_CHECKS}
-    ELSIF at IS NOT NULL AND due <= sent_at THEN
+    ELSIF at IS NOT NULL AND {_SCHEDULED_AT} <= sent_at THEN
         RAISE 'at must be in the future' USING ERRCODE = 'invalid_parameter_value';
-    ELSIF ttl IS NOT NULL AND life <= 0 THEN
+    ELSIF ttl IS NOT NULL AND {_TTL_MS} <= 0 THEN
         RAISE 'ttl must be positive' USING ERRCODE = 'invalid_parameter_value';
     END IF;
     IF getdatabaseencoding() = 'SQL_ASCII' THEN -- it accepts bytes that no receiver could decode
-        PERFORM convert_to(concat_ws(' ', {_TEXT_ARGUMENT_LIST}, described), 'UTF8');
+        PERFORM convert_to(concat_ws(' ', {_TEXT_ARGUMENT_LIST}, {_PROPERTIES_JSON}), 'UTF8');
     END IF;"""
 
 # Reads the queue's row into `target`, after taking the lock that keeps queues from being deleted.
@@ -185,9 +177,9 @@ _FIND_QUEUE_OR_SEND_TO_TOPIC: Final = f"""
             SELECT q.name FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id
              WHERE s.topic = queue ORDER BY s.name
         LOOP
-            number := mqlite_send(subscription.name, body, {", ".join(OPTIONAL_ARGUMENTS)});
+            {_SEQ} := mqlite_send(subscription.name, body, {", ".join(OPTIONAL_ARGUMENTS)});
         END LOOP;
-        RETURN number;
+        RETURN {_SEQ};
     END IF;"""
 
 _REQUIRE_GROUP_ID: Final = """
@@ -198,71 +190,71 @@ _REQUIRE_GROUP_ID: Final = """
 _SELECT_EARLIER_SEND: Final = _inline_parameters(
     dedup.SELECT_STORED_KEY,
     queue_id="target.id",
-    dedup_key="identity",
+    dedup_key=_DEDUP_KEY,
     window_start="sent_at - target.dedup_window_ms",
 )
 
-# Skips a duplicate message. If an earlier send (`known`) used the same deduplication key
-# (`identity`) within the queue's deduplication window, the function returns the sequence number of
-# the earlier message. If the two bodies differ, the function raises an error instead.
+# Skips a duplicate message. If an earlier send used the same key within the queue's deduplication
+# window, the function returns the sequence number of the earlier message. If the two bodies differ,
+# the function raises an error instead.
 _RETURN_IF_DUPLICATE: Final = f"""
     IF target.dedup_window_ms > 0 THEN
-        {_key_locking_sql("dedup", "identity")};
-        FOR known IN {_SELECT_EARLIER_SEND}
+        {_lock_key_sql("dedup", _DEDUP_KEY)};
+        FOR {_EARLIER_SEND} IN {_SELECT_EARLIER_SEND}
         LOOP
-            IF known.body_digest <> digest THEN
+            IF {_EARLIER_SEND}.body_digest <> digest THEN
                 RAISE 'message_id % was already used with another body', quote_literal(message_id)
                     USING ERRCODE = 'unique_violation';
             END IF;
-            RETURN known.seq;
+            RETURN {_EARLIER_SEND}.seq;
         END LOOP;
     END IF;"""
 
 _SELECT_MESSAGE_OF_GROUP: Final = _inline_parameters(
-    fifo.SELECT_NONEMPTY_GROUP, queue_id="target.id", fifo_group="place"
+    fifo.SELECT_NONEMPTY_GROUP, queue_id="target.id", fifo_group=_FIFO_GROUP
 )
 _INSERT_FOLLOW_UP: Final = _inline_parameters(
     follow_ups.INSERT_FOLLOW_UP,
     kind="'group'",
     queue_id="target.id",
-    fifo_group="place",
+    fifo_group=_FIFO_GROUP,
     due_at="0",
 )
 
-# Sets `place` to the message's FIFO group. In a `strict_fifo` queue, all messages belong to one
-# group, whose name is ''. If the group already has messages, the new message is blocked until they
-# have finished, and `first` becomes 0.
+# Puts the message into its FIFO group, whose messages are delivered one at a time, in order. In a
+# `strict_fifo` queue, all messages belong to one group, whose name is ''. If the group already has
+# messages, the new message is blocked until they have finished.
 #
 # Normally, finishing a message unblocks the next message of its group. But the new message is
 # invisible until this transaction commits. If the earlier messages finished before the commit, the
 # new message would stay blocked forever. So the function stores a *follow-up*: a row that asks
 # mqlite's background maintenance to check the group again as soon as possible.
 _JOIN_FIFO_GROUP: Final = f"""
-    place := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
-    IF place IS NOT NULL THEN
-        {_key_locking_sql("group_send", "place")};
+    {_FIFO_GROUP} := CASE target.ordering_mode WHEN 'strict_fifo' THEN '' ELSE nullif(group_id, '') END;
+    IF {_FIFO_GROUP} IS NOT NULL THEN
+        {_lock_key_sql("group_send", _FIFO_GROUP)};
         {_as_perform(_SELECT_MESSAGE_OF_GROUP)};
-        first := CASE WHEN FOUND THEN 0 ELSE 1 END;
+        {_IS_UNBLOCKED} := CASE WHEN FOUND THEN 0 ELSE 1 END;
     END IF;
-    IF first = 0 THEN
+    IF {_IS_UNBLOCKED} = 0 THEN
         {_INSERT_FOLLOW_UP};
     END IF;"""
 
 _COLUMN_EXPRESSIONS: Final = {
     "queue_id": "target.id",
-    "state": "CASE WHEN due > 0 THEN 'scheduled' ELSE 'active' END",
+    "state": f"CASE WHEN {_SCHEDULED_AT} > 0 THEN 'scheduled' ELSE 'active' END",
     "sort_at": "CASE target.claim_order WHEN 'due_time' THEN visible ELSE 0 END",
     "visible_at": "visible",
     "enqueued_at": "sent_at",
-    "ttl_ms": "life",
-    "expires_at": "CASE WHEN life > 0 THEN visible + life ELSE 0 END",
+    "ttl_ms": _TTL_MS,
+    "expires_at": f"CASE WHEN {_TTL_MS} > 0 THEN visible + {_TTL_MS} ELSE 0 END",
     "group_id": "nullif(group_id, '')",
     "body_size": "length(body)",
     "payload_id": "payload",
-    "properties": "CASE WHEN payload IS NULL THEN described ELSE '' END",
+    "properties": f"CASE WHEN payload IS NULL THEN {_PROPERTIES_JSON} ELSE '' END",
     "body": "CASE WHEN payload IS NULL THEN body ELSE '' END",
-    "line": "place",  # the FIFO group
-    "head": "first",  # whether the message is first in that group
+    "line": _FIFO_GROUP,
+    "head": _IS_UNBLOCKED,
     "job_id": "''",
     "priority": "coalesce(priority, 0)",
     **{
@@ -279,28 +271,28 @@ _VALUE_LIST: Final = ", ".join(
 )
 _INSERT_MESSAGE: Final = f"""
     {insertion.INSERT_MESSAGES_PREFIX.text} ({_VALUE_LIST})
-    RETURNING seq INTO number;
+    RETURNING seq INTO {_SEQ};
 """
 _STORE_DEDUP_KEY: Final = _inline_parameters(
     dedup.UPSERT_KEY,
     queue_id="target.id",
-    dedup_key="identity",
+    dedup_key=_DEDUP_KEY,
     body_digest="digest",
-    seq="number",
+    seq=_SEQ,
     now="sent_at",
 )
 
 # Stores the message, in four steps:
-# 1. If the body and the properties (`described`) are large, put them into a separate row.
-# 2. Limit the message's time to live (`life`) to the queue's default, if the queue has one.
-# 3. Insert the message, and set `number` to its sequence number.
+# 1. If the body and the properties are large, put them into a separate row.
+# 2. Limit the message's time to live to the queue's default, if the queue has one.
+# 3. Insert the message.
 # 4. If the queue detects duplicates, record the deduplication key for later sends.
 _STORE_MESSAGE: Final = f"""
-    IF length(body) + octet_length(described) > {content.MAX_INLINE_BYTES} THEN
-        {content.INSERT_PAYLOADS_PREFIX.text} (body, described) RETURNING id INTO payload;
+    IF length(body) + octet_length({_PROPERTIES_JSON}) > {content.MAX_INLINE_BYTES} THEN
+        {content.INSERT_PAYLOADS_PREFIX.text} (body, {_PROPERTIES_JSON}) RETURNING id INTO payload;
     END IF;
     IF target.default_ttl_ms > 0 THEN
-        life := least(nullif(life, 0), target.default_ttl_ms);
+        {_TTL_MS} := least(nullif({_TTL_MS}, 0), target.default_ttl_ms);
     END IF;
     {_INSERT_MESSAGE}
     IF target.dedup_window_ms > 0 THEN
@@ -308,12 +300,12 @@ _STORE_MESSAGE: Final = f"""
     END IF;"""
 
 # Wakes the process that must act next:
-# - For a message that is blocked in its FIFO group (`first = 0`), wakes background maintenance,
+# - For a message that is blocked in its FIFO group, wakes background maintenance,
 #   which handles the follow-up.
 # - For any other message, wakes a receiver of the queue, unless the message is scheduled for later.
 _NOTIFY: Final = f"""
-    IF (due = 0 OR first = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
-        PERFORM pg_notify('{CHANNEL_PLACEHOLDER}', CASE first WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);
+    IF ({_SCHEDULED_AT} = 0 OR {_IS_UNBLOCKED} = 0) AND {NOTIFY_ENABLED_CONDITION} THEN
+        PERFORM pg_notify('{CHANNEL_PLACEHOLDER}', CASE {_IS_UNBLOCKED} WHEN 1 THEN target.id::text ELSE '{FOLLOW_UP_WAKE_CODE}' END);
     END IF;"""
 
 SEND_BYTES_SOURCE: Final = (
@@ -326,7 +318,7 @@ SEND_BYTES_SOURCE: Final = (
     + _JOIN_FIFO_GROUP
     + _STORE_MESSAGE
     + _NOTIFY
-    + "\n    RETURN number;\nEND\n"
+    + f"\n    RETURN {_SEQ};\nEND\n"
 )
 """The source of `mqlite_send` for a `body` of the type `bytea`."""
 

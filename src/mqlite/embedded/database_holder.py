@@ -1,12 +1,12 @@
 """Keeps an open database usable after a fork, and after gevent's monkey patching.
 
-`mqlite.open` returns a *handle*, the object that the application calls. The handle's *core* is an
-`OpenDatabase`, which owns the connections and threads. `SharedCore` holds the core, and replaces it
-with a newly opened one in two cases:
+`mqlite.open` returns a *handle*, the object that the application calls. The connections and threads
+belong to an `OpenDatabase`, which the handle gets from a `DatabaseHolder` for each call. The holder
+replaces the database with a newly opened one in two cases:
 
 - The process is a forked child. A child must not use its parent's connections and threads.
 - gevent has patched the standard library. Waiting for a lock that was created before the patching
-  would block all greenlets. gevent replaces `threading.Lock`, so `SharedCore` detects the patching
+  would block all greenlets. gevent replaces `threading.Lock`, so the holder detects the patching
   by checking whether `threading.Lock` is still the same object.
 """
 
@@ -27,16 +27,16 @@ from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.urls import url_object_to_text
 
-_unclosed_shared_cores: Final[set[SharedCore]] = set()
-"""Every `SharedCore` that has not been closed. This is not a `WeakSet`, because a received message
+_unclosed_holders: Final[set[DatabaseHolder]] = set()
+"""Every holder that has not been closed. This is not a `WeakSet`, because a received message
 or a running broker may still need the database after the application has dropped its handle."""
 _inherited_databases: Final[list[OpenDatabase]] = []
 """In a forked child, the databases that the parent opened. Garbage collection would close the
 parent's connections, so this list keeps the databases alive."""
 
 
-class SharedCore:
-    """One `OpenDatabase`, which several handles (such as a sync and an async one) can share."""
+class DatabaseHolder:
+    """Holds one `OpenDatabase`. Several handles, such as a sync and an async one, can share it."""
 
     def __init__(self, path_or_url: str | os.PathLike[str], options: OpenOptions) -> None:
         """Raises the errors of `OpenDatabase.open`."""
@@ -59,7 +59,7 @@ class SharedCore:
         if hasattr(self.location, "path"):
             # For SQLite, use the resolved path, because the working directory may change.
             self.reopen_target = self.location.path
-        _unclosed_shared_cores.add(self)
+        _unclosed_holders.add(self)
 
     def _open(self, path_or_url: str | os.PathLike[str]) -> None:
         pid = forks.reset_if_forked_and_get_pid()
@@ -68,7 +68,7 @@ class SharedCore:
         self._pid_at_open, self._lock_type_at_open = pid, threading.Lock
 
     @property
-    def core(self) -> OpenDatabase:
+    def database(self) -> OpenDatabase:
         """The open database for this process, reopened if necessary."""
         if os.getpid() != self._pid_at_open or threading.Lock is not self._lock_type_at_open:
             self._reopen()
@@ -99,7 +99,7 @@ class SharedCore:
 
     def close_until_next_use(self) -> None:
         """Closes the database, so that its threads end before gevent patches the standard library.
-        The next read of the `core` property reopens the database."""
+        The next read of the `database` property reopens the database."""
         if self.reopen_target is not None and self._pid_at_open == forks.last_seen_pid:
             with suppress(MqliteError):
                 self._database.close()
@@ -115,12 +115,12 @@ class SharedCore:
         else:
             _inherited_databases.append(self._database)
         self._closed = True
-        _unclosed_shared_cores.discard(self)
+        _unclosed_holders.discard(self)
 
 
 def _close_all_until_next_use() -> None:
-    for shared_core in list(_unclosed_shared_cores):
-        shared_core.close_until_next_use()
+    for holder in list(_unclosed_holders):
+        holder.close_until_next_use()
 
 
 forks.before_gevent_patch(_close_all_until_next_use)
