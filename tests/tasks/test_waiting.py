@@ -1,11 +1,11 @@
 """Waiting for a result in a test moves the clock."""
 
 import mqlite
-from mqlite.testing import apps
+from mqlite.testing import delays
 
 
 def test_the_clock_stops_at_the_earliest_job_of_a_large_workflow(app, monkeypatch):
-    monkeypatch.setattr(apps, "MAX_JOBS_PER_PAGE", 2)
+    monkeypatch.setattr(delays, "MAX_JOBS_PER_PAGE", 2)
     clock = app.mq.clock
     start = clock.now()
     waited = app.task(name="waited")(lambda: (clock.now() - start) // 3_600_000)

@@ -346,11 +346,11 @@ class Batch:
         "claimed_at",
         "claims",
         "ended_at",
-        "forced_error",
         "lane",
         "max_attempts",
         "thread_id",
         "timeout_details",
+        "timeout_error",
         "timeout_ms",
     )
 
@@ -368,14 +368,15 @@ class Batch:
         """Whether the job must never be started twice."""
         self.max_attempts = route.reported_max_attempts if route else 0
         """Only for display, as in "attempt 2 of 5". 0 if the queue's own limit applies."""
-        self.forced_error: Exception | None = None
-        """If set, the attempt fails with this error, whatever the handler returns."""
+        self.timeout_error: Exception | None = None
+        """Set when a handler in a child process times out. The attempt then fails with this error,
+        even if the handler still returns."""
         self.thread_id = 0
         """The id of the thread that runs the handler. Not set for an async handler."""
         self.timeout_details: ExceptionDetails | None = None
         """The handler's stack trace at its timeout. Set only if it ran in a child process."""
 
-    def timeout_error(self) -> TimeoutError:
+    def build_timeout_error(self) -> TimeoutError:
         limit = f"{self.timeout_ms / 1000:g} s"
         return TimeoutError(f"the handler timed out after {limit}")
 

@@ -7,7 +7,8 @@ In the supervisor:
 - `pool` decides which child runs which messages.
 - `monitor` starts and reaps a pool's children, with the help of `child_reports` and
   `health_checks`.
-- `crash_recovery` deals with the jobs of a child that has died.
+- `crash_recovery` deals with the jobs of a child that has died, with the help of `crashes` and
+  `interrupted_jobs`.
 
 In a child, `child` runs the handlers. The two sides exchange the frames in `protocol` over a
 socket, and share the memory in `slots`.

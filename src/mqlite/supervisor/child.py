@@ -31,9 +31,9 @@ from mqlite.receiver import reconciler
 from mqlite.receiver.execution.outcome_resolver import describe_exception
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.outcomes import Complete, Outcome
+from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import log
-from mqlite.receiver.state import Batch, Claim, ClaimState
+from mqlite.receiver.state import Batch, Claim
 from mqlite.receiver.tracebacks import describe_failure, location_of
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.supervisor import processes, protocol
@@ -43,8 +43,9 @@ from mqlite.supervisor.child_executor import (
     ChildClaim,
     ChildExecutor,
 )
-from mqlite.supervisor.encoding import decode_error, decode_message, encode_outcome
+from mqlite.supervisor.encoding import decode_error, decode_message
 from mqlite.supervisor.log_relay import log_relayed_records
+from mqlite.supervisor.outcome_frames import build_outcome_frame
 from mqlite.supervisor.slots import SharedBatchSlots
 from mqlite.supervisor.supervisor_link import SupervisorLink
 
@@ -221,9 +222,9 @@ class Child:
         if self._executor.is_starved(batch):
             self._shared_slots.mark_event_loop_blocked(batch.slot_index)
         blocker = self._describe_event_loop_blocker(batch)
-        error = self._executor.timeout_error(batch)
+        error = self._executor.build_timeout_error(batch)
         details = describe_failure(error, with_traceback=batch.lane.settings.tracebacks)
-        batch.forced_error = error  # the attempt now fails, whatever the handler returns
+        batch.timeout_error = error  # the attempt now fails, whatever the handler returns
         self._executor.interrupt(batch)  # also forbids the handler to settle its messages
         self._link.send(protocol.TimeoutLocation(batch.slot_index, details, blocker))
 
@@ -236,7 +237,7 @@ class Child:
             return ""
         # The timeout error is never raised. It is built only for its traceback, which shows where
         # the other handler is now.
-        return f"{other.claims[0]} at {location_of(self._executor.timeout_error(other))}"
+        return f"{other.claims[0]} at {location_of(self._executor.build_timeout_error(other))}"
 
     # Called by the executor; see `AttemptListener`
 
@@ -264,7 +265,7 @@ class Child:
     def end_attempt(self, batch: Batch) -> bool:
         """Records the handler's end. Returns True, so that `submit_outcomes` is called next."""
         batch.ended_at = _clock.elapsed()
-        timed_out = batch.forced_error is not None
+        timed_out = batch.timeout_error is not None
         if timed_out:
             # The executor is about to log the timeout and pass it to `on_error`, but it skips lost
             # claims. These claims look lost, because interrupting the handler has set their flag
@@ -283,9 +284,7 @@ class Child:
                 self._retire("it uses more than --max-memory-per-child")
 
         del self._batches_by_slot[batch.slot_index]
-        report = (
-            self._build_report(batch, outcomes) if outcomes else protocol.Skipped(batch.slot_index)
-        )
+        report = build_outcome_frame(batch, outcomes, other_batches=self._batches_by_slot)
         for claim, outcome in outcomes:
             # If the handler has settled the message itself, count the outcome that it chose.
             final_outcome = claim.outcome if claim.settled else outcome
@@ -304,32 +303,6 @@ class Child:
         )
         if not reported_in_shared_memory:
             self._link.send(report)
-
-    def _build_report(
-        self, batch: ChildBatch, outcomes: Sequence[tuple[Claim, Outcome]]
-    ) -> protocol.ToSupervisor:
-        """Builds the frame that reports an attempt: the compact `MessageCompleted` if possible."""
-        claim, outcome = outcomes[0]
-        needs_full_report = (
-            batch.lane.settings.batch  # the handler takes a list of messages
-            or claim.reply
-            or batch.forced_error is not None  # it has timed out
-            or claim.canceled
-        )
-        is_plain_success = isinstance(outcome, Complete) and claim.state is ClaimState.HELD
-        if is_plain_success and not needs_full_report:
-            return protocol.MessageCompleted(batch.slot_index, batch.ended_at, _result_bytes(claim))
-        results = [_to_message_outcome(claim, outcome) for claim, outcome in outcomes]
-        return protocol.AttemptEnded(
-            batch.slot_index, batch.ended_at, results, self._has_left_threads_running(batch)
-        )
-
-    def _has_left_threads_running(self, batch: ChildBatch) -> bool:
-        """Whether the batch's handler, which has ended, still has work running in other threads."""
-        # If this child has other batches, their handlers could have started any new threads.
-        was_only_batch = not self._batches_by_slot
-        has_new_threads = was_only_batch and threading.active_count() > batch.thread_count_at_start
-        return bool(batch.pending_thread_calls or has_new_threads)
 
     def stop_with_error(self, error: BaseException) -> None:
         self._retire(f"a handler raised {describe_exception(error)}")
@@ -375,25 +348,10 @@ def _mark_claim_lost(batch: Batch, lost_token: str, *, canceled: bool) -> None:
 def _hand_over_claims(batch: Batch) -> None:
     """Lets only the supervisor settle the messages from now on. A thread that the handler left
     running must not settle them, because the slot will be reused for another batch."""
-    timed_out = batch.forced_error is not None
+    timed_out = batch.timeout_error is not None
     for claim in batch.claims:
         claim.set_taken_from_handler(taken=timed_out)  # restores what `end_attempt` cleared
         claim.hand_over_to_supervisor()
-
-
-def _to_message_outcome(claim: Claim, outcome: Outcome) -> protocol.MessageOutcome:
-    _, lock_token = claim.lease
-    return protocol.MessageOutcome(
-        lock_token,
-        encode_outcome(outcome),
-        _result_bytes(claim),
-        claim.reply,
-        claim.exception_details,
-    )
-
-
-def _result_bytes(claim: Claim) -> bytes | None:
-    return None if claim.result is None else bytes(claim.result)
 
 
 def _run_in_new_thread(call: Callable[[], object]) -> None:

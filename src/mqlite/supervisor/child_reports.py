@@ -26,8 +26,7 @@ from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.job_log_attributes import log_extra_for
 from mqlite.receiver.reports import log
 from mqlite.supervisor import protocol
-from mqlite.supervisor.children import Assignment, ChildHandle
-from mqlite.supervisor.crashes import is_canceled_or_expired
+from mqlite.supervisor.children import Assignment, ChildHandle, is_canceled_or_expired
 from mqlite.supervisor.encoding import decode_outcome
 from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.pool_context import ChildControl
@@ -150,8 +149,7 @@ class ChildReportReader:
         slot_index = report.slot_index
         assignment = child.assignments.get(slot_index)
         if assignment is not None:
-            # The supervisor sets `forced_error` when a batch exceeds its timeout.
-            timed_out = assignment.batch.forced_error is not None
+            timed_out = assignment.batch.timeout_error is not None
             interrupted = timed_out or is_canceled_or_expired(assignment.batch)
             # If `prior_failure` is set, the child was only asked to decide whether to retry an
             # earlier failure. It has not called a handler.
@@ -213,7 +211,7 @@ def _record_timeout_location(assignment: Assignment, report: protocol.TimeoutLoc
     """Records where a handler is stuck. The supervisor notifies a child when a batch times out, and
     the child replies with this report."""
     batch = assignment.batch
-    if batch.forced_error is None:
+    if batch.timeout_error is None:
         # The report is outdated: the batch that timed out has ended, and a new batch now uses its
         # slot.
         return

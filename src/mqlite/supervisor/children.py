@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.state import Batch, Claim
+from mqlite.receiver.state import Batch, Claim, ClaimState
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_state import ChildLifecycle
 from mqlite.supervisor.encoding import READ_BYTES, FrameDecoder, encode_frame
@@ -101,6 +101,20 @@ def lease_deadline(batch: Batch) -> int:
     """Returns when the last of the batch's leases ends."""
     claims = batch.claims
     return claims[0].deadline if len(claims) == 1 else max(claim.deadline for claim in claims)
+
+
+def is_canceled_or_expired(batch: Batch) -> bool:
+    """Returns whether each message of the batch was canceled, or its lease has expired
+    unexpectedly. The supervisor forces the handler of such a batch to stop."""
+    return all(claim.canceled or _expired_unexpectedly(claim, batch) for claim in batch.claims)
+
+
+def _expired_unexpectedly(claim: Claim, batch: Batch) -> bool:
+    if not batch.lane.settings.auto_renew:
+        return False  # the queue's leases are not renewed, so any long handler outlives its lease
+    # A refused renewal does not prove an expiry. The handler may have completed the message in its
+    # own transaction, which leaves no lease to renew.
+    return claim.state is ClaimState.LOST and not claim.renewal_refused
 
 
 class ChildHandle(ChildLifecycle):

@@ -16,30 +16,27 @@ new work. A retired child exits after its last job, or is killed at a deadline.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-from functools import partial
 from itertools import takewhile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
-from mqlite.errors import MqliteError, Unavailable
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.reports import log
 from mqlite.supervisor import protocol
-from mqlite.supervisor.children import Assignment, ChildHandle, lease_deadline
-from mqlite.supervisor.crashes import describe_overdue, is_canceled_or_expired
+from mqlite.supervisor.children import (
+    Assignment,
+    ChildHandle,
+    is_canceled_or_expired,
+    lease_deadline,
+)
+from mqlite.supervisor.overdue_handlers import OverdueHandlerChecker
 from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.pool_context import ChildControl
-
-if TYPE_CHECKING:
-    from mqlite.api.operations import BaseMQ
 
 _MIN_AGE_TO_CHECK_MS: Final = 25
 """An assignment counts as *old* from this age. Most checks skip the younger ones, because quick
 jobs end before they get old."""
 _START_TIMEOUT_MS: Final = 1000
 """An assignment that the child has not started within this time returns to its queue."""
-_ABOUT_TO_TIME_OUT_MS: Final = 1000
-"""A handler counts as about to time out when less than this time remains until its timeout."""
 _ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
 """A job that is suspected of crashing its process runs alone, in an *isolated* child. Such a child
 is retired after this long without work."""
@@ -52,6 +49,7 @@ class ChildHealthChecker:
         self._pool = pool
         self._child_control = child_control
         self._max_memory_bytes = max_memory_bytes  # 0 for no limit
+        self._overdue_handlers = OverdueHandlerChecker(pool, child_control)
 
     def check(self, child: ChildHandle, now: int) -> None:
         """Checks a child, and ends it if necessary. The caller holds the pool's lock.
@@ -65,7 +63,7 @@ class ChildHealthChecker:
         # save time, its handlers are not checked.
         is_keeping_up = not old_assignments and child.available
         running = [] if is_keeping_up else child.running_assignments()
-        self._check_overdue_handlers(child, running, now)
+        self._overdue_handlers.check(child, running, now)
         if self._max_memory_bytes and running:
             self._check_memory(child, running, now)
         self._release_if_not_started(child, old_assignments, now)
@@ -92,69 +90,8 @@ class ChildHealthChecker:
                 # The batch's `lane` holds the state and settings of its queue.
                 assignment.grace_deadline_ms = now + batch.lane.settings.grace_ms
 
-    def _check_overdue_handlers(
-        self, child: ChildHandle, running: list[Assignment], now: int
-    ) -> None:
-        """Schedules a kill if the child has overdue handlers. If they have stopped after all,
-        cancels the kill that an earlier check has scheduled."""
-        overdue = [assignment for assignment in running if assignment.is_overdue(now)]
-        if overdue:
-            self._retire_and_schedule_kill(child, running, overdue, now)
-        child.record_overdue_or_cancel_kill(
-            is_overdue=bool(overdue), may_cancel_kill=not self._child_control.killing_for_shutdown
-        )
-
-    def _retire_and_schedule_kill(
-        self, child: ChildHandle, running: list[Assignment], overdue: list[Assignment], now: int
-    ) -> None:
-        """Arranges to kill the child, which is the only way to stop its overdue handlers.
-
-        The kill also ends the child's other work, so it is immediate only if there is none. Each
-        check calls this method again, and the earliest scheduled time applies.
-        """
-        other_running = [assignment for assignment in running if assignment not in overdue]
-        reason = describe_overdue(child, overdue, now)
-        has_unstarted = len(child.assignments) > len(running)
-        # `retire` also takes back the unstarted assignments, for another child to run. So call it
-        # even for a retired child, if that child still has some.
-        if not child.retired or has_unstarted:
-            self._child_control.retire(child, reason)
-        if other_running:
-            self._schedule_delayed_kill(child, other_running, reason, now)
-        elif len(child.assignments) == len(overdue):  # all its work is overdue
-            child.schedule_kill(now, reason)
         # Otherwise `retire` could not take an assignment back, for example because its handler has
         # just started. A later check then decides.
-
-    def _schedule_delayed_kill(
-        self, child: ChildHandle, other_running: list[Assignment], reason: str, now: int
-    ) -> None:
-        """Schedules a kill that leaves time for the handlers that are not overdue."""
-        if any(_runs_normally(assignment, now) for assignment in other_running):
-            # The kill endangers a healthy job. To keep that from happening again, this flag makes a
-            # job that timed out here run its retries in an isolated child.
-            child.overdue_handler_affected_others = True
-        # Waiting for the other handlers is useless if the overdue one has locked the database.
-        # Finding that out can take seconds, so do it only once, and on another thread.
-        was_overdue_at_last_check = child.has_overdue_handler
-        if not was_overdue_at_last_check:
-            self._pool.dispatcher.loop.call_soon(
-                partial(self._kill_if_database_locked, child, reason)
-            )
-        # Give the other handlers as long to finish as a shutdown would.
-        drain_ms = max(assignment.batch.lane.settings.drain_ms for assignment in other_running)
-        child.schedule_kill(now + drain_ms, reason)
-
-    def _kill_if_database_locked(self, child: ChildHandle, reason: str) -> None:
-        """Kills a child with an overdue handler immediately if the database is locked.
-
-        The overdue handler might be stuck inside a transaction, which blocks all other writers. The
-        child's other jobs then cannot finish either, so waiting for them would be useless.
-        """
-        if _is_database_write_locked(self._pool.mq):
-            with self._pool.lock:
-                if child.has_overdue_handler:
-                    child.schedule_immediate_kill(f"{reason}, and the database is locked")
 
     def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
         """Retires a child that uses too much memory. If its running jobs would exceed the limit
@@ -222,23 +159,3 @@ class ChildHealthChecker:
 def _old_enough_to_check(child: ChildHandle, now: int) -> list[Assignment]:
     oldest_first = child.assignments.values()
     return [*takewhile(lambda each: now - each.sent_at_ms >= _MIN_AGE_TO_CHECK_MS, oldest_first)]
-
-
-def _runs_normally(assignment: Assignment, now: int) -> bool:
-    """Returns whether the handler was not asked to stop, and is not about to time out."""
-    batch = assignment.batch
-    times_out_at = (batch.began_at or now) + (batch.timeout_ms or NEVER)
-    return assignment.grace_deadline_ms == NEVER and times_out_at - now > _ABOUT_TO_TIME_OUT_MS
-
-
-def _is_database_write_locked(mq: BaseMQ) -> bool:
-    """Returns whether a transaction blocks other writers of the database file.
-
-    This function tests the lock by opening a transaction, which can take a few seconds. If `mq` is
-    a client of a broker, it has no `transaction` method, and the result is False.
-    """
-    try:
-        with getattr(mq, "transaction", nullcontext)():
-            return False
-    except MqliteError as error:
-        return isinstance(error, Unavailable) and error.reason == "database_locked"

@@ -10,10 +10,6 @@ the application's handlers. This module runs in the supervisor.
 3. The child reports an outcome for each message, such as "complete" or "retry". The pool passes the
    outcomes to the dispatcher, which writes them to the database.
 
-A child that dies reports no outcomes. Whether and when to retry its messages may depend on the
-application's callbacks, such as `retry_delay`, and only a child can call them. The batch is
-then an *undecided failure*: the pool sends it to the main child, just to have those callbacks run.
-
 Each queue has a *lane*, which holds its settings and counters. `batch.lane` is that of the batch's
 queue.
 """
@@ -47,7 +43,7 @@ if TYPE_CHECKING:
     from mqlite.receiver.tracebacks import ExceptionDetails
 
 _DECISION_TIMEOUT_MS: Final = 15_000
-"""How long an undecided failure waits for a child. After that, the callbacks are skipped."""
+"""How long an `_UndecidedFailure` waits for a child, before the pool decides the outcome."""
 _TIMEOUT_ACK_MS: Final = 1000
 """How long a child may take to acknowledge that a handler has timed out. A child that stays silent
 is assumed to be stuck in a C call that holds the GIL."""
@@ -56,6 +52,13 @@ _HELD: Final = ClaimState.HELD
 
 
 class _UndecidedFailure(NamedTuple):
+    """The failure of a batch whose child has died without reporting outcomes.
+
+    Whether and when to retry the messages may depend on the application's callbacks, such as
+    `retry_delay`, and only a child can call them. So the pool sends the batch to the main child,
+    just to have those callbacks run.
+    """
+
     error: Exception
     decision_deadline_ms: int
 
@@ -130,7 +133,7 @@ class ChildPool:
         with self.lock:
             if self.shared.messages_to_isolate:
                 for batch in batches:
-                    if self._needs_isolation(batch):
+                    if self.shared.needs_isolation(batch):
                         self.waiting_for_isolation.append(batch)
                     else:
                         self.waiting_for_main.append(batch)
@@ -142,13 +145,6 @@ class ChildPool:
             self.monitor.update_polling()
         if self.waiting_for_isolation:
             self.monitor.wake()  # so that it starts an isolated child
-
-    def _needs_isolation(self, batch: Batch) -> bool:
-        for claim in batch.claims:
-            seq_number, _ = claim.lease
-            if (claim.queue, seq_number) in self.shared.messages_to_isolate:
-                return True
-        return False
 
     def report_starts(self) -> None:
         """Notifies the dispatcher of the handlers that have started since the last check."""
@@ -186,7 +182,7 @@ class ChildPool:
                 # has not timed out.
                 return
             # The batch fails with this error even if the handler still returns.
-            batch.forced_error = batch.timeout_error()
+            batch.timeout_error = batch.build_timeout_error()
             assignment.grace_deadline_ms = min(
                 assignment.grace_deadline_ms, now + batch.lane.settings.grace_ms
             )
@@ -378,7 +374,7 @@ class ChildPool:
         """Puts the batches back at the front of the waiting batches. During a shutdown, releases
         their leases instead, so that another worker can receive the messages."""
         for batch in batches:  # forget any earlier run
-            batch.began_at = batch.forced_error = batch.timeout_details = None
+            batch.began_at = batch.timeout_error = batch.timeout_details = None
             batch.ended_at = 0
         if self.dispatcher.stopping:
             self.dispatcher.release_batches(batches)

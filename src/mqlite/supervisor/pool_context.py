@@ -10,13 +10,17 @@ All pools use the same `SharedByPools`, and each pool has its own `ChildControl`
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from mqlite.receiver.logins import LoginRefusalTracker
+from mqlite.receiver.state import Batch
 from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import ChildHandle
 from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.protocol import ToChild
+
+_MAX_MESSAGES_TO_ISOLATE: Final = 10_000
+"""How many messages are remembered as needing a process of their own."""
 
 OrderedMessageSet = dict[tuple[str, int], None]
 """An ordered set of messages, each identified by its queue's name and its sequence number."""
@@ -43,6 +47,22 @@ class SharedByPools(NamedTuple):
     another database."""
     first_start_duration_ms: int
     """How long the first child took to start."""
+
+    def isolate_from_now_on(self, batch: Batch) -> None:
+        """Adds the messages of one handler call to `messages_to_isolate`."""
+        for claim in batch.claims:
+            seq_number, _ = claim.lease
+            self.messages_to_isolate[claim.queue, seq_number] = None
+        # Keep only the newest entries.
+        for oldest in [*self.messages_to_isolate][:-_MAX_MESSAGES_TO_ISOLATE]:
+            self.messages_to_isolate.pop(oldest, None)
+
+    def needs_isolation(self, batch: Batch) -> bool:
+        for claim in batch.claims:
+            seq_number, _ = claim.lease
+            if (claim.queue, seq_number) in self.messages_to_isolate:
+                return True
+        return False
 
 
 class ChildControl(Protocol):

@@ -316,7 +316,7 @@ class TaskContext:
         """The request to park the job, if this run has made one; otherwise None."""
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
-    def _mark_records_that_caused(self, error: BaseException) -> None:
+    def _allow_retry_of_waits_that_caused(self, error: BaseException) -> None:
         """Marks the stored outcome (the *record*) of a wait as replaceable, if it caused `error`.
 
         For example, `wait_signal` times out, and the task does not catch the error. Every later run
@@ -326,7 +326,7 @@ class TaskContext:
         if self._cached_job_run:
             self._execute(self._cached_job_run.mark_fatal_records(error))
 
-    async def _mark_records_that_caused_async(self, error: BaseException) -> None:
+    async def _allow_retry_of_waits_that_caused_async(self, error: BaseException) -> None:
         if self._cached_job_run and isinstance(error, Exception):
             await self._execute_async(self._cached_job_run.mark_fatal_records(error))
 

@@ -70,13 +70,13 @@ def build_task_route(
             except BaseException as error:
                 if _is_parking(context, error):
                     return context._park_outcome
-                # The error may come from a record, such as that of a wait that timed out. Mark the
-                # record, so that a manual retry of the job waits again instead of failing again.
-                context._mark_records_that_caused(error)
+                # Suppose that the task failed because a wait timed out. Every later run would read
+                # that timeout from the wait's record. Let a manual retry of the job wait again.
+                context._allow_retry_of_waits_that_caused(error)
                 _raise_replacement_if_needed(error, context, retry_policy)
                 raise
             if not context._park_outcome and isinstance(result, Reject):
-                context._mark_records_that_caused(result)  # as for a raised `Reject`
+                context._allow_retry_of_waits_that_caused(result)  # as for a raised `Reject`
             # `_park_outcome` is set here if the task caught `Parked` and returned. Park it anyway.
             return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
 
@@ -91,11 +91,11 @@ def build_task_route(
             except BaseException as error:
                 if _is_parking(context, error):
                     return context._park_outcome
-                await context._mark_records_that_caused_async(error)
+                await context._allow_retry_of_waits_that_caused_async(error)
                 _raise_replacement_if_needed(error, context, retry_policy)
                 raise
             if not context._park_outcome and isinstance(result, Reject):
-                await context._mark_records_that_caused_async(result)
+                await context._allow_retry_of_waits_that_caused_async(result)
             return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
 
     def decide_failure_outcome(message: BaseMessage, error: BaseException) -> Outcome:

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Collection, Generator, Iterator
-from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
-from mqlite.clock import ManualClock
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
 from mqlite.errors import InvalidArgument, JobFailed, NotFound
@@ -21,36 +20,20 @@ from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
 from mqlite.requests.base import Request
-from mqlite.requests.resumable import ListSteps
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, create_missing_queues, refuse_async_connection
 from mqlite.tasks.task import Task
 from mqlite.tasks.transactions import test_request_holder
+from mqlite.testing.delays import skip_next_delay
 from mqlite.testing.inline import InlineRunner
 from mqlite.testing.sessions import HeldJobs
-from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, JobState, OutJob
-from mqlite.types.limits import MAX_PEEK_MESSAGES
+from mqlite.testing.task_calls import TaskCallHistory
+from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
 
-_RATE_LIMIT_STEP_MS: Final = 1000
-"""How far to advance the clock when a job is delayed but has no known due time. A job that waits
-for a rate limit is an example."""
 _MAX_CLOCK_ADVANCES: Final = 100_000
-_WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
-"""The states in which a job cannot run yet.
-
-- "scheduled": the job waits for its due time.
-- "limited": the job waits because of a concurrency or rate limit.
-- "blocked": the job waits for other jobs or for a signal.
-"""
 _inside_async_hooks: Final = ContextVar("mqlite_in_hooks", default=False)
 """True between the app's async start hooks and its stop hooks."""
-
-
-class _TaskMessage(NamedTuple):
-    task_name: str
-    body: bytes
-    properties: dict[str, str]
 
 
 @contextmanager
@@ -80,51 +63,6 @@ def clear_app_queues(app: App, mq: Embedded) -> None:
     for schedule in mq.list_schedules():
         if schedule.queue in app.queues:
             mq.delete_schedule(schedule.name, queue=schedule.queue)
-
-
-def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
-    """Yields the jobs of a workflow that are in `state`. The workflow consists of the job `job_id`
-    and all jobs that are connected to it by dependencies."""
-    before_seq = 0
-    while page := mq.list_jobs(
-        workflow=job_id, state=state, before_seq=before_seq, limit=MAX_JOBS_PER_PAGE
-    ):
-        yield from page
-        before_seq = page[-1].seq_number
-
-
-def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
-    """Yields the scheduled and limited jobs that the job `job_id` might be waiting for. Advancing
-    the clock may let these jobs run.
-
-    The search covers the job's workflow. A job can also start child jobs and wait for them, so the
-    search covers the workflows of such children too.
-    """
-    seen_ids = set()
-    pending_ids = [job_id]
-    while pending_ids:
-        current_id = pending_ids.pop()
-        if current_id in seen_ids:
-            continue
-        for state in _WAITING_STATES:
-            for job in _list_workflow_jobs(mq, current_id, state):
-                seen_ids.add(job.id)
-                if state == "blocked":
-                    pending_ids += _awaited_child_ids(mq, job)
-                else:
-                    yield job
-
-
-def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
-    """Returns the ids of the unfinished child jobs for which this job waits."""
-    if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
-        return []
-    # A job's children are stored under the name of the step (the `gather` call) that started them.
-    waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
-    if not waiting_step:
-        return []
-    children = mq.list_children(blocked_job, waiting_step.name)
-    return [child.id for child in children if not child.finished]
 
 
 def require_inline_connection(app: Any) -> InlineConnection:
@@ -157,8 +95,7 @@ class InlineConnection(AppConnection):
         self._raise_errors = raise_errors
         self._run_lifecycle_hooks = run_hooks
         """Whether the app's start and stop hooks run in this test."""
-        self._started_messages: dict[int, _TaskMessage] = {}
-        """The messages whose tasks have started, by sequence number."""
+        self._task_calls = TaskCallHistory(app, mq)
         self._attempt_errors: list[BaseException] = []
         """The exceptions of the current attempt. They are collected only with `raise_errors`."""
         self._last_job_id = ""
@@ -197,32 +134,7 @@ class InlineConnection(AppConnection):
         queue."""
         self._enqueue_held_jobs_early()
         self._warn_of_held_jobs()
-        messages_by_seq = self._started_messages | self._peek_queued_messages(task.name)
-        oldest_first = [messages_by_seq[seq_number] for seq_number in sorted(messages_by_seq)]
-        return [
-            task._arguments.decode_by_name(message.body, {**message.properties})
-            for message in oldest_first
-            if message.task_name == task.name
-        ]
-
-    def _peek_queued_messages(self, task_name: str) -> dict[int, _TaskMessage]:
-        """Returns the task's messages in all of the app's queues, by sequence number."""
-        messages = {}
-        for queue in self._app.queues:
-            from_seq = 0
-            with suppress(NotFound):
-                while True:
-                    page = self.embedded.peek(
-                        queue, subject=task_name, from_seq=from_seq, max_messages=MAX_PEEK_MESSAGES
-                    )
-                    for message in page:
-                        messages[message.seq_number] = _TaskMessage(
-                            message.subject, message.body, message.properties
-                        )
-                    from_seq = page.next_from_seq
-                    if not from_seq:
-                        break
-        return messages
+        return self._task_calls.list_arguments(task)
 
     def work(self) -> dict[str, Counts]:
         """Runs jobs until none is due. Returns the counts of their outcomes, by queue."""
@@ -248,7 +160,7 @@ class InlineConnection(AppConnection):
         deadline = self._begin_wait(job_id, timeout)
         for _ in range(_MAX_CLOCK_ADVANCES):
             self.work()
-            if not self._advance_clock_for(job_id, deadline):
+            if not skip_next_delay(self.embedded, job_id, deadline):
                 break
         return self.embedded.get_job(job_id)
 
@@ -257,7 +169,7 @@ class InlineConnection(AppConnection):
             deadline = self._begin_wait(job_id, timeout)
             for _ in range(_MAX_CLOCK_ADVANCES):
                 await self.work_async()
-                if not self._advance_clock_for(job_id, deadline):
+                if not skip_next_delay(self.embedded, job_id, deadline):
                     break
         return self.embedded.get_job(job_id)
 
@@ -334,22 +246,6 @@ class InlineConnection(AppConnection):
             raise NotFound(f"job {job_id} does not exist until its session commits")
         return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
 
-    def _advance_clock_for(self, job_id: str, deadline: int) -> bool:
-        """Advances the clock to the next time at which the job can make progress. Returns False if
-        the job has finished, or if there is no such time before the deadline."""
-        mq, clock = self.embedded, self.embedded.clock
-        if mq.get_job(job_id).finished or not isinstance(clock, ManualClock):
-            return False
-        now = clock.now()
-        due_times = [
-            job.due_at_ms or now + _RATE_LIMIT_STEP_MS for job in _find_delayed_jobs(mq, job_id)
-        ]
-        if not due_times or min(due_times) > deadline:
-            return False
-        clock.set(max(min(due_times), now))
-        mq.maintain()  # makes the jobs that are now due ready to run
-        return True
-
     def _make_runners(self) -> list[InlineRunner]:
         """Creates a runner for each of the app's queues."""
         mq = self.embedded
@@ -372,11 +268,7 @@ class InlineConnection(AppConnection):
     def _around_job(self, message: Any) -> Iterator[None]:
         """Wraps each task call. Records its message for `list_enqueued_arguments`, and its job id
         for `_raising_failures`."""
-        self._started_messages[message.seq_number] = _TaskMessage(
-            message.subject,
-            message.body,
-            {**message.properties},
-        )
+        self._task_calls.record_start(message)
         # A task can save its progress inside its own SQLAlchemy transaction. Let `held_jobs` delay
         # that write until the transaction commits, as it does for enqueued jobs.
         token = test_request_holder.set(self.held_jobs)

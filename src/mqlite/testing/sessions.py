@@ -26,8 +26,16 @@ from typing import Any, TypeVar
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.requests.base import Request, run_requests
-from mqlite.stores.transactions.orm import class_packages_of, is_postgres_connection
+from mqlite.stores.transactions.orm import class_packages_of
 from mqlite.testing.held_calls import HeldCall, HeldCallStack
+from mqlite.testing.session_inspection import (
+    count_connection_savepoints,
+    count_session_savepoints,
+    fixture_connection_of,
+    is_connection,
+    is_in_postgres_rollback_fixture,
+    sync_session_or_connection,
+)
 from mqlite.types.jobs import Job, OutJob
 
 T = TypeVar("T")
@@ -63,7 +71,7 @@ class HeldJobs:
             return False
         in_memory = self._mq.opened.reopen_target is None  # mqlite's database has no path or URL
         if "sqlalchemy" in class_packages_of(on):
-            return in_memory or _is_in_postgres_rollback_fixture(on)
+            return in_memory or is_in_postgres_rollback_fixture(on)
         if in_memory:
             raise InvalidArgument(
                 "a test queue in memory takes only SQLAlchemy's sessions and connections as on=; for"
@@ -78,7 +86,7 @@ class HeldJobs:
         method enqueues the jobs in a trial transaction, which it then rolls back. The trial first
         runs the earlier held calls that could affect the result.
         """
-        stack = self._stack_of(_sync_session_or_connection(on))
+        stack = self._stack_of(sync_session_or_connection(on))
         new_ids = {job.id for job in new_jobs}
         # A job with a `unique` key may duplicate any held job, and a job with `after` may wait for
         # any held job. For other jobs, only a held job with the same id affects the result.
@@ -97,7 +105,7 @@ class HeldJobs:
     def hold_request(self, on: Any, request: Request[T]) -> T:
         """Holds a call that signals a job or saves a job's progress. As in `hold_jobs`, the result
         or error comes from a trial transaction."""
-        stack = self._stack_of(_sync_session_or_connection(on))
+        stack = self._stack_of(sync_session_or_connection(on))
         with suppress(_RollBackTrial), self._mq.transaction() as trial:
             for call in stack.all_calls():
                 if not call.is_sent:
@@ -139,7 +147,7 @@ class HeldJobs:
             if not on.in_transaction():
                 on.begin()  # so that a rollback or `close` has a transaction to end
             return self._stack_by_session.get(on) or self._watch_session(on)
-        if not _is_connection(on):
+        if not is_connection(on):
             raise InvalidArgument(
                 f"on= must be a Session or Connection of SQLAlchemy, got {type(on).__name__}"
             )
@@ -149,7 +157,7 @@ class HeldJobs:
 
     def _watch_session(self, session: Any) -> HeldCallStack:
         """Creates a session's stack, and adds listeners that keep it in step with the session."""
-        stack = HeldCallStack(_count_session_savepoints(session), _fixture_connection_of(session))
+        stack = HeldCallStack(count_session_savepoints(session), fixture_connection_of(session))
         self._stack_by_session[session] = stack
         # The event `after_transaction_end` does not say whether the transaction committed. So the
         # event `after_commit`, which comes just before it, sets this flag.
@@ -181,7 +189,7 @@ class HeldJobs:
 
     def _watch_connection(self, connection: Any) -> HeldCallStack:
         """Like `_watch_session`, for a plain connection, which has different events."""
-        stack = HeldCallStack(_count_connection_savepoints(connection))
+        stack = HeldCallStack(count_connection_savepoints(connection))
         self._stack_by_connection[connection] = stack
 
         def on_end(*, committed: bool) -> None:
@@ -238,59 +246,3 @@ class HeldJobs:
         while ids:
             with suppress(NotFound):
                 self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
-
-
-def _count_session_savepoints(session: Any) -> int:
-    count = 0
-    transaction = session.get_nested_transaction()
-    while transaction is not None:
-        if transaction.nested:
-            count += 1
-        transaction = transaction.parent
-    return count
-
-
-def _count_connection_savepoints(connection: Any) -> int:
-    count = 0
-    savepoint = connection.get_nested_transaction()
-    while savepoint is not None:
-        count += 1
-        savepoint = savepoint._previous_nested
-    return count
-
-
-def _is_connection(value: Any) -> bool:
-    """Whether the value, which must not be a `Session`, is a SQLAlchemy `Connection`."""
-    return hasattr(value, "get_nested_transaction")
-
-
-def _is_in_postgres_rollback_fixture(on: Any) -> bool:
-    if not is_postgres_connection(on):
-        return False
-    return _fixture_connection_of(_sync_session_or_connection(on)) is not None
-
-
-def _sync_session_or_connection(on: Any) -> Any:
-    """Returns the plain `Session` or `Connection` that a scoped or async object wraps."""
-    if hasattr(on, "session_factory"):  # a scoped session, which returns its session when called
-        on = on()
-    return getattr(on, "sync_session", None) or getattr(on, "sync_connection", None) or on
-
-
-def _fixture_connection_of(session: Any) -> Any:
-    """Returns the rollback fixture's connection, or None if there is no such fixture.
-
-    A fixture opens a connection, begins a transaction, and binds the session to that connection.
-    So there is a fixture if the connection is in a transaction that the session will not commit.
-    """
-    connection: Any = getattr(session, "bind", None)  # may also be an Engine
-    if not _is_connection(connection) or not connection.in_transaction():
-        return None
-    # SQLAlchemy has no public API that says whether the session will commit the transaction. So
-    # read its private record of the connections that the session has used.
-    connection_entry = getattr(session.get_transaction(), "_connections", {}).get(connection)
-    if connection_entry is None:  # not used yet, so the session did not begin the transaction
-        return connection
-    _, transaction, session_commits_it = connection_entry[:3]
-    session_owns_transaction = transaction is connection.get_transaction() and session_commits_it
-    return None if session_owns_transaction else connection

@@ -123,7 +123,7 @@ class Fetcher:
         while True:
             window.capacity_changed.clear()
             window.update_claim_ahead()  # decides whether tasks are fast enough to claim ahead
-            capacity = self._read_capacity_and_request_wakeup()
+            capacity = window.read_capacity_and_request_wakeup()
             is_claiming_ahead = window.claim_ahead_count > 0
             if self._stopped.is_set():
                 return 0
@@ -134,24 +134,8 @@ class Fetcher:
             else:
                 waited_for_full_batch = False
                 if capacity < 0 and not is_claiming_ahead:
-                    self._release_surplus(-capacity)
+                    self._release_surplus(-capacity)  # the window is overfull
             window.capacity_changed.wait(_wait_timeout_s(capacity, is_claiming_ahead))
-
-    def _read_capacity_and_request_wakeup(self) -> int:
-        """Returns the free capacity, which is negative if the window holds too many messages.
-
-        If the window is full and the fetcher is not claiming ahead, the fetcher will wait without a
-        timeout. This method then requests a wakeup at the very next settlement. By default, the
-        window wakes the fetcher only once a large batch fits, which may take long.
-        """
-        window = self._window
-        # Set the flag first, and clear it below if it is not needed. If it were set only after
-        # reading the capacity, a settlement between those two steps would not wake the fetcher.
-        window.wake_on_next_settlement = True
-        capacity = window.free_capacity
-        will_wait_without_timeout = capacity <= 0 and not window.claim_ahead_count
-        window.wake_on_next_settlement = will_wait_without_timeout
-        return capacity
 
     def _release_surplus(self, count: int) -> None:
         """Gives `count` buffered messages back to their queues, so that other workers can run them.

@@ -39,7 +39,7 @@ class PrefetchWindow:
         busy; see `update_claim_ahead`."""
         self.capacity_changed = threading.Event()
         """Wakes the fetcher while it waits for free capacity."""
-        self.wake_on_next_settlement = False
+        self._wake_on_next_settlement = False
         """Whether the next settlement must wake the fetcher, however little capacity it frees."""
         self._sample_started_at = monotonic()
         self._settled_before_sample = 0
@@ -70,7 +70,7 @@ class PrefetchWindow:
     def wake_fetcher_if_needed(self) -> None:
         """Wakes the fetcher if enough capacity has become free."""
         if not self.capacity_changed.is_set() and (
-            self.wake_on_next_settlement or self.free_capacity >= self.preferred_claim_size
+            self._wake_on_next_settlement or self.free_capacity >= self.preferred_claim_size
         ):
             self.capacity_changed.set()
 
@@ -92,6 +92,20 @@ class PrefetchWindow:
         self.claim_ahead_count = min(settled_per_period, _MAX_CLAIM_AHEAD) if is_busy else 0
         self._sample_started_at = now
         self._settled_before_sample = self.settled_count
+
+    def read_capacity_and_request_wakeup(self) -> int:
+        """Returns `free_capacity` to the fetcher, which may then wait for more.
+
+        If there is none and the channel is not claiming ahead, that wait has no timeout. The very
+        next settlement must then wake the fetcher, even if it frees room for only one message.
+        """
+        # Set the flag first, and clear it below if it is not needed. If it were set only after
+        # reading the capacity, a settlement between those two steps would not wake the fetcher.
+        self._wake_on_next_settlement = True
+        capacity = self.free_capacity
+        will_wait_without_timeout = capacity <= 0 and not self.claim_ahead_count
+        self._wake_on_next_settlement = will_wait_without_timeout
+        return capacity
 
     def remove_undelivered(self, count: int) -> list[Message]:
         """Removes and returns up to `count` undelivered messages, newest first."""

@@ -23,7 +23,7 @@ from django.utils.module_loading import module_has_submodule
 
 import mqlite
 from mqlite.api.messages import BaseMessage
-from mqlite.integrations.django import database, execution, options, results
+from mqlite.integrations.django import database, execution, options, queries, results
 from mqlite.integrations.django.compat import (
     BaseTaskBackend,
     base,
@@ -42,6 +42,7 @@ from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks import periodic
 from mqlite.tasks.execution import QUEUE_SETTINGS, build_task_route
 from mqlite.tasks.location import size_limits
+from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.unknown_tasks import UnknownTasks
 from mqlite.types.queues import QueueInfo
@@ -135,7 +136,7 @@ class MqliteBackend(BaseTaskBackend):
         """Returns a task's result. Raises TaskResultDoesNotExist for an unknown id, and for a
         result that is no longer retained."""
         try:
-            job, message, attempts = database.read_job(
+            job, message, attempts = queries.read_job(
                 self.config.database, self.config.schema, str(result_id)
             )
             record = results.build_task_record(job, message, attempts)
@@ -166,6 +167,7 @@ class MqliteBackend(BaseTaskBackend):
             for queue in self._outdated_queues(mq.list_queues()):
                 mq.create_queue(queue, **self._queue_settings)
             for queue in sorted(self.queues):
+                # The worker needs no event loop, because Django runs async tasks in one of its own.
                 mq.workers.route(queue, self._route_for, uses_loop=False, **worker_options)
             on_failure.pop_all()
         return mq
@@ -173,7 +175,7 @@ class MqliteBackend(BaseTaskBackend):
     def _needs_migration(self) -> bool:
         """Whether `open` would create or update a table or queue."""
         try:
-            existing_queues = database.read_queues(self.config.database, self.config.schema)
+            existing_queues = queries.read_queues(self.config.database, self.config.schema)
         except mqlite.SchemaMismatch:
             return True
         return bool(self._outdated_queues(existing_queues))
@@ -219,16 +221,11 @@ class MqliteBackend(BaseTaskBackend):
     def _build_route(self, rules: TaskRules) -> Route:
         """Returns the `Route` for a task with these rules."""
         retry = rules.retry_policy
-        # Failures here are mostly timeouts and crashes, because `execution.run_task` catches the
-        # task's own exceptions. A task that does not set `retries` normally gets extra attempts
-        # after a crash. Count a timeout as a crash, so that it can use those attempts too.
-        has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts
-        on_timeout_or_crash = partial(retry.outcome_of_failure, counts_as_crash=has_extra_attempts)
         return build_task_route(
             rules,
-            partial(execution.run_task, self, retry),
+            call_task=partial(execution.run_task, self, retry),
             decode_result=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
-            failure_to_outcome=on_timeout_or_crash,
+            failure_to_outcome=partial(_outcome_of_timeout_or_crash, retry),
         )
 
     def _sync_periodic_schedules(self, _: object) -> RequestGenerator[None]:
@@ -265,6 +262,19 @@ def backends_stored_in(connection: Any) -> list[MqliteBackend]:
     """
     backends = [each for each in all_backends() if each.config.database == connection.alias]
     return backends if backends and database.is_supported_database(connection) else []
+
+
+def _outcome_of_timeout_or_crash(
+    retry: RetryPolicy, message: BaseMessage, error: BaseException
+) -> mqlite.Outcome:
+    """Decides whether to retry after a failure that `execution.run_task` has not handled, which is
+    usually a timeout or a crash of the worker.
+
+    By default, a Django task gets one attempt, and two extra attempts if its workers crash. A task
+    that has extra attempts may use them after a timeout too.
+    """
+    has_extra_attempts = retry.max_attempts_with_crashes > retry.max_attempts
+    return retry.outcome_of_failure(message, error, counts_as_crash=has_extra_attempts)
 
 
 def _reject_unknown_task(problem: str, _: object) -> mqlite.Reject:

@@ -9,23 +9,14 @@ from __future__ import annotations
 from collections.abc import Generator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any
 from urllib.parse import quote, urlencode, urlsplit
 from urllib.request import url2pathname
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
-from mqlite.clock import SystemClock
-from mqlite.engine.activity import timeline
-from mqlite.engine.admin import queues
-from mqlite.engine.jobs import job_tracking
-from mqlite.engine.messages.views import browse
-from mqlite.engine.migrations import load_migrations
-from mqlite.engine.names import check_name
-from mqlite.engine.statements import Sql
-from mqlite.engine.steps import Operation, OperationSteps, Statement, operation
-from mqlite.errors import InvalidArgument, MqliteError, NotFound, SchemaMismatch, Unavailable
+from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.links import install_hint
 from mqlite.stores import factory
 from mqlite.stores.sqlite.caller_connections import main_database_path
@@ -33,25 +24,7 @@ from mqlite.stores.sqlite.connection import open_reader
 from mqlite.stores.sqlite.fork_safety import delay_forks
 from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.stores.sqlite.transactions import django_setup
-from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.stores.transactions.orm import strip_tracing_proxies
-from mqlite.types.activity import JobAttempt
-from mqlite.types.jobs import Job
-from mqlite.types.messages import MessageData
-from mqlite.types.queues import QueueInfo
-
-T = TypeVar("T")
-
-_COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
-"""`mqlite_ledger` has a row for each of mqlite's migrations that has been applied."""
-
-
-class StoredJob(NamedTuple):
-    job: Job
-    message: MessageData | None
-    """The job's message, if that still exists."""
-    attempts: list[JobAttempt]
-    """The job's attempts. The list is left empty if no attempt can have failed."""
 
 
 def is_supported_database(connection: Any) -> bool:
@@ -123,15 +96,16 @@ def ensure_transaction(alias: str) -> Generator[Any]:
     """Yields the connection, in its open transaction or else in a new one for the block."""
     connection = _supported_connection(alias)
     connection.validate_no_broken_transaction()
-    autocommit = connection.get_autocommit()
-    # Another alias may refer to the same SQLite file. This thread's transaction on that alias can
-    # hold the write lock without having written. Release that lock, or our write would wait for it.
+    is_in_transaction = not connection.get_autocommit()
+    # Two aliases can name the same SQLite file, which has only one write lock. With mqlite, an
+    # `atomic` block may take that lock just to read. If this thread has only read in a block on the
+    # other alias, take the lock away from that block, or the thread would wait for itself.
     django_setup.release_locks_of_other_aliases(connection)
-    if autocommit:
+    if is_in_transaction:
+        yield connection
+    else:
         with _read_committed(connection), transaction.atomic(alias):
             yield connection
-    else:
-        yield connection
 
 
 @contextmanager
@@ -157,7 +131,7 @@ def _read_committed(connection: Any) -> Generator[None]:
 
 
 @contextmanager
-def _connection_for_reading(alias: str) -> Generator[Any]:
+def connection_for_reading(alias: str) -> Generator[Any]:
     """Yields a connection that sees both this thread's uncommitted tasks and the workers'
     commits."""
     connection = _supported_connection(alias)
@@ -212,61 +186,3 @@ def add_atomic_hint_on_error(alias: str) -> Generator[None]:
         if connections[alias].in_atomic_block:
             error.add_note("Call open() outside of atomic(); in tests, use a TransactionTestCase.")
         raise
-
-
-def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
-    """Reads a job. Raises NotFound, also for an invalid id."""
-    try:
-        check_name(job_id, "id")
-    except InvalidArgument as error:
-        raise NotFound(str(error)) from None
-    with add_migrate_hint_on_error(alias, SchemaMismatch):
-        return _run_read(alias, schema, _read_job(job_id))
-
-
-def read_queues(alias: str, schema: str) -> list[QueueInfo]:
-    """Lists the queues without writing. Raises SchemaMismatch if the tables are missing or out of
-    date."""
-    return _run_read(alias, schema, _read_queues())
-
-
-def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
-    """Runs a read operation on Django's connection, and returns the result.
-
-    An operation is a generator function with the decorator `@operation`. It yields SQL statements,
-    and is sent the rows of each statement. One operation calls another with
-    `yield from other(...).create_steps()`.
-    """
-    with _connection_for_reading(alias) as connection:
-        django_transaction = factory.join_transaction(connection, SystemClock(), schema)
-        assert not isinstance(django_transaction, AsyncJoinedTransaction)
-        return django_transaction.run(read)
-
-
-@operation(read_only=True)
-def _read_queues() -> OperationSteps[list[QueueInfo]]:
-    [(applied,)] = yield Statement(_COUNT_MIGRATIONS)
-    if applied < len(load_migrations()):
-        raise SchemaMismatch("mqlite's tables are from an earlier version")
-    return (yield from queues.list_queues().create_steps())
-
-
-@operation(read_only=True)
-def _read_job(job_id: str) -> OperationSteps[StoredJob]:
-    job = yield from job_tracking.get_job(job_id).create_steps()
-    may_have_failed = job.attempts > 1 or job.error
-    attempts: list[JobAttempt] = []
-    if may_have_failed:
-        attempts = yield from timeline.attempts(job_id, queue_name="", seq=0).create_steps()
-    if job.state in ("completed", "canceled"):
-        return StoredJob(job, message=None, attempts=attempts)
-    any_message = browse.PeekCriteria()
-    peek = browse.read_candidates(job.queue, any_message, from_seq=job.seq_number, limit=1)
-    messages = yield from peek.create_steps()
-    # If the job's message is gone, the peek may return a later one.
-    if messages and messages[0].job_id == job_id:
-        return StoredJob(job, messages[0], attempts)
-    # The message is gone. Either the job failed and its message was purged, or, on PostgreSQL, the
-    # job has finished since it was read above. Then `job` is out of date, so read it again.
-    job = yield from job_tracking.get_job(job_id).create_steps()
-    return StoredJob(job, message=None, attempts=attempts)

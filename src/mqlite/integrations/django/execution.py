@@ -178,7 +178,7 @@ class _AttemptRunner:
         # Suppose that the task failed because `wait_signal` timed out. mqlite has saved the timeout
         # in a database record, and replays that record in every later attempt. Mark the record as
         # replaceable, so that a manual retry of the job can wait for the signal again.
-        mqlite_context._mark_records_that_caused(error)
+        mqlite_context._allow_retry_of_waits_that_caused(error)
         # `current_task().step` runs a function and saves its result. If the error says that such a
         # result cannot be saved, every retry would fail in the same way. So fail the task for good.
         rejection = mqlite_context._rejection_for_unstorable_result(error)

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
+from mqlite.receiver.dispatcher.last_deliveries import choose_batch_to_start_first
 from mqlite.receiver.dispatcher.slots import (
     count_idle_handlers,
     count_reservable_slots,
@@ -155,20 +156,8 @@ class InFlight:
         lane.slots_in_use += slots
         lane.group.slots_in_use += slots
 
-    def assign_slots(
-        self,
-        reservation: SlotReservation,
-        batches: Sequence[Batch],
-        *,
-        protect_last_delivery: bool,
-    ) -> None:
-        """Assigns the reserved slots to the received batches, and frees the slots left over.
-
-        A queue delivers each message a limited number of times. A message on its *last delivery*
-        would never run again if a newer message started first and crashed this process. So with
-        `protect_last_delivery`, the lane stops receiving until that message has started. Pass it
-        only if the receive request was restricted to at most one message on its last delivery.
-        """
+    def assign_slots(self, reservation: SlotReservation, batches: Sequence[Batch]) -> None:
+        """Assigns the reserved slots to the received batches, and frees the slots left over."""
         lane = reservation.lane
         with self._lock:
             lane.group.batches.update(dict.fromkeys(batches))
@@ -176,12 +165,8 @@ class InFlight:
             self._add_slots_in_use(lane, -unused_slots)
             lane.queue_seems_empty = not _found_backlog(reservation, batches)
             lane.last_response_had_redelivery = _includes_redelivery(batches)
-
-            if protect_last_delivery and _may_include_last_delivery(lane, batches):
-                # Batches start in order, so waiting for the final one covers them all.
-                lane.batch_to_start_first = batches[-1]
-            else:
-                lane.batch_to_start_first = None
+            # If this returns a batch, the lane receives nothing more until that batch has started.
+            lane.batch_to_start_first = choose_batch_to_start_first(lane, batches)
 
             if not self.strict_order:
                 # Give the other queues a turn. A queue with a higher weight gets its next turn
@@ -341,13 +326,3 @@ def _includes_redelivery(batches: Sequence[Batch]) -> bool:
     """Whether any of the messages has been delivered before."""
     delivery_counts = [claim.message.delivery_count for batch in batches for claim in batch.claims]
     return max(delivery_counts, default=0) > 1
-
-
-def _may_include_last_delivery(lane: QueueLane, batches: Sequence[Batch]) -> bool:
-    """Whether a message that the lane has just received may be on its last delivery. This is a
-    guess, because the number of deliveries that the queue allows is unknown here."""
-    if lane.last_response_had_redelivery:
-        return True
-    # A first delivery is also the last if the queue allows only one. Such a queue would have
-    # returned a single message, because the request asked for at most one last delivery.
-    return len(batches) == 1

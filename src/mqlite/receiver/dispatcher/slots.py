@@ -78,9 +78,8 @@ def count_reservable_slots(lane: QueueLane, capacity: int, idle_handlers: int) -
     """Returns how many of the lane's `capacity` slots the next receive request may fill."""
     if lane.slots_in_use > lane.refill_threshold:
         return 0
-    # `batch_to_start_first` is set if a received message may be on its last allowed delivery.
-    # Receive nothing until that batch has started. Otherwise a newer message could start first and
-    # crash the process, and the waiting message would lose its last chance to run.
+    # A message that may never be delivered again must start before a newer one can crash the
+    # process; see `last_deliveries`.
     batch_to_start_first = lane.batch_to_start_first
     if batch_to_start_first and batch_to_start_first.began_at is None:
         return 0

@@ -8,9 +8,6 @@ one attempt, and usually has just one claim.
 application's `around_job` hooks. The result is one `HandlerResult` for each message. A result is
 either the exception that the handler raised, or an *outcome* such as `Complete`, which says what
 should happen to the message.
-
-A job can also stop partway, to wait for a time, a signal or child jobs. This module then *parks*
-the job: the job's lease ends, and the job waits in the database until it can continue.
 """
 
 from __future__ import annotations
@@ -18,33 +15,21 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from inspect import isawaitable, iscoroutine
 from typing import Any
 
 from mqlite.api.messages import BaseMessage
-from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
-from mqlite.receiver.attempt_reports import attach_attempt_report
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
-from mqlite.receiver.execution.outcome_resolver import (
-    OutcomeResolver,
-)
+from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
+from mqlite.receiver.execution.parking import roll_back_and_park, roll_back_and_park_async
 from mqlite.receiver.execution.payloads import make_call_preparer
-from mqlite.receiver.execution.single_starts import make_claim_durable
+from mqlite.receiver.execution.single_starts import flush_lease_to_disk
 from mqlite.receiver.job_log_attributes import set_current_job
-from mqlite.receiver.outcomes import (
-    RELEASE,
-    Handler,
-    HandlerResult,
-    Outcome,
-    Parked,
-    ParkOutcome,
-    release_with_reason,
-)
+from mqlite.receiver.outcomes import Handler, HandlerResult, Outcome, Parked, ParkOutcome
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import Batch, Claim, QueueLane
-from mqlite.requests.base import RequestGenerator, run_requests, run_requests_async
+from mqlite.requests.base import run_requests, run_requests_async
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
 """A hook that wraps a handler call. It receives the message, or the list for a batch handler."""
@@ -87,11 +72,12 @@ class QueueHandler:
     ) -> list[Claim]:
         """Returns a claim for each received message.
 
-        A handler can call methods on its message, such as `complete`. So each message needs a
-        handle on the database or broker. The message gets `mq` if its handler is a plain function,
-        and `async_mq` if its handler is a coroutine function.
+        Each claim holds the object that the handler will get: a `Delivery`, which is a message with
+        methods such as `complete`. Those methods reach the database or broker through `mq`. An
+        async handler gets an `AsyncDelivery` instead, whose methods use `async_mq`.
 
-        `async_mq` may be None. The attempts of a coroutine function then fail.
+        `async_mq` is None if the worker has no event loop. If a router still selects an async
+        handler, nothing can await that handler, and its attempt fails.
         """
 
         def claims_for(messages: Sequence[BaseMessage], *, handler_is_async: bool) -> list[Claim]:
@@ -122,13 +108,12 @@ class QueueHandler:
         """Calls a handler that is a plain function, and returns a result for each message of the
         batch. If the handler raises an exception, the exception is returned as the result."""
         if batch.at_most_once:
-            # The job must never start twice, but a database crash that undid the lease would
-            # deliver it again. So first wait until the lease is on disk. If that fails, return the
-            # job to its queue without running it.
+            # The job must never start twice. But its lease may not be on disk yet. If the database
+            # crashed now, it would forget the lease, and deliver the running job again.
             message: Any = batch.claims[0].message
-            release_outcome = run_requests(message._runner, make_claim_durable(message))
-            if release_outcome is not None:
-                return [release_outcome]
+            outcome_if_failed = run_requests(message._runner, flush_lease_to_disk(message))
+            if outcome_if_failed is not None:
+                return [outcome_if_failed]  # returns the job to its queue, without running it
         handler, messages = self._begin_attempt(batch)
         # `args` is empty if no message could be decoded. The handler is then not called.
         # `to_results` turns the handler's return value or exception into a result for each message.
@@ -141,12 +126,12 @@ class QueueHandler:
                 try:
                     with self._enter_hooks(batch, messages):
                         returned = handler(*args) if args else None
-                except Parked as parked:
-                    # A hook asks for parking by raising `Parked`. Treat that like a handler's
-                    # request, which is to return a `ParkOutcome`.
+                except Parked as parked:  # a hook cannot return a `ParkOutcome`, so it raises one
                     returned = parked.outcome
-            if type(returned) is ParkOutcome:  # the job has to wait, and will be resumed later
-                returned = _roll_back_and_park(batch.claims[0], messages[0], returned)
+            if type(returned) is ParkOutcome:
+                # The job has stopped partway, for example to wait for a signal. *Park* it: end its
+                # lease, and let it wait in the database until it can continue.
+                returned = roll_back_and_park(batch.claims[0], messages[0], returned)
             return to_results(returned)
         except BaseException as error:
             return to_results(error)
@@ -159,13 +144,13 @@ class QueueHandler:
         if batch.at_most_once:
             message: Any = batch.claims[0].message
             try:
-                release_outcome = await run_requests_async(
-                    message._runner, make_claim_durable(message)
+                outcome_if_failed = await run_requests_async(
+                    message._runner, flush_lease_to_disk(message)
                 )
             except BaseException as error:  # the asyncio task was canceled
                 return [error_to_result(error)]
-            if release_outcome is not None:
-                return [release_outcome]
+            if outcome_if_failed is not None:
+                return [outcome_if_failed]
         handler, messages = self._begin_attempt(batch)
         args, to_results = self._prepare_call(messages)
         try:
@@ -179,7 +164,7 @@ class QueueHandler:
                 except Parked as parked:
                     returned = parked.outcome
             if type(returned) is ParkOutcome:
-                returned = await _roll_back_and_park_async(batch.claims[0], messages[0], returned)
+                returned = await roll_back_and_park_async(batch.claims[0], messages[0], returned)
             return to_results(returned)
         except BaseException as error:
             return to_results(error_to_result(error))
@@ -233,36 +218,3 @@ class QueueHandler:
 def _should_log_attempt(batch: Batch) -> bool:
     route = batch.claims[0].route
     return log.isEnabledFor(logging.INFO) and not (route and route.omit_attempt_logs)
-
-
-def _roll_back_and_park(claim: Claim, message: Any, outcome: ParkOutcome) -> Outcome:
-    """Rolls back the transactions that the job left open, and then parks the job."""
-    for roll_back in outcome.rollbacks:
-        pending = roll_back()
-        if iscoroutine(pending):
-            pending.close()  # it cannot be awaited, because the job's event loop has ended
-    return run_requests(message._runner, _park(claim, outcome))
-
-
-async def _roll_back_and_park_async(claim: Claim, message: Any, outcome: ParkOutcome) -> Outcome:
-    for roll_back in outcome.rollbacks:
-        pending = roll_back()
-        if isawaitable(pending):
-            await pending
-    return await run_requests_async(message._runner, _park(claim, outcome))
-
-
-def _park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
-    """Yields the request that parks a job, for `run_requests` to send. Returns the final outcome of
-    the attempt."""
-    request: Any = attach_attempt_report(outcome.request, claim.batch, claim.message, claim.now())
-    if request.attempt is not None:
-        request.attempt.reason = outcome.reason
-    try:
-        yield request
-    except (Unavailable, OutcomeUnknown, LockLost) as error:
-        # Return the job to its queue. The job will run again, and be parked at the same point.
-        return release_with_reason(f"not parked: {error}", delay=1)
-    # The caller expects an outcome. `RELEASE` normally returns a message to its queue. Here it has
-    # no effect, because parking has already ended the lease.
-    return RELEASE

@@ -26,9 +26,7 @@ from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.execution import stacks
 from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.execution.protocols import AttemptListener
-from mqlite.receiver.execution.task_runner import (
-    HandlerTaskRunner,
-)
+from mqlite.receiver.execution.task_runner import HandlerTaskRunner
 from mqlite.receiver.execution.thread_pool import HandlerThreadPool
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import HandlerResult
@@ -185,10 +183,10 @@ class LocalExecutor:
         """
         if not self.listener.end_attempt(batch):
             return False
-        # In a supervisor's child process, a timeout sets `forced_error`. The call then fails even
+        # In a supervisor's child process, a timeout sets `timeout_error`. The call then fails even
         # if the handler returned.
-        if batch.forced_error is not None:
-            results = [batch.forced_error] * len(batch.claims)
+        if batch.timeout_error is not None:
+            results = [batch.timeout_error] * len(batch.claims)
         outcomes = self.queue_handler_for(batch).resolve_outcomes(batch, results)
         for result in results:
             # Outcomes are `Exception`s too, so only an error such as SystemExit stops the worker.
@@ -213,7 +211,7 @@ class LocalExecutor:
         """Returns the batch whose task the event loop is running right now."""
         return None if self._task_runner is None else self._task_runner.running_batch()
 
-    def timeout_error(self, batch: Batch) -> TimeoutError:
+    def build_timeout_error(self, batch: Batch) -> TimeoutError:
         """Returns a TimeoutError whose traceback shows where the handler is now."""
         if not stacks.can_read_stacks():
             traceback = None
@@ -221,7 +219,7 @@ class LocalExecutor:
             traceback = stacks.traceback_of_thread(batch.thread_id)
         else:
             traceback = self._task_runner.traceback_of(batch)
-        return batch.timeout_error().with_traceback(traceback)
+        return batch.build_timeout_error().with_traceback(traceback)
 
     def time_out(self, batch: Batch) -> None:
         """Fails the batch immediately, without waiting for its handler to end.
@@ -230,7 +228,7 @@ class LocalExecutor:
         toward the limits, and another thread runs the next batch.
         """
         runs_in_thread = isinstance(batch.claims[0].message, Delivery)
-        if not self.finish_attempt(batch, [self.timeout_error(batch)] * len(batch.claims)):
+        if not self.finish_attempt(batch, [self.build_timeout_error(batch)] * len(batch.claims)):
             return  # the attempt has already ended
         self.interrupt(batch)
         with self.lock:

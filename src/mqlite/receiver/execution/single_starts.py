@@ -17,7 +17,7 @@ from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settling import Renew
 
 
-def make_claim_durable(message: Any) -> RequestGenerator[Release | None]:
+def flush_lease_to_disk(message: Any) -> RequestGenerator[Release | None]:
     """Renews the lease, and waits for the disk. Returns None if the job may start. Otherwise
     returns a `Release`, the outcome that puts the message back in its queue."""
     mq = message.mq

@@ -1,0 +1,99 @@
+"""Reads jobs and queues through Django's connection, which also sees its own uncommitted tasks.
+
+An `alias` is a key of Django's DATABASES setting, and `schema` is the PostgreSQL schema of mqlite's
+tables.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple, TypeVar
+
+from mqlite.clock import SystemClock
+from mqlite.engine.activity import timeline
+from mqlite.engine.admin import queues
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.messages.views import browse
+from mqlite.engine.migrations import load_migrations
+from mqlite.engine.names import check_name
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import Operation, OperationSteps, Statement, operation
+from mqlite.errors import InvalidArgument, NotFound, SchemaMismatch
+from mqlite.integrations.django.database import add_migrate_hint_on_error, connection_for_reading
+from mqlite.stores import factory
+from mqlite.stores.store import AsyncJoinedTransaction
+from mqlite.types.activity import JobAttempt
+from mqlite.types.jobs import Job
+from mqlite.types.messages import MessageData
+from mqlite.types.queues import QueueInfo
+
+T = TypeVar("T")
+
+_COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
+"""`mqlite_ledger` has a row for each of mqlite's migrations that has been applied."""
+
+
+class StoredJob(NamedTuple):
+    job: Job
+    message: MessageData | None
+    """The job's message, if that still exists."""
+    attempts: list[JobAttempt]
+    """The history of the job's runs, which is needed only for their errors. To save a query, the
+    list stays empty if the job has no error and has run at most once."""
+
+
+def read_job(alias: str, schema: str, job_id: str) -> StoredJob:
+    """Reads a job. Raises NotFound, also for an invalid id."""
+    try:
+        check_name(job_id, "id")
+    except InvalidArgument as error:
+        raise NotFound(str(error)) from None
+    with add_migrate_hint_on_error(alias, SchemaMismatch):
+        return _run_read(alias, schema, _read_job(job_id))
+
+
+def read_queues(alias: str, schema: str) -> list[QueueInfo]:
+    """Lists the queues without writing. Raises SchemaMismatch if the tables are missing or out of
+    date."""
+    return _run_read(alias, schema, _read_queues())
+
+
+def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
+    """Runs a read operation on Django's connection, and returns the result.
+
+    An operation is a generator function with the decorator `@operation`. It yields SQL statements,
+    and is sent the rows of each statement. One operation calls another with
+    `yield from other(...).create_steps()`.
+    """
+    with connection_for_reading(alias) as connection:
+        django_transaction = factory.join_transaction(connection, SystemClock(), schema)
+        assert not isinstance(django_transaction, AsyncJoinedTransaction)
+        return django_transaction.run(read)
+
+
+@operation(read_only=True)
+def _read_queues() -> OperationSteps[list[QueueInfo]]:
+    [(applied,)] = yield Statement(_COUNT_MIGRATIONS)
+    if applied < len(load_migrations()):
+        raise SchemaMismatch("mqlite's tables are from an earlier version")
+    return (yield from queues.list_queues().create_steps())
+
+
+@operation(read_only=True)
+def _read_job(job_id: str) -> OperationSteps[StoredJob]:
+    job = yield from job_tracking.get_job(job_id).create_steps()
+    may_have_failed = job.attempts > 1 or job.error
+    attempts: list[JobAttempt] = []
+    if may_have_failed:
+        attempts = yield from timeline.attempts(job_id, queue_name="", seq=0).create_steps()
+    if job.state in ("completed", "canceled"):
+        return StoredJob(job, message=None, attempts=attempts)
+    any_message = browse.PeekCriteria()
+    peek = browse.read_candidates(job.queue, any_message, from_seq=job.seq_number, limit=1)
+    messages = yield from peek.create_steps()
+    # If the job's message is gone, the peek may return a later one.
+    if messages and messages[0].job_id == job_id:
+        return StoredJob(job, messages[0], attempts)
+    # The message is gone. Either the job failed and its message was purged, or, on PostgreSQL, the
+    # job has finished since it was read above. Then `job` is out of date, so read it again.
+    job = yield from job_tracking.get_job(job_id).create_steps()
+    return StoredJob(job, message=None, attempts=attempts)

@@ -1,0 +1,42 @@
+"""Keeps a worker's crash from using up the last delivery of a message that has not started.
+
+A queue delivers each message only a limited number of times. Suppose that a message is on its *last
+delivery*, and waits in the worker while another message's handler crashes the process. The waiting
+message then fails for good, without having run. The worker takes two precautions:
+
+1. A receive request accepts only as many last deliveries as can start immediately.
+2. If a handler could crash the receiving process, the worker receives nothing more from the queue
+   until the last delivery has started. A newer message could otherwise start first.
+
+`lane` holds the worker's settings and state for one queue. A `Batch` holds the messages for one
+handler call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from mqlite.receiver.state import Batch, QueueLane
+
+
+def choose_max_last_deliveries(lane: QueueLane, max_messages: int, idle_handlers: int) -> int:
+    """Returns how many of a request's `max_messages` may be on their last delivery."""
+    if lane.settings.batch:
+        # The handler takes a list. All the messages go to one call, for which a handler is idle.
+        return max_messages
+    if lane.group.executor.runs_in_dispatcher_process:
+        # At most one: the first handler could crash this process before the second starts.
+        return min(idle_handlers, 1)
+    return idle_handlers  # the handlers run in child processes
+
+
+def choose_batch_to_start_first(lane: QueueLane, received: Sequence[Batch]) -> Batch | None:
+    """Returns the batch that must start before the lane receives again, or None."""
+    if lane.settings.batch or not lane.group.executor.runs_in_dispatcher_process:
+        return None
+    # The queue's limit on deliveries is unknown here. So any redelivery may be the last.
+    if lane.last_response_had_redelivery:
+        return received[-1]  # batches start in order, so the final one covers them all
+    # A first delivery is the last only if the limit is 1. Every message is then a last delivery,
+    # and the request accepted at most one of those. So several messages rule that limit out.
+    return received[0] if len(received) == 1 else None

@@ -1,0 +1,66 @@
+"""Builds the frame with which a worker's child process reports the end of a handler call.
+
+A *frame* is a struct that the child sends to its parent process, the supervisor. The `batch` holds
+the queue messages of the call, each as a `Claim`. Each message has an outcome, such as `Complete`.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence, Sized
+
+from mqlite.receiver.outcomes import Complete, Outcome
+from mqlite.receiver.state import Claim, ClaimState
+from mqlite.supervisor import protocol
+from mqlite.supervisor.child_executor import ChildBatch
+from mqlite.supervisor.encoding import encode_outcome
+
+
+def build_outcome_frame(
+    batch: ChildBatch, outcomes: Sequence[tuple[Claim, Outcome]], other_batches: Sized
+) -> protocol.ToSupervisor:
+    """Returns the compact `MessageCompleted` if possible, and otherwise the full `AttemptEnded`.
+
+    Without outcomes, the handler was not called, and the frame is `Skipped`. `other_batches` are
+    the batches that the child has yet to report.
+    """
+    if not outcomes:
+        return protocol.Skipped(batch.slot_index)
+    claim, outcome = outcomes[0]
+    needs_full_report = (
+        batch.lane.settings.batch  # the handler takes a list of messages
+        or claim.reply
+        or batch.timeout_error is not None
+        or claim.canceled
+    )
+    # `HELD` means that the message is still leased, and the handler has not completed it itself.
+    is_plain_success = isinstance(outcome, Complete) and claim.state is ClaimState.HELD
+    if is_plain_success and not needs_full_report:
+        return protocol.MessageCompleted(batch.slot_index, batch.ended_at, _result_bytes(claim))
+    results = [_to_message_outcome(claim, outcome) for claim, outcome in outcomes]
+    return protocol.AttemptEnded(
+        batch.slot_index, batch.ended_at, results, _has_left_threads_running(batch, other_batches)
+    )
+
+
+def _has_left_threads_running(batch: ChildBatch, other_batches: Sized) -> bool:
+    """Whether the batch's handler, which has ended, still has work running in other threads."""
+    # If this child has other batches, their handlers could have started any new threads.
+    was_only_batch = not other_batches
+    has_new_threads = was_only_batch and threading.active_count() > batch.thread_count_at_start
+    return bool(batch.pending_thread_calls or has_new_threads)
+
+
+def _to_message_outcome(claim: Claim, outcome: Outcome) -> protocol.MessageOutcome:
+    _, lock_token = claim.lease
+    return protocol.MessageOutcome(
+        lock_token,
+        encode_outcome(outcome),
+        _result_bytes(claim),
+        claim.reply,
+        claim.exception_details,
+    )
+
+
+def _result_bytes(claim: Claim) -> bytes | None:
+    return None if claim.result is None else bytes(claim.result)

@@ -1,0 +1,84 @@
+"""Advances a test's clock over the delays that keep a job from finishing."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from typing import Final
+
+from mqlite.clock import ManualClock
+from mqlite.embedded import Embedded
+from mqlite.requests.resumable import ListSteps
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, JobState
+
+_RATE_LIMIT_STEP_MS: Final = 1000
+"""How far to advance the clock when a job is delayed but has no known due time. A job that waits
+for a rate limit is an example."""
+_WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
+"""The states in which a job cannot run yet.
+
+- "scheduled": the job waits for its due time.
+- "limited": the job waits because of a concurrency or rate limit.
+- "blocked": the job waits for other jobs or for a signal.
+"""
+
+
+def skip_next_delay(mq: Embedded, job_id: str, deadline: int) -> bool:
+    """Advances the clock to the next time at which the job can make progress. Returns False if
+    the job has finished, or if there is no such time before the deadline."""
+    clock = mq.clock
+    if mq.get_job(job_id).finished or not isinstance(clock, ManualClock):
+        return False
+    now = clock.now()
+    due_times = [
+        job.due_at_ms or now + _RATE_LIMIT_STEP_MS for job in _find_delayed_jobs(mq, job_id)
+    ]
+    if not due_times or min(due_times) > deadline:
+        return False
+    clock.set(max(min(due_times), now))
+    mq.maintain()  # makes the jobs that are now due ready to run
+    return True
+
+
+def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
+    """Yields the scheduled and limited jobs that the job `job_id` might be waiting for. Advancing
+    the clock may let these jobs run.
+
+    The search covers the job's workflow. A job can also start child jobs and wait for them, so the
+    search covers the workflows of such children too.
+    """
+    seen_ids = set()
+    pending_ids = [job_id]
+    while pending_ids:
+        current_id = pending_ids.pop()
+        if current_id in seen_ids:
+            continue
+        for state in _WAITING_STATES:
+            for job in _list_workflow_jobs(mq, current_id, state):
+                seen_ids.add(job.id)
+                if state == "blocked":
+                    pending_ids += _awaited_child_ids(mq, job)
+                else:
+                    yield job
+
+
+def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
+    """Yields the jobs of a workflow that are in `state`. The workflow consists of the job `job_id`
+    and all jobs that are connected to it by dependencies."""
+    before_seq = 0
+    while page := mq.list_jobs(
+        workflow=job_id, state=state, before_seq=before_seq, limit=MAX_JOBS_PER_PAGE
+    ):
+        yield from page
+        before_seq = page[-1].seq_number
+
+
+def _awaited_child_ids(mq: Embedded, blocked_job: Job) -> list[str]:
+    """Returns the ids of the unfinished child jobs for which this job waits."""
+    if blocked_job.waiting_for:  # the job waits for its dependencies, not for children
+        return []
+    # A job's children are stored under the name of the step (the `gather` call) that started them.
+    waiting_step = mq.do(ListSteps(id=blocked_job.id, limit=1)).waiting
+    if not waiting_step:
+        return []
+    children = mq.list_children(blocked_job, waiting_step.name)
+    return [child.id for child in children if not child.finished]
