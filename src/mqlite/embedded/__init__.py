@@ -1,6 +1,6 @@
 """The in-process queue: the engine on a store, without a server."""
 
-from mqlite.embedded.handles import AsyncEmbedded, Embedded, open_async, open_sync as open
+from mqlite.embedded.handles import AsyncEmbedded, Embedded, open_async, open_queue as open
 from mqlite.embedded.joined import AsyncJoined, AsyncOutbox, Joined, Outbox, outbox
 from mqlite.embedded.transaction import AsyncTransaction, Transaction
 from mqlite.stores.factory import configure

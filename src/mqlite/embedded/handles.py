@@ -330,7 +330,7 @@ def _monotonic_deadline(locked_until_ms: int, monotonic_offset_ms: int) -> float
 
 
 # Exported as `mqlite.open`.
-def open_sync(
+def open_queue(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> Embedded:
     """Open a database of queues in this process.
