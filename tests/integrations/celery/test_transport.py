@@ -311,3 +311,16 @@ def test_a_late_state_never_replaces_a_success(make_site, monkeypatch, state, af
     slow.store_result("id", KeyError("late"), state)
     result = app.AsyncResult("id")
     assert (result.state, result.result) == ("SUCCESS", 2)
+
+
+def test_a_queue_with_a_countdown_task_is_not_deleted_as_empty(make_site):
+    site = make_site()
+    site.task("add").apply_async((1, 2), countdown=3600)
+    with site.app.connection() as connection:
+        queue = Queue("celery").bind(connection)
+        queue.delete(if_empty=True)
+        assert site.mq.stats("celery").scheduled == 1
+        queue.purge()
+        queue.delete(if_empty=True)
+    with pytest.raises(mqlite.NotFound):
+        site.mq.stats("celery")

@@ -29,6 +29,7 @@ from mqlite.integrations.celery.database import logger
 from mqlite.integrations.celery.declarations import QueueDeclaration
 from mqlite.integrations.celery.queues import QueueAdmin
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
+from mqlite.types.queues import QueueStats
 from mqlite.wire.celery import ExchangeBinding
 
 _channel_ids: Final = count(1)
@@ -109,7 +110,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     ) -> Any:
         queue = queue or f"amq.gen-{uuid4()}"
         if passive:  # only checks that the queue exists
-            ready_count = self._count_ready_messages(queue)
+            ready_count = self._read_stats(queue).active
             return queue_declare_ok_t(queue, message_count=ready_count, consumer_count=0)
         name_in_database = queue
         if auto_delete and queue.endswith(".pidbox"):
@@ -156,9 +157,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             queue, self._transport.options.lease_ms, arguments={}
         )
 
-    def _count_ready_messages(self, queue: str) -> int:
+    def _read_stats(self, queue: str) -> QueueStats:
         try:
-            return self._transport.database.mq.stats(self._declaration_of(queue).name).active
+            return self._transport.database.mq.stats(self._declaration_of(queue).name)
         except NotFound:
             text = f"NOT_FOUND - no queue {queue!r}"
             # (50, 10) is AMQP's code for the method queue.declare.
@@ -194,7 +195,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         return self._admin.purge(self._declaration_of(queue).name)
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
-        if if_empty and self._count_ready_messages(queue):
+        # Count every message, also those that are running or wait for a countdown.
+        if if_empty and self._read_stats(queue).total:
             return
         self._admin.delete(self._declaration_of(queue).name)
         self._transport.declarations.pop(queue, None)
