@@ -350,3 +350,20 @@ def test_a_new_child_of_a_worker_leaves_running_jobs_alone(process: Open, server
                 (tmp_path / name).touch()
             worker.terminate()
     assert [(job.state, job.attempts) for job in process().list_jobs()] == [("completed", 1)] * 2
+
+
+@pytest.mark.parametrize("meta_columns", ["key, value", "name, content"])
+def test_an_application_may_use_the_table_names_of_the_go_program(
+    server: HranaServer, process: Open, meta_columns: str
+):
+    for table in ("queues (x)", "messages (x)", "subscriptions (x)", f"meta ({meta_columns})"):
+        libsql.rows(server.url, f"CREATE TABLE {table}")
+    assert process().list_queues() == []
+
+
+def test_a_database_of_the_go_program_is_refused(server: HranaServer, process: Open):
+    for table in ("queues (x)", "messages (x)", "subscriptions (x)", "meta (key, value)"):
+        libsql.rows(server.url, f"CREATE TABLE {table}")
+    libsql.rows(server.url, "INSERT INTO meta VALUES ('schema_version', '5')")
+    with pytest.raises(mqlite.SchemaMismatch, match="belongs to the Go program"):
+        process()

@@ -26,10 +26,11 @@ from mqlite.stores.libsql.clock import SERVER_TIME_MS_SQL
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.stores.sqlite.file import migration_ledger
-from mqlite.stores.sqlite.file.preflight import GO_TABLES
+from mqlite.stores.sqlite.file.preflight import GO_TABLES, SELECT_GO_SCHEMA_VERSION
 from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 _SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
+_SELECT_META_COLUMNS: Final = Query("SELECT name FROM pragma_table_info('meta')")
 _WORKERS_MIGRATION: Final = 11
 """The migration that created the table of workers."""
 _SHARING_MIGRATION: Final = 13
@@ -122,9 +123,20 @@ def read_applied_migrations(
             [Query(migration_ledger.SELECT_APPLIED)], deadline, close_stream=True
         )
         return result.rows()
-    if tables >= GO_TABLES:
+    if tables >= GO_TABLES and _has_go_schema_version(server, deadline):
         raise SchemaMismatch(f"{location} belongs to the Go program mqlite: give another database")
     return []
+
+
+def _has_go_schema_version(server: HranaClient, deadline: float) -> bool:
+    """Whether the table `meta` records a schema version as the Go program does. If not, the tables
+    are an application's that happen to have the same names."""
+    [columns] = Stream(server).execute([_SELECT_META_COLUMNS], deadline, close_stream=True)
+    if not {"key", "value"} <= {name for (name,) in columns.rows()}:
+        return False
+    select_version = Query(SELECT_GO_SCHEMA_VERSION)
+    [versions] = Stream(server).execute([select_version], deadline, close_stream=True)
+    return bool(versions.rows())
 
 
 def read_recent_heartbeats(server: HranaClient, applied_count: int, deadline: float) -> set[Row]:

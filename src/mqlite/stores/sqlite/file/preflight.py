@@ -33,7 +33,7 @@ _BLOCKQUEUE_TABLES: Final = frozenset(
 """The tables that identify a file of BlockQueue, another message queue written in Go."""
 
 _SELECT_TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
-_SELECT_GO_SCHEMA_VERSION: Final = "SELECT value FROM meta WHERE key = 'schema_version'"
+SELECT_GO_SCHEMA_VERSION: Final = "SELECT value FROM meta WHERE key = 'schema_version'"
 _SELECT_SCHEMA_VERSION: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_version'"
 
 
@@ -134,7 +134,7 @@ def _check_tables(connection: sqlite3.Connection, path: Path, allow_unfinished_c
 def _refuse_go_database(connection: sqlite3.Connection, path: Path) -> None:
     """Raises GoDatabaseError if the file records a schema version as the Go program does. Without
     one, the tables are an application's that happen to have the same names."""
-    rows = _rows_or_empty(connection, _SELECT_GO_SCHEMA_VERSION)
+    rows = _rows_or_empty(connection, SELECT_GO_SCHEMA_VERSION)
     if rows:
         raise GoDatabaseError(path, rows[0][0])
 
