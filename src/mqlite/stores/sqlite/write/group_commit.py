@@ -158,6 +158,11 @@ class GroupCommitter(Committer):
                 return
             taken.append(ticket)
             bytes_left -= ticket.size_bytes
+            if ticket.size_bytes and self._reserve.needs_measurement_for(ticket.size_bytes):
+                # This send may not fit on the disk. To find out, mqlite must run a checkpoint and
+                # then measure the free space. A checkpoint cannot run inside a transaction, so give
+                # up the group. `run_group` then retries each ticket alone.
+                raise TransactionLost
             self._run_ticket(ticket, self.run_in_open_transaction)
             if monotonic() >= stop_at:
                 return
@@ -169,12 +174,6 @@ class GroupCommitter(Committer):
         of disk space. `run_group` then rolls back, and retries each ticket alone.
         """
         is_send = ticket.size_bytes != 0
-        # A ticket that runs alone has no transaction yet, because `run` opens it.
-        is_in_group = self._attempt_in_progress  # whether a transaction is open
-        if is_in_group and is_send and self._reserve.needs_measurement_for(ticket.size_bytes):
-            # The send may not fit on the disk. To find out, mqlite must run a checkpoint and then
-            # measure the free space. A checkpoint cannot run inside the group's transaction.
-            raise TransactionLost
         if ticket.deadline <= monotonic() and not _is_cleanup_work(ticket):
             ticket.error = Unavailable(
                 "the operation timed out before it started", reason="overloaded"
