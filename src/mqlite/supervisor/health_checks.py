@@ -90,9 +90,6 @@ class ChildHealthChecker:
                 # The batch's `lane` holds the state and settings of its queue.
                 assignment.grace_deadline_ms = now + batch.lane.settings.grace_ms
 
-        # Otherwise `retire` could not take an assignment back, for example because its handler has
-        # just started. A later check then decides.
-
     def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:
         """Retires a child that uses too much memory. If its running jobs would exceed the limit
         even in a new child, this also schedules a kill."""

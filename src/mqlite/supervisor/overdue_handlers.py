@@ -67,6 +67,8 @@ class OverdueHandlerChecker:
             self._schedule_delayed_kill(child, other_running, reason, now)
         elif len(child.assignments) == len(overdue):  # all its work is overdue
             child.schedule_kill(now, reason)
+        # Otherwise `retire` could not take an assignment back, for example because its handler has
+        # just started. A later check then decides.
 
     def _schedule_delayed_kill(
         self, child: ChildHandle, other_running: list[Assignment], reason: str, now: int

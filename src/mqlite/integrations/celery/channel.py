@@ -195,7 +195,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
         return self._admin.purge(self._declaration_of(queue).name)
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
-        # Count every message, also those that are running or wait for a countdown.
+        # `total` includes running tasks, tasks that wait for a countdown, and dead letters.
         if if_empty and self._read_stats(queue).total:
             return
         self._admin.delete(self._declaration_of(queue).name)

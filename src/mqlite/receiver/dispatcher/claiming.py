@@ -74,7 +74,7 @@ class Claimer:
         return self._pending is not None
 
     def stop(self) -> None:
-        """Stops receiving, and interrupts any request to a broker. Returns immediately."""
+        """Stops receiving, and interrupts a receive request to a broker. Returns immediately."""
         if self._sender.stopped:
             return
         self._sender.stopped = True
