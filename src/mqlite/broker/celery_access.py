@@ -124,7 +124,8 @@ def _producer_may_store(kinds: set[_DataKind], data: bytes) -> bool:
 
     Anything may go under a key that is known to hold a group or routing data. Otherwise the data
     itself must show that it is harmless: a chord's size is a number, and a group has a fixed form.
-    For example, a hashed key may belong to a task's result, which other data could forge.
+    Arbitrary data is refused, because the key might belong to a task's result, which the producer
+    could then forge.
     """
     if kinds in ({"group"}, {"routing"}):
         return True
@@ -185,7 +186,8 @@ def _require_revoke_command(queue: str, message: OutMessage) -> None:
 
 
 def is_producer_write_to_shared_key(request: SetValue, permissions: GrantedPermissions) -> bool:
-    """Whether a client without `manage` is writing routing data, or writing to an ambiguous key.
+    """Whether a client without `manage` is writing to a key that workers may write too: a key for
+    routing data, or one whose kind of data is ambiguous.
 
     Such a write could overwrite a worker's data. It must go through `set_for_producer`, which
     checks the stored value first.

@@ -176,7 +176,7 @@ class _ResultDraft:
         """Applies the measures that keep every item of the main list, until the result fits."""
         if self.tool_name == "list_queues" and not _fits(self.result):
             self._drop_default_settings(main_list)
-        # In the snapshot of `observe`, "messages" is a list of counters, and not the main list.
+        # In a whole snapshot of `observe`, "messages" holds counters, and is not the main list.
         if is_whole_snapshot and self.result.get("messages") and not _fits(self.result):
             self._drop_message_counters()
         if not _fits(self.result):

@@ -51,7 +51,8 @@ class MessageEventCounter:
         `snapshot` fills in their names later."""
         self._names_at_last_snapshot: Mapping[int, str] = {}
         """The names of all queues that were live at the last `snapshot`, even those without events.
-        `_deleted` forgets its oldest names to save memory, but must not forget these."""
+        `_deleted` forgets its oldest names to save memory, but must not forget these: a live queue
+        may have reused the name of a deleted one."""
         self._deleted = DeletedQueueCounts()
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
@@ -107,8 +108,8 @@ class MessageEventCounter:
     def _save_missing_names(self, live_names: Mapping[int, str]) -> None:
         """Saves the names of the queues in `_unnamed_ids`. The caller holds the lock.
 
-        The next snapshot may come from a slower thread, whose `live_names` is older and lacks a new
-        queue. Without the saved name, that queue's counts would vanish from the metrics again.
+        A thread reads `live_names` before it takes the lock, so a slow thread can bring an old list
+        that lacks a new queue. Without the saved name, that queue would vanish from the metrics.
         """
         newly_named = self._unnamed_ids & live_names.keys()
         self._names_by_id |= {queue_id: live_names[queue_id] for queue_id in newly_named}

@@ -43,7 +43,7 @@ class SaveCheckpoint(Request[bool]):
     - "wait": the fact that a wait for a signal has timed out.
     - "gather": the fact that a child job did not complete.
     - "signal": a signal that the job has already received. A worker saves this kind only to change
-      `fatal`, so the signal keeps its stored value.
+      the field `fatal`, described below. The signal keeps its stored value.
     """
     name: str = ""
     value: Any = None

@@ -40,8 +40,8 @@ class CrashAnalysis(NamedTuple):
     canceled: list[Batch]
     """The jobs that were canceled or whose leases have expired."""
     interrupted: list[BatchWithError]
-    """All other jobs. They are not blamed, and can normally run again. The error is used only for a
-    job that must not be started twice, and that therefore fails."""
+    """All other jobs. They are not blamed, and can normally run again. The exception is a job that
+    allows only one attempt: it must not start twice, so it fails with the given error."""
     suspects_a_job: bool
     """Whether the child ended in a way that a job can cause. This is true after a crash, for
     example, and normally false after a kill for a shutdown."""
@@ -60,7 +60,8 @@ def analyze_crash(child: ChildHandle, exit_code: int, now: int) -> CrashAnalysis
         if assignment.deferred_report is None
     ]
     how_it_ended = f"was killed: {child.kill_reason}" if child.killed else describe_exit(exit_code)
-    # If job A blocks job B, then B can time out and fail to stop through no fault of its own.
+    # The supervisor kills a child if a job has timed out and does not stop. That job is not at
+    # fault if another job was blocking it.
     blocked_by_event_loop = _find_blocked_by_event_loop(child, running)
     blocked_by_gil = _find_blocked_by_gil(running, now)
     any_job_was_blocked = bool(blocked_by_event_loop or blocked_by_gil)

@@ -10,7 +10,7 @@ Each public function here returns an operation that has a `MergeSpec`. The store
 2. It passes their `item` values to `build_operation`, which returns the merged operation.
 3. It runs the merged operation, which returns a list with one result for each original caller.
 
-An operation can run another operation in its own transaction, with `yield from op.create_steps()`.
+`yield from op.create_steps()` runs the operation `op` as part of the current transaction.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from mqlite.types.messages import Lease
 
 
 def mergeable_complete(queue_name: str, seq: int, token: str) -> Operation[None]:
-    """Like `settle.complete`, but can be merged. If it is not merged, it still runs as a batch
-    with a single message, because that usually needs fewer round trips than `settle.complete`."""
+    """Like `settle.complete`, but can be merged. Even when it runs alone, it uses the code of
+    `settle_batch`, because that usually needs fewer round trips than `settle.complete`."""
     lease = (seq, token)
     unmerged = _complete_one(queue_name, lease)
     unmerged.name = "complete"

@@ -162,8 +162,9 @@ def _complete_chunk(
         remaining_count -= fast_path_count
         if remaining_count <= 0:
             return [], set()
-        # The completed simple messages stay in the list, because their DELETE returns only a count.
-        # That is harmless: the general path will not find them, and they already have receipts.
+        # Remove the completed jobs. The completed simple messages stay in the list, because their
+        # DELETE returns only a count. The general path will not find them, and their receipts keep
+        # `_find_lost_leases` from reporting them as lost.
         leases = [lease for lease in leases if lease not in completed_jobs]
 
     completed = yield from _complete_by_general_path(queue, leases, job_return_values, reports, now)

@@ -93,13 +93,14 @@ def mqlite_location_of(alias: str, schema: str) -> str:
 
 @contextmanager
 def ensure_transaction(alias: str) -> Generator[Any]:
-    """Yields the connection, in its open transaction or else in a new one for the block."""
+    """Yields the connection. If it has no open transaction, the `with` block runs in a new one."""
     connection = _supported_connection(alias)
     connection.validate_no_broken_transaction()
     is_in_transaction = not connection.get_autocommit()
     # Two aliases can name the same SQLite file, which has only one write lock. With mqlite, an
-    # `atomic` block may take that lock just to read. If this thread has only read in a block on the
-    # other alias, take the lock away from that block, or the thread would wait for itself.
+    # `atomic` block may take that lock just to read. This thread may have such a block open on the
+    # other alias. If that block has written nothing, release its lock, or the thread would wait for
+    # itself.
     django_setup.release_locks_of_other_aliases(connection)
     if is_in_transaction:
         yield connection

@@ -248,8 +248,9 @@ def _cancel_dependents(
         ended_ids += error_by_predecessor_id.keys()
         levels_canceled += 1
         if error_by_predecessor_id and levels_canceled == _MAX_LEVELS_CANCELED_SINGLY:
-            # One round for each level would be slow for a long chain. So add all deeper dependents
-            # to the predecessors. The next round then finds and cancels every remaining level.
+            # One round for each level would be slow for a long chain. So treat all deeper dependents
+            # as if they had already ended. Each remaining job is then a direct dependent of a job
+            # in this mapping, and the next round cancels them all.
             error_by_predecessor_id = yield from job_dependents.extend_to_all_dependents(
                 error_by_predecessor_id
             )

@@ -4,13 +4,14 @@ A running job can *park* (pause) to wait for one of three things: a time, a sign
 application, or the end of the child jobs that it has enqueued. A parked job is stored like this:
 
 - The wait is a row of `mqlite_checkpoints`, and the job's column `parked_in` has that row's id. The
-  table's other rows (*checkpoints*) hold the job's saved progress, and the signals sent to it.
+  table's other rows hold the job's saved progress, and the signals sent to it.
 - If the wait has a deadline, the job's message is scheduled for that time. Otherwise the job's
   `phase` is "blocked". (A new phase for parked jobs would be unknown to mqlite 0.2.)
-- A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). That table
-  also links a job to the jobs that must end before it starts. The column `place` numbers a job's
-  links, and is negative only for the links to children. Such a link keeps the child from being
-  deleted while its parent can still run.
+- A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). The link
+  keeps the child from being deleted while its parent can still run.
+
+`mqlite_dependencies` also holds other links, which this module ignores. Only a link to a child has
+a negative position in the column `place`, so `place < 0` in the SQL means "is a link to a child".
 
 A job and its message have the same sequence number, `seq`. To resume or cancel a job, a transaction
 must lock the message. If it cannot, it records a *follow-up*: a row that asks background
@@ -60,7 +61,7 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
     WHEN 'gather' THEN (
         SELECT child.seq FROM {_CHILDREN_OF_WAIT} AND child.{_IS_UNFINISHED} ORDER BY link.place DESC LIMIT 1) IS NULL
     ELSE 1 = 0 END"""
-"""The SQL condition that the wait in the checkpoint row `c` is over. That depends on its `kind`:
+"""The SQL condition that the wait `c` is over. That depends on its `kind`:
 
 - 'wait' waits for a signal. It is over once the job has a signal of the same name.
 - 'gather' waits for children. It is over once all children have finished. The query looks for an
@@ -70,8 +71,8 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
 HAS_CHECKPOINTS_SQL: Final = """(
     SELECT c.id FROM mqlite_checkpoints AS c
      WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL"""
-"""The SQL condition that a message's job has stored a checkpoint, which proves that the job has
-started. Signals do not count, because they come from outside the job."""
+"""The SQL condition that a message's job has stored a *checkpoint*: saved progress or a wait. That
+proves that the job has started. A signal does not, because it comes from outside the job."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
     f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND {_IS_UNFINISHED}"
@@ -99,7 +100,8 @@ The query checks for one of these instead:
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
 )
-"""Makes messages due and "deferred" (hidden from workers), as `job_phases.unblock_jobs` expects.
+"""The first step of resuming: gives messages the state "deferred", which a blocked job's message
+has, and makes them due. `job_phases.unblock_jobs` can then treat the jobs like any blocked job.
 Parameters: the current time and the sequence numbers.
 
 Messages are delivered in the order of their `sort_at` time, which may still be the wait's deadline.
@@ -161,7 +163,8 @@ def select_parent_ids(child_ids: Collection[str]) -> OperationSteps[set[str]]:
 def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     """Returns the sequence numbers of the given jobs that are parked in a wait that is over.
 
-    It locks and defers their messages. The caller must then unblock the jobs.
+    It locks and defers their messages. The caller must then unblock the jobs. While it holds the
+    locks, it also clears the time to live of the given jobs that have started.
     """
     if not job_ids:
         return []
@@ -189,8 +192,8 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
 def _clear_ttl_of_started_jobs(messages: list[_LockedJobMessage]) -> OperationSteps[None]:
     """Clears the time to live of each job that has a checkpoint.
 
-    Saving a checkpoint normally does that. But an application's transaction must not lock the
-    message, so it records a follow-up instead, which gets here through `prepare_to_resume`.
+    Saving a checkpoint normally does that. But a job can save a checkpoint in the application's
+    transaction, which must not lock the message. That save records a follow-up, which gets here.
     """
     if seqs_with_ttl := [message.ref.seq for message in messages if message.expires_at]:
         yield ExecuteMany(CLEAR_TTL, [(json.dumps(seqs_with_ttl),)])

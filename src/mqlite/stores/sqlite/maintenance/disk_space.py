@@ -74,7 +74,8 @@ class DiskSpaceManager:
             with suppress(Unavailable):
                 if self._checkpointer.checkpoint_holding_connection():
                     should_retry = not for_send
-                    # Restore the reserve immediately, before another program takes the space.
+                    # After the checkpoint, the retry can reuse the WAL's space. So restore the
+                    # reserve immediately, before another program takes the freed space.
                     self._reserve.restore()
         self._reserve.update_send_budget(self._checkpointer.pending_growth_bytes())
         self._reserve.keep_space_for_checkpoint()
@@ -84,7 +85,7 @@ class DiskSpaceManager:
         """Takes the pending growth into account in the send budget, so that sends leave enough
         space for the next checkpoint.
 
-        That is unnecessary for a small WAL, whose checkpoint can borrow the space from the reserve.
+        That is unnecessary for a small WAL, because releasing the reserve would free enough space.
         """
         if self._checkpointer.wal_bytes() > self._reserve.borrowable_bytes:
             self._reserve.update_send_budget(self._checkpointer.pending_growth_bytes())
@@ -146,7 +147,7 @@ class DiskSpaceManager:
         if self._file_monitor.problem:  # the database was moved, deleted or overwritten
             return
         missing_bytes = self._reserve.missing_bytes_for_sends()
-        # Count the WAL's space only if the code below would truncate the WAL.
+        # The WAL is truncated only if the disk has no room for the whole reserve.
         wal_bytes = 0 if self._reserve.fits_on_disk else self._checkpointer.wal_bytes()
         try:
             can_free_enough = 0 < missing_bytes <= self._free_pages.size_bytes() + wal_bytes
