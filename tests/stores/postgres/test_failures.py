@@ -168,6 +168,11 @@ def administrator() -> Iterator[psycopg.Connection[Any]]:
         yield connection
 
 
+def new_session_is_read_only() -> bool:
+    with psycopg.connect(postgres.server()) as connection:
+        return connection.execute("SHOW default_transaction_read_only").fetchone() == ("on",)
+
+
 def test_a_server_that_takes_no_writes_for_a_moment_is_waited_for() -> None:
     """As while another one takes over."""
     with mqlite.open(postgres.fresh_schema()) as mq, administrator() as control:
@@ -175,6 +180,9 @@ def test_a_server_that_takes_no_writes_for_a_moment_is_waited_for() -> None:
         control.execute("ALTER SYSTEM SET default_transaction_read_only = on")
         control.execute("SELECT pg_reload_conf()")
         try:
+            # A reload is asynchronous. Once a new session has the setting, the server has also
+            # signaled the existing sessions.
+            eventually(new_session_is_read_only)
             with pytest.raises(Unavailable) as refused:
                 mq.send("q", "x")
             assert refused.value.reason == "read_only"
