@@ -199,6 +199,21 @@ def test_a_bare_connection_need_not_commit(mqlite_app, note):
         assert numbers(note) == [2]
 
 
+@pytest.mark.parametrize("run_jobs", [False, True])
+def test_a_rollback_deletes_only_its_own_jobs_of_a_workflow(mqlite_app, note, run_jobs):
+    with testing.open_app(mqlite_app) as opened:
+        first = note.enqueue(1)
+        sibling = note.using(after=first.id).enqueue(2)
+        with rolled_back("memory") as connection:
+            third = note.using(on=connection, after=first.id).enqueue(3)
+            note.using(on=connection, after=third.id, delay="1h").enqueue(4)
+            assert numbers(note) == [1, 2, 3, 4]
+            if run_jobs:
+                testing.work(mqlite_app)
+        assert [job.id for job in opened.list_jobs()] == [sibling.id, first.id]
+        assert opened.examine() == []
+
+
 def test_an_async_session_in_memory(mqlite_app, note, ran):
     async def main():
         engine = create_async_engine("sqlite+aiosqlite://")

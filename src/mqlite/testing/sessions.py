@@ -24,6 +24,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from mqlite.embedded import Embedded
+from mqlite.engine.activity.bulk_changes import delete_job
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.requests.base import Request, run_requests
 from mqlite.stores.transactions.orm import class_packages_of
@@ -242,7 +243,8 @@ class HeldJobs:
         return self._ids_by_fixture_connection[fixture_connection]
 
     def _delete_jobs(self, ids: list[str]) -> None:
-        """Deletes these jobs and all jobs linked to them by dependencies. Empties `ids`."""
+        """Deletes these jobs, and empties `ids`."""
+        # The newest job goes first, because a job is kept while a dependent needs its result.
         while ids:
             with suppress(NotFound):
-                self._mq.delete_matching(workflow=ids.pop(), jobs_only=True)
+                self._mq.core.store.run(delete_job(self._mq.get_job(ids.pop())))

@@ -16,14 +16,16 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.catalog import Queue
+from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs import job_retry
 from mqlite.engine.messages import dependents, redriving
 from mqlite.engine.state import delayed, message_refs, removal
 from mqlite.engine.state.jobs import job_retention
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import GetQueueById, OperationSteps, Statement
+from mqlite.engine.steps import GetQueueById, OperationSteps, Statement, operation
+from mqlite.types.jobs import Job
+from mqlite.types.messages import MESSAGE_STATES
 
 _CANCEL_REASON: Final = "canceled by a bulk action"
 
@@ -64,6 +66,14 @@ def apply_to_messages(
         return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))
     yield from _cancel_or_delete(queue, dead_letters, unfinished, delete=action == "delete")
     return len(dead_letters) + len(unfinished), no_dependents
+
+
+@operation()
+def delete_job(job: Job) -> OperationSteps[None]:
+    """Applies the action "delete" to one job, whether or not it still has a message."""
+    if queue := (yield from resolve_queue(job.queue)):
+        yield from apply_to_messages("delete", queue.id, MESSAGE_STATES, [job.seq_number])
+    yield from job_retention.delete_finished([job.id])
 
 
 def _retry(
