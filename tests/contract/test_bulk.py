@@ -182,6 +182,48 @@ def test_an_action_applies_to_the_messages_that_a_search_finds(mq: MQ):
     assert mq.get_job(other).state == "queued"
 
 
+def test_a_large_workflow_does_not_select_other_jobs(mq: MQ):
+    mq.create_queue("q")
+    mq.create_queue("other")
+    first = mq.enqueue("q", id="first")
+    mq.enqueue_batch([mqlite.job("q", after=first) for _ in range(600)])
+    unrelated = mq.enqueue("other")
+    mq.receive("other")[0].complete()
+    assert mq.delete_matching(workflow=first, state="completed") == 0
+    assert mq.get_job(unrelated).state == "completed"
+    assert mq.list_jobs("other", workflow=first) == []
+    assert mq.list_jobs(workflow=first, state="completed") == []
+
+
+@pytest.mark.parametrize("state", ["queued", "running"])
+def test_a_listing_of_a_workflow_by_state_has_no_other_jobs(mq: MQ, state: str):
+    mq.create_queue("q")
+    first = mq.enqueue("q", id="first")
+    mq.enqueue("q", after=first)
+    mq.enqueue("q", id="unrelated")
+    if state == "running":
+        mq.receive("q", max_messages=2)
+    assert [job.id for job in mq.list_jobs(workflow=first, state=state)] == ["first"]
+    assert mq.list_jobs(workflow="unknown", state=state) == []
+
+
+@pytest.mark.parametrize("completed", [False, True])
+@pytest.mark.parametrize("named", ["1", "5"])
+def test_deleting_a_workflow_continues_after_the_job_that_names_it(
+    mq: MQ, small_steps, completed: bool, named: str
+):
+    mq.create_queue("start")
+    mq.create_queue("q")
+    first = mq.enqueue("start", id="first")
+    mq.enqueue_batch([mqlite.job("q", id=id_, after=first) for id_ in "12345"])
+    mq.enqueue("q", id="unrelated")
+    mq.receive("start")[0].complete()
+    if completed:
+        mq.complete_batch("q", mq.receive("q", max_messages=9))
+    assert mq.delete_matching(queue="q", workflow=named, jobs_only=True) == 5
+    assert [job.id for job in mq.list_jobs()] == ["unrelated", "first"]
+
+
 @pytest.mark.parametrize(
     ("options", "problem"),
     [

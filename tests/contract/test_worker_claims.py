@@ -91,6 +91,21 @@ def test_a_canceled_job_holds_its_limit_for_its_worker(world: World, worker_dies
     assert world.mq.get_job("b").state == "queued"
 
 
+def test_a_former_worker_cannot_free_the_limit_of_a_canceled_job(world: World) -> None:
+    world.mq.create_queue("q", lock_duration="10s")
+    limit = mqlite.limit("key", concurrency=1)
+    world.mq.enqueue("q", id="a", limit=limit)
+    [expired] = claim(world, worker=True)
+    world.later(11_000)
+    [running] = claim(world, worker=True)
+    world.mq.enqueue("q", id="b", limit=limit)
+    world.mq.cancel_job("a")
+    world.mq.release_batch("q", [(expired.seq_number, expired.lock_token)])
+    assert world.mq.get_job("b").state == "limited"
+    world.mq.release_batch("q", [(running.seq_number, running.lock_token)])
+    assert world.mq.get_job("b").state == "queued"
+
+
 @pytest.mark.parametrize("name", ["12", "1e3", "a\\b", "é"])
 def test_numeric_and_escaped_names_work_for_queues_and_jobs(world: World, name: str) -> None:
     mq = world.mq

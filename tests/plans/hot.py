@@ -32,7 +32,8 @@ HOT: Final[dict[str, list[str]]] = {
     # What operators ask for
     "bulk_actions.SELECT_HIGHEST_SEQS": ["rowid (rowid>?)"],
     "bulk_changes.LOCK_MESSAGES": ["rowid (rowid=?)"],
-    "bulk_actions.SELECT_IN_WORKFLOW": ["rowid (rowid=?)", "mqlite_jobs_id (job_id=?)"],
+    "bulk_actions.SELECT_WORKFLOW_NUMBER": ["mqlite_jobs_id (job_id=?)"],
+    "job_search.SELECT_IN_WORKFLOW": ["rowid (rowid=?)", "mqlite_jobs_id (job_id=?)"],
     "bulk_actions.SELECT_EXISTING_MESSAGES": ["rowid (rowid=?)"],
     "bulk_actions.SELECT_QUEUES_FROM": ["rowid (rowid>?)"],
     "chunks.SELECT_IF_TOO_LARGE": [
@@ -232,6 +233,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_predecessors.INSERT_DEPENDENCY": [],
     "job_limits.VACATE_SLOTS": ["mqlite_slots_holder (seq=?)", ROWID],
     "job_limits.PUT_SLOTS_ON_HOLD": ["mqlite_slots_holder (seq=?)", ROWID],
+    "job_limits.SELECT_LEASES": [ROWID],
     "job_limits.EXTEND_HOLD": ["mqlite_slots_holder (seq=?)"],
     "job_limits.SELECT_ON_HOLD": ["mqlite_slots_holder (seq=?)"],
     "renew.SELECT_TOKENS": [ROWID],

@@ -32,12 +32,11 @@
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0);
 
--- bulk_actions.SELECT_IN_WORKFLOW (no_lock, uses_jobs_table)
-    SELECT seq FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
-       AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $2);
-
 -- bulk_actions.SELECT_QUEUES_FROM (no_lock)
 SELECT id, name FROM mqlite_queues WHERE id >= $1 AND +deleted_at IS NULL ORDER BY id LIMIT nullif($2::bigint, -1);
+
+-- bulk_actions.SELECT_WORKFLOW_NUMBER (no_lock, uses_jobs_table)
+SELECT workflow FROM mqlite_jobs WHERE job_id = $1;
 
 -- bulk_changes.LOCK_MESSAGES (for_update, may_wait_for_row_lock)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
@@ -1386,6 +1385,9 @@ UPDATE mqlite_slots SET free_at = $1 + per_ms WHERE seq = ANY (ARRAY(SELECT json
     SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq
      WHERE j.queue_name = $1 AND m.queue_id = $2 AND j.limit_key <> '' LIMIT 1;
 
+-- job_limits.SELECT_LEASES (no_lock)
+    SELECT queue_id, seq, lock_token FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
 -- job_limits.SELECT_NEXT_TO_EXPIRE (no_lock)
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT nullif($1::bigint, -1);
 
@@ -1492,6 +1494,10 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND $2 IN ('', j.queue_name) AND $3 IN ('', j.subject);
 
+-- job_search.SELECT_IN_WORKFLOW (no_lock, uses_jobs_table)
+    SELECT seq FROM mqlite_jobs
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND workflow + 0 = coalesce($2, (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $3));
+
 -- job_search.SELECT_LOCKED (no_lock)
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < $1 ORDER BY +seq DESC LIMIT nullif($2::bigint, -1);
 
@@ -1508,7 +1514,7 @@ SELECT seq FROM mqlite_jobs WHERE phase = $1 AND phase <> 'open' AND seq < $2 OR
 SELECT seq FROM mqlite_jobs WHERE queue_name = $1 AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
 
 -- job_search.SELECT_NEWEST_JOBS_BY_INDEX[workflow] (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE followed + step > 0 AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $1) AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
+SELECT seq FROM mqlite_jobs WHERE followed + step > 0 AND workflow = coalesce($1, (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $2)) AND seq < $3 ORDER BY seq DESC LIMIT nullif($4::bigint, -1);
 
 -- job_signals.COUNT_SIGNALS (no_lock)
 SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';

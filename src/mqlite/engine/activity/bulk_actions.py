@@ -67,12 +67,8 @@ SELECT_QUEUES_FROM: Final = Sql.no_lock(
     "SELECT id, name FROM mqlite_queues WHERE id >= ? AND +deleted_at IS NULL ORDER BY id LIMIT ?"
 )
 """Selects the queues that are not deleted, starting at the given id."""
-SELECT_IN_WORKFLOW: Final = Sql.no_lock("""
-    SELECT seq FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))
-       AND workflow + 0 = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)
-""")
-"""Selects those of the given jobs that belong to one *workflow*, a set of jobs that are linked by
-dependencies. Parameters: the jobs' sequence numbers, and the id of any job in the workflow."""
+SELECT_WORKFLOW_NUMBER: Final = Sql.no_lock("SELECT workflow FROM mqlite_jobs WHERE job_id = ?")
+"""Selects the number of a job's *workflow*, a set of jobs that are linked by dependencies."""
 SELECT_FAILED_JOBS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'failed'
 """)
@@ -120,6 +116,9 @@ def apply_to_next_page(
     else:
         # The action ignores all jobs and messages that are newer than this first call.
         cursor = BulkCursor(highest_seq=(yield _highest_seq()))
+        if action == "delete" and selection.workflow_job_id:
+            workflow_number = yield _workflow_number(selection.workflow_job_id)
+            cursor = cursor._replace(workflow_number=workflow_number)
     # Delete finished jobs before messages. Deleting a job's message cancels the job's dependents,
     # which makes them finished jobs. In the opposite order, they could then be deleted by mistake.
     job_states_to_delete = selection.finished_job_states() if action == "delete" else ()
@@ -153,6 +152,13 @@ def _highest_seq() -> OperationSteps[int]:
     return max(message_seq or 0, job_seq or 0)
 
 
+@operation(read_only=True)
+def _workflow_number(job_id: str) -> OperationSteps[int | None]:
+    check_name(job_id, "workflow")
+    rows = yield Statement(SELECT_WORKFLOW_NUMBER, (job_id,))
+    return rows[0][0] if rows else None
+
+
 def _delete_page_of_jobs(
     selection: BulkFilter, finished_state: str, cursor: BulkCursor, dry_run: bool
 ) -> TransactionPlan[BulkProgress]:
@@ -161,6 +167,7 @@ def _delete_page_of_jobs(
         queue=selection.queue,
         state=finished_state,
         workflow=selection.workflow_job_id,
+        workflow_number=cursor.workflow_number,
         task=selection.peek_filter.subject,
         error=selection.peek_filter.error,
     )
@@ -228,7 +235,7 @@ def _apply_to_page_of_messages(
         page: PeekedMessages = yield from browse.peek(queue_name, criteria, from_seq, PAGE_SIZE)
         # `page.examined` is 0 if `peek` selected by state alone, and so rejected no message.
         tally.examined += page.examined or len(page)
-        seqs = yield from _matching_seqs(page, action, selection, cursor.highest_seq)
+        seqs = yield from _matching_seqs(page, action, selection, cursor)
         if seqs and dry_run:
             yield from _preview_action(action, seqs, restore, tally)
         elif seqs:
@@ -283,27 +290,29 @@ def _queues_from(first_id: int, only_name: str) -> OperationSteps[list[tuple[int
 
 
 def _matching_seqs(
-    page: PeekedMessages, action: str, selection: BulkFilter, highest_seq: int
+    page: PeekedMessages, action: str, selection: BulkFilter, cursor: BulkCursor
 ) -> TransactionPlan[list[int]]:
     """Returns the sequence numbers of the page's messages that the action applies to. This checks
     the parts of the filter that `peek` cannot check."""
     seqs = [
         message.seq_number
         for message in page
-        if message.seq_number <= highest_seq
+        if message.seq_number <= cursor.highest_seq
         and selection.includes(message)
         # A retry skips messages that have never failed. Their `failure_group` is empty.
         and (action != "retry" or message.failure_group)
     ]
     if seqs and selection.workflow_job_id:
-        seqs = yield _in_workflow(selection.workflow_job_id, seqs)
+        seqs = yield _in_workflow(seqs, selection.workflow_job_id, cursor.workflow_number)
     return seqs
 
 
 @operation(read_only=True)
-def _in_workflow(job_id: str, seqs: Sequence[int]) -> OperationSteps[list[int]]:
+def _in_workflow(
+    seqs: list[int], job_id: str, workflow_number: int | None
+) -> OperationSteps[list[int]]:
     check_name(job_id, "workflow")
-    return [seq for (seq,) in (yield Statement(SELECT_IN_WORKFLOW, (json.dumps(seqs), job_id)))]
+    return (yield from job_search.select_in_workflow(seqs, job_id, workflow_number))
 
 
 @operation(read_only=True)

@@ -132,6 +132,9 @@ class BulkCursor(NamedTuple):
     stage: int = _FIRST_STAGE
     resume_seq: int = 0
     """The sequence number at which to continue within the stage, or 0 at its start."""
+    workflow_number: int | None = None
+    """The number of the workflow that the action deletes. The filter names a workflow by one of its
+    jobs, and an earlier page may have deleted that job."""
 
     @property
     def finished_job_state(self) -> str | None:
@@ -145,19 +148,19 @@ class BulkCursor(NamedTuple):
         return self.stage
 
     def at_next_stage(self) -> BulkCursor:
-        return BulkCursor(self.highest_seq, self.stage + 1)
+        return self._replace(stage=self.stage + 1, resume_seq=0)
 
     def at_queue(self, queue_id: int, resume_seq: int = 0) -> BulkCursor:
-        return BulkCursor(self.highest_seq, queue_id, resume_seq)
+        return self._replace(stage=queue_id, resume_seq=resume_seq)
 
     def __str__(self) -> str:
-        return ":".join(map(str, self))
+        return ":".join(str(field) for field in self if field is not None)
 
     @classmethod
     def parse(cls, text: str) -> BulkCursor:
         """Parses the text that `str(cursor)` returns. Raises InvalidArgument."""
         try:
-            highest_seq, stage, resume_seq = map(int, text.split(":"))
+            highest_seq, stage, resume_seq, *workflow_number = map(int, text.split(":"))
         except ValueError:
             pass
         else:
@@ -165,6 +168,8 @@ class BulkCursor(NamedTuple):
                 0 <= highest_seq < MAX_INT64
                 and _FIRST_STAGE <= stage < MAX_INT64
                 and 0 <= resume_seq < MAX_INT64
+                and len(workflow_number) <= 1
+                and all(0 < number < MAX_INT64 for number in workflow_number)
             ):
-                return cls(highest_seq, stage, resume_seq)
+                return cls(highest_seq, stage, resume_seq, *workflow_number)
         raise InvalidArgument("cursor must be one that an earlier step returned")

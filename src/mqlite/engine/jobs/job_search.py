@@ -55,6 +55,12 @@ For these four states, the column `mqlite_jobs.phase` only says 'open', so a sea
 message. Every other job state is stored directly in `phase`.
 """
 
+_WORKFLOW_NUMBER: Final = (
+    "coalesce(?, (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?))"
+)
+"""SQL for the number that the jobs of a workflow share. Parameters: that number, or NULL to look it
+up, and the id of any job in the workflow."""
+
 SELECT_NEWEST_JOBS_BY_INDEX: Final = {
     index_name: Sql.no_lock(
         f"SELECT seq FROM mqlite_jobs WHERE {condition} AND seq < ? ORDER BY seq DESC LIMIT ?"
@@ -63,15 +69,14 @@ SELECT_NEWEST_JOBS_BY_INDEX: Final = {
         # A workflow is a set of jobs connected by dependencies. Its index is partial: it covers
         # only jobs that have a successor (`followed` is 1) or a predecessor (`step` is above 0).
         # The query must repeat that condition, or the planner cannot use the index.
-        "workflow": "followed + step > 0"
-        " AND workflow = (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = ?)",
+        "workflow": f"followed + step > 0 AND workflow = {_WORKFLOW_NUMBER}",
         "id": "job_id = ?",
         "phase": "phase = ? AND phase <> 'open'",
         "queue": "queue_name = ?",
         "number": "seq > ?",  # the primary key, used as `seq > 0` to scan all jobs
     }.items()
 }
-"""For each index of `mqlite_jobs`, the statement that reads a window. Parameters: the value to look
+"""For each index of `mqlite_jobs`, the statement that reads a window. Parameters: the values to look
 up, an exclusive upper bound for `seq`, and the window's size."""
 SELECT_LOCKED: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < ? ORDER BY +seq DESC LIMIT ?
@@ -84,6 +89,12 @@ SELECT_CANDIDATES: Final = Sql.no_lock(f"""
 """)
 """Selects the given jobs. The first column is the number of bytes needed to read the job's
 arguments. The last two parameters filter by queue and by task; '' matches all."""
+SELECT_IN_WORKFLOW: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_jobs
+     WHERE seq IN (SELECT value FROM json_each(?)) AND workflow + 0 = {_WORKFLOW_NUMBER}
+""")
+"""Selects those of the given jobs that belong to a workflow. `+ 0` makes the query planner look the
+jobs up by `seq`."""
 
 _WindowQuery = tuple[Statement, ...]
 """Statements that select sequence numbers, and whose combined rows form one window."""
@@ -96,6 +107,9 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     state: str = ""
     workflow: str = ""
     """The id of any job in the workflow."""
+    workflow_number: int | None = None
+    """The number of that workflow, if known. It still finds the workflow after that job has been
+    deleted."""
     task: str = ""
     error: str = ""
     """A substring of the job's error, ignoring case."""
@@ -143,6 +157,15 @@ def find_jobs(job_filter: JobFilter, before_seq: int, limit: int) -> OperationSt
     neither exists nor has any stored jobs.
     """
     return (yield from _search(job_filter, before_seq, limit, max_examined=MAX_EXAMINED_JOBS))
+
+
+def select_in_workflow(
+    seqs: list[int], job_id: str, workflow_number: int | None
+) -> OperationSteps[list[int]]:
+    """Returns those of `seqs` that belong to the workflow of the job `job_id`. `JobFilter` explains
+    `workflow_number`."""
+    rows = yield Statement(SELECT_IN_WORKFLOW, (json.dumps(seqs), workflow_number, job_id))
+    return [seq for (seq,) in rows]
 
 
 def _search(
@@ -220,8 +243,12 @@ def _extend_page(
 def _read_jobs_matching_columns(
     window: list[int], job_filter: JobFilter, loader: _ArgumentLoader
 ) -> OperationSteps[list[Job]]:
-    """Returns the window's jobs that match the filter's queue, task, state and error, newest first.
-    Also records the size of each match's arguments in `loader`."""
+    """Returns the window's jobs that match every field of the filter except `arguments`, newest
+    first. Also records the size of each match's arguments in `loader`."""
+    if job_filter.workflow:
+        window = yield from select_in_workflow(
+            window, job_filter.workflow, job_filter.workflow_number
+        )
     rows = yield Statement(
         SELECT_CANDIDATES, (json.dumps(window), job_filter.queue, job_filter.task)
     )
@@ -261,13 +288,14 @@ def _read_best_window(
 def _job_index_queries(job_filter: JobFilter, before_seq: int, size: int) -> list[_WindowQuery]:
     """Returns a query for each index of `mqlite_jobs` that the filter can use."""
 
-    def select(index_name: str, value: str | int) -> Statement:
-        return Statement(SELECT_NEWEST_JOBS_BY_INDEX[index_name], (value, before_seq, size))
+    def select(index_name: str, *values: str | int | None) -> Statement:
+        return Statement(SELECT_NEWEST_JOBS_BY_INDEX[index_name], (*values, before_seq, size))
 
     queries: list[_WindowQuery] = []
     if job_filter.workflow:
         # A job that is connected to no other is not in the workflow index, so look up its id too.
-        queries.append((select("workflow", job_filter.workflow), select("id", job_filter.workflow)))
+        connected = select("workflow", job_filter.workflow_number, job_filter.workflow)
+        queries.append((connected, select("id", job_filter.workflow)))
     if job_filter.state and job_filter.state not in _MESSAGE_STATE_BY_JOB_STATE:
         queries.append((select("phase", job_filter.state),))
     if job_filter.queue:

@@ -34,7 +34,7 @@ from mqlite.engine.state import receipts, removal
 from mqlite.engine.state.lease_release import release
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
+from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -282,9 +282,7 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
         # A lease is also invalid if its job was canceled while running. Such a job keeps
         # counting toward its concurrency limit, because the worker might still be running it. This
         # release shows that the worker has stopped, so free the job's slot in that limit.
-        yield from job_limits.vacate_slots_on_hold(
-            [seq for seq, token in digest_by_lease if is_worker_token(token)]
-        )
+        yield from job_limits.vacate_slots_on_hold(queue.id, digest_by_lease, stored_receipts)
 
     if valid_leases:
         yield from release(queue, [*valid_leases], now)

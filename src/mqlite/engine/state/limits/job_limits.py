@@ -17,7 +17,8 @@ A slot normally goes through these stages:
    job run.
 
 A job that is canceled while it runs must keep its slot until its worker has stopped it. The slot is
-then put *on hold*: it keeps its `seq`, but also gets a `free_at`, in case the worker dies.
+then put *on hold*: it keeps its `seq`, but also gets a `free_at`, in case the worker dies. A receipt
+(see `receipts.py`) records the lease of that worker, so that no other worker can end the hold.
 
 The generators here yield steps for the store (the database layer) to run. A `Statement` runs SQL,
 and a `WorkDue` sets the timer that runs `free_slots`.
@@ -26,16 +27,16 @@ and a `WorkDue` sets the timer that runs `free_slots`.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
-from mqlite.engine.state import follow_ups
+from mqlite.engine.state import follow_ups, receipts
 from mqlite.engine.state.limits import admission
 from mqlite.engine.state.worker_leases import held_by_worker_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.errors import InvalidArgument
 
 CHUNK_ROWS: Final = 100
@@ -70,6 +71,9 @@ PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
 """Puts the slot of each given job on hold, if a worker is running that job. The hold ends when the
 worker's lock on the job's message would have ended (`locked_until`). The slot expires one period
 later."""
+SELECT_LEASES: Final = Sql.no_lock("""
+    SELECT queue_id, seq, lock_token FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+""")
 _IS_ON_HOLD: Final = "free_at + 0 > 0"
 """A slot that has a job is on hold if its `free_at` is set. The `+ 0` keeps the query planner from
 using the index on `free_at`, so that it looks the rows up by `seq`."""
@@ -117,8 +121,23 @@ def hold_running_and_return_rest(
         return {}
     free_at_by_seq = dict((yield Statement(PUT_SLOTS_ON_HOLD, (json.dumps(seqs),))))
     if free_at_by_seq:
+        yield from _record_leases([*free_at_by_seq])
         yield WorkDue(LIMIT_SLOT_DUE, min(free_at_by_seq.values()))
     return {seq: limit_key_by_seq[seq] for seq in seqs if seq not in free_at_by_seq}
+
+
+def _record_leases(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Writes a receipt for the lease of each canceled job, whose message is about to be deleted."""
+    now: int = yield GET_TIME
+    receipt_rows = [
+        receipts.insert_parameters(seq, _hold_digest(queue_id, seq, token), now)
+        for queue_id, seq, token in (yield Statement(SELECT_LEASES, (json.dumps(seqs),)))
+    ]
+    yield ExecuteMany(receipts.INSERT_RECEIPT, receipt_rows)
+
+
+def _hold_digest(queue_id: int, seq: int, token: str) -> bytes:
+    return receipts.digest(queue_id, seq, token, "slot on hold")
 
 
 def extend_slots_on_hold(seqs: Sequence[int], until: int) -> OperationSteps[None]:
@@ -128,9 +147,19 @@ def extend_slots_on_hold(seqs: Sequence[int], until: int) -> OperationSteps[None
         yield ExecuteMany(EXTEND_HOLD, [(until, json.dumps(seqs))])
 
 
-def vacate_slots_on_hold(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Vacates the slots of canceled jobs, once their worker has stopped running the jobs. Slots
-    that are not on hold are unchanged."""
+def vacate_slots_on_hold(
+    queue_id: int, released_leases: Iterable[tuple[int, str]], stored_receipts: set[Row]
+) -> OperationSteps[None]:
+    """Vacates the slots that are on hold for these leases, whose worker has stopped their jobs.
+
+    A hold has no receipt if an older version of mqlite canceled the job, or if the receipt has
+    expired. Such a slot stays on hold until its `free_at`, as if the worker had died.
+    """
+    seqs = [
+        seq
+        for seq, token in released_leases
+        if (_hold_digest(queue_id, seq, token), seq) in stored_receipts
+    ]
     if seqs:
         rows = yield Statement(SELECT_ON_HOLD, (json.dumps(seqs),))
         yield from vacate_slots(dict(rows))
