@@ -19,6 +19,7 @@ from mqlite.stores.postgres import translation
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import qualify_tables
+from patience import eventually
 
 _schemas = count(1)
 
@@ -50,6 +51,8 @@ def frozen() -> Iterator[None]:
     """The server answers nobody until the block ends."""
     server = psutil.Process(int((folder() / "postmaster.pid").read_text().split()[0]))
     server.suspend()  # first and last: meanwhile it neither starts a child nor reaps one
+    # The signal takes effect later, and a fork that has already begun still creates its child.
+    eventually(lambda: server.status() == psutil.STATUS_STOPPED)
     children = server.children()
     for process in children:
         process.suspend()
@@ -58,6 +61,15 @@ def frozen() -> Iterator[None]:
     finally:
         for process in (*children, server):
             process.resume()
+
+
+@contextmanager
+def messages_locked(url: str) -> Iterator[None]:
+    """Makes every write of a message wait until the block ends."""
+    location = parse_location(url)
+    with connect(location) as connection, connection.transaction():
+        connection.execute(f"LOCK TABLE {location.schema}.mqlite_messages IN EXCLUSIVE MODE")
+        yield
 
 
 @cache

@@ -18,6 +18,7 @@ from uuid import UUID
 import pytest
 
 import mqlite
+import postgres
 from contract.looks import DAY, SECOND, bodies, counts, one
 from contract.ways import World
 from mqlite import publication
@@ -279,6 +280,10 @@ def test_a_message_made_by_hand_is_checked_too(mq: MQ) -> None:
 @contextmanager
 def busy(world: World) -> Iterator[None]:
     """Somebody else writes."""
+    if world.way == "postgres":  # An open transaction alone blocks no other writer there.
+        with postgres.messages_locked(world.database):
+            yield
+        return
     held = world.core.store.begin()
     try:
         yield

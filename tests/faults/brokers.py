@@ -70,6 +70,7 @@ class BrokerProcess:
         """It accepts connections and answers nothing any more."""
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)
+        os.waitpid(self._process.pid, os.WUNTRACED)  # The signal takes effect later.
 
     def restart(self) -> None:
         self.kill()

@@ -21,8 +21,6 @@ import pytest
 import external
 import mqlite
 import postgres
-from mqlite.stores.postgres.connections import connect
-from mqlite.stores.postgres.location import parse_location
 from processes.others import write_lock
 
 INSTALL = "pip install --group servers"
@@ -139,9 +137,7 @@ def neighbour(database):
 @contextmanager
 def locked(database):
     if database.startswith("postgresql"):
-        location = parse_location(database)
-        with connect(location) as connection, connection.transaction():
-            connection.execute(f"LOCK TABLE {location.schema}.mqlite_messages IN EXCLUSIVE MODE")
+        with postgres.messages_locked(database):
             yield
     else:
         with write_lock(database):

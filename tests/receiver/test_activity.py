@@ -248,7 +248,7 @@ def test_a_supervised_worker_reports_for_its_children(store: str, tmp_path: Path
         mq = stack.enter_context(mqlite.open(database))
         mq.create_queue("default", max_delivery_count=100)
         if store == "http":
-            url = stack.enter_context(serving(mq, tokens=["administrator"]))
+            url = stack.enter_context(serving(mq, tokens=["mqk_admin"]))
             key = mq.create_key(mqlite.generate_key_id(), name="w", permissions=["listen"])
             environment |= {"MQLITE_ENDPOINT": url, "MQLITE_TOKEN": key.token}
         else:

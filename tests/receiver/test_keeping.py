@@ -28,7 +28,7 @@ from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.types.messages import RenewResult
-from patience import eventually
+from patience import PATIENCE_S, eventually
 
 
 class Queue(MQ):
@@ -86,8 +86,13 @@ def until_renewed(message: Delivery, deadline: int) -> None:
 
 
 @pytest.fixture
-def queue() -> Queue:
-    return Queue()
+def queue() -> Iterator[Queue]:
+    earlier_threads = {*threading.enumerate()}
+    yield Queue()
+    # `keeping` does not wait for its thread, which could otherwise log during the next test.
+    for thread in {*threading.enumerate()} - earlier_threads:
+        if thread.name == "mqlite lease renewal":
+            thread.join(PATIENCE_S)
 
 
 def planned(queue: Queue, lease_ms: int) -> int:

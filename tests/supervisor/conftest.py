@@ -81,6 +81,8 @@ class Site:
 
     @property
     def log(self):
+        """A child writes the supervisor's records in the background, so they can appear after the
+        event that they describe. Wait for a record with `eventually`, or stop the worker first."""
         return (self.folder / "log").read_text()
 
     def stop(self, worker):

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 import pytest
 
 import external
-from patience import PATIENCE_S, eventually
+from patience import PATIENCE_S, eventually, lines
 from supervisor.conftest import alive, everywhere
 
 
@@ -92,7 +92,8 @@ def test_children_that_cannot_reach_the_database_are_retried_without_backoff(sit
     (site.folder / "outage").unlink()
     site.enqueue("return", "b")
     assert site.finished("b").attempts == 1
-    assert site.log.count("retrying in 2 s") == site.log.count("failed to start")
+    log = "\n".join(lines(site.folder / "log"))  # One read, because records may still arrive.
+    assert log.count("retrying in 2 s") == log.count("failed to start")
 
 
 def test_a_worker_starts_once_the_file_is_no_longer_locked(site):

@@ -64,7 +64,7 @@ def test_the_supervisor_restarts_when_a_new_child_uses_another_database(site):
         site.write_settings(MQLITE_DB=str(site.folder / "new.db"))
         site.enqueue("return", "a")
         assert new.wait_job(new.enqueue("q", json=["return", "b"]), timeout=PATIENCE_S) == "b"
-    assert "the application now uses another database; starting again" in site.log
+    eventually(lambda: "the application now uses another database; starting again" in site.log)
 
 
 def test_the_supervisor_restarts_when_the_database_changes_while_its_processes_start(site):
@@ -76,7 +76,7 @@ def test_the_supervisor_restarts_when_the_database_changes_while_its_processes_s
         new.create_queue("q")
         site.start("--processes", "2", app="shop:workers")
         assert new.wait_job(new.enqueue("q", json=["return", "b"]), timeout=PATIENCE_S) == "b"
-    assert "the application now uses another database; starting again" in site.log
+    eventually(lambda: "the application now uses another database; starting again" in site.log)
 
 
 class Roles:

@@ -101,7 +101,7 @@ def test_a_task_is_not_charged_for_a_neighbor_that_blocks_the_loop(site, blocker
     assert (good.state, good.attempts) == ("completed", 1)
     assert ("TimeoutError" if blocker_timeout else "WorkerCrashed") in site.finished("bad").error
     blocked = r"while the event loop was running message \d+ of 'other' at application.py:\d+ in"
-    assert re.search(blocked, site.log)
+    eventually(lambda: re.search(blocked, site.log))
     assert "of 'q' has not stopped after a timeout\n" not in site.log
 
 

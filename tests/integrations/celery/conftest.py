@@ -87,6 +87,8 @@ def kill(process):
     if process.poll() is None:
         parent = psutil.Process(process.pid)
         parent.suspend()
+        # Until the signal takes effect, the process can still create a child.
+        until(lambda: parent.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE))
         for each in (*parent.children(recursive=True), parent):
             with suppress(psutil.NoSuchProcess):
                 each.kill()
