@@ -224,6 +224,21 @@ def test_deleting_a_workflow_continues_after_the_job_that_names_it(
     assert [job.id for job in mq.list_jobs()] == ["unrelated", "first"]
 
 
+@pytest.mark.parametrize("filters", [{"workflow": "second"}, {"queue": "q", "jobs_only": True}])
+def test_a_delete_includes_the_matching_jobs_that_it_cancels(mq: MQ, small_steps, filters):
+    mq.create_queue("start")
+    mq.create_queue("q")
+    first = mq.enqueue("start", id="first")
+    mq.receive("start")[0].complete()
+    mq.cancel_job(mq.enqueue("start", id="unrelated"))
+    second = mq.enqueue("q", id="second", after=first)
+    mq.enqueue_batch([mqlite.job("q", after=second) for _ in range(5)])
+    kept = ["unrelated"] if "workflow" in filters else ["unrelated", "first"]
+    assert mq.delete_matching(**filters, dry_run=True) == 8 - len(kept)
+    assert mq.delete_matching(**filters) == 8 - len(kept)
+    assert [job.id for job in mq.list_jobs()] == kept
+
+
 @pytest.mark.parametrize(
     ("options", "problem"),
     [

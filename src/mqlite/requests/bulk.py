@@ -81,6 +81,7 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     - `state`: its state, or a list of allowed states.
     - `jobs_only`: if true, messages that carry no job never match.
     - `workflow`: a job. The filter selects the jobs that are linked to this job by dependencies.
+      It implies `jobs_only`.
     - `message_id`, `group_id` and `properties`: the values that the message was sent with.
       `group_id` is the message's FIFO group, and is unrelated to `group`.
     - `expr`: a filter expression, as in `peek`.

@@ -10,6 +10,7 @@ goes through these stages:
 1. The finished jobs, with one stage for each state. Only the action "delete" uses these stages.
 2. The messages, with one stage for each queue. They are visited in order of `seq`, their sequence
    number, so that messages of the same FIFO group stay in order.
+3. For some deletes, the finished jobs again; see `BulkFilter.cleanup_job_states`.
 
 This module searches with `peek` and `find_jobs`, the functions that also list messages and jobs for
 users. A filter therefore selects the same items in a listing and in an action.
@@ -78,7 +79,7 @@ SELECT_EXISTING_MESSAGES: Final = Sql.no_lock("""
 
 
 class _ProgressTally(msgspec.Struct):
-    """Adds up what one call of `apply_to_next_page` has done to messages."""
+    """Adds up what one call of `apply_to_next_page` has done."""
 
     examined: int = 0
     changed: int = 0
@@ -121,12 +122,20 @@ def apply_to_next_page(
             cursor = cursor._replace(workflow_number=workflow_number)
     # Delete finished jobs before messages. Deleting a job's message cancels the job's dependents,
     # which makes them finished jobs. In the opposite order, they could then be deleted by mistake.
-    job_states_to_delete = selection.finished_job_states() if action == "delete" else ()
+    job_states = (
+        selection.cleanup_job_states() if cursor.is_in_cleanup else selection.finished_job_states()
+    )
     while (job_state := cursor.finished_job_state) is not None:
-        if job_state in job_states_to_delete:
+        if action == "delete" and job_state in job_states:
             return (yield from _delete_page_of_jobs(selection, job_state, cursor, dry_run))
-        cursor = cursor.at_next_stage()
-    return (yield from _apply_to_page_of_messages(action, selection, cursor, dry_run))
+        if (next_cursor := cursor.at_next_stage()) is None:
+            return BulkProgress()
+        cursor = next_cursor
+    progress = yield from _apply_to_page_of_messages(action, selection, cursor, dry_run)
+    needs_cleanup = action == "delete" and not dry_run and selection.cleanup_job_states()
+    if needs_cleanup and not progress.cursor:
+        return replace(progress, cursor=str(cursor.at_cleanup()))
+    return progress
 
 
 def _validate(action: str, selection: BulkFilter) -> None:
@@ -178,16 +187,16 @@ def _delete_page_of_jobs(
         _delete_jobs_without_message,
         job_id_by_seq=job_id_by_seq,
         dry_run=dry_run,
+        is_whole_workflow=selection.is_whole_workflow(),
         # A later retry of a failed job needs other finished jobs: its canceled dependents, and the
         # jobs whose results it uses. Keep both kinds, unless the filter includes canceled jobs.
         keep_if_needed_for_retry="canceled" not in selection.finished_job_states(),
     )
     deleted_counts = yield from _run_in_chunks(delete, [*job_id_by_seq])
+    next_cursor = cursor.at_next_stage()
     if page.next_before_seq:
         next_cursor = cursor._replace(resume_seq=page.next_before_seq)
-    else:
-        next_cursor = cursor.at_next_stage()
-    return BulkProgress(examined=page.examined, count=sum(deleted_counts), cursor=str(next_cursor))
+    return _ProgressTally(page.examined, sum(deleted_counts)).to_progress(next_cursor)
 
 
 def _delete_jobs_without_message(
@@ -195,6 +204,7 @@ def _delete_jobs_without_message(
     *,
     job_id_by_seq: Mapping[int, str],
     dry_run: bool,
+    is_whole_workflow: bool,
     keep_if_needed_for_retry: bool,
 ) -> OperationSteps[int]:
     """Deletes the given jobs that have no message, and returns how many. A job that still has a
@@ -202,6 +212,8 @@ def _delete_jobs_without_message(
     rows = yield Statement(SELECT_EXISTING_MESSAGES, (json.dumps(seqs),))
     seqs_with_message = {seq for (seq,) in rows}
     job_ids = [job_id_by_seq[seq] for seq in seqs if seq not in seqs_with_message]
+    if dry_run and is_whole_workflow:
+        return len(job_ids)  # The real run also deletes the dependents that still need these jobs.
     return (
         yield from job_retention.delete_finished(
             job_ids, keep_if_needed_for_retry=keep_if_needed_for_retry, dry_run=dry_run

@@ -42,6 +42,7 @@ as "scheduled", has the same name for jobs and messages."""
 _FINISHED_JOB_STATES: Final = ("completed", "failed", "canceled")
 _FIRST_STAGE: Final = -len(_FINISHED_JOB_STATES)
 """The value of `BulkCursor.stage` at the start of an action."""
+_FIRST_CLEANUP_STAGE: Final = 2 * _FIRST_STAGE
 
 
 class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
@@ -107,6 +108,24 @@ class BulkFilter(msgspec.Struct, frozen=True, kw_only=True):
         # messages), and the search of the queues finds those.
         return [state for state in ("completed", "canceled") if state in wanted]
 
+    def cleanup_job_states(self) -> Sequence[str]:
+        """Returns the states of the finished jobs that a delete visits again after the messages.
+
+        Deleting a job cancels its dependents, whose messages a later page then no longer finds. It
+        also frees the finished jobs that were kept for it.
+        """
+        if self.is_whole_workflow():
+            return _FINISHED_JOB_STATES
+        if self.states or self.peek_filter.error or not self.finished_job_states():
+            # A cancellation changes a job's state and error, so such a filter could now select jobs
+            # that it did not select at the start.
+            return ()
+        return ("canceled",)
+
+    def is_whole_workflow(self) -> bool:
+        has_other_conditions = self.queue or self.states or self.peek_filter.is_search
+        return bool(self.workflow_job_id) and not has_other_conditions
+
     def _has_message_only_conditions(self) -> bool:
         """Whether `peek_filter` tests a field that the table of jobs lacks. Of the message's
         fields, only the subject and the error can be searched in that table."""
@@ -118,12 +137,12 @@ class BulkCursor(NamedTuple):
     """Says where the next page of a bulk action starts. The client gets the cursor as text with
     each page, and sends it back to continue.
 
-    An action goes through numbered stages, in ascending order:
+    An action goes through numbered stages, in this order:
 
-    - Stage -3 visits the completed jobs, -2 the failed jobs, and -1 the canceled jobs. These
-      numbers are negative indexes into `_FINISHED_JOB_STATES`.
+    - Stage -3 visits the completed jobs, -2 the failed jobs, and -1 the canceled jobs.
     - From 0 on, each stage visits the messages of one queue, and its number is that queue's id. If
       no queue has that id, the action moves on to the queue with the next higher id.
+    - The *cleanup* stages -6, -5 and -4 visit the completed, failed and canceled jobs again.
     """
 
     highest_seq: int
@@ -138,16 +157,27 @@ class BulkCursor(NamedTuple):
 
     @property
     def finished_job_state(self) -> str | None:
-        """The state of the finished jobs to visit, or None once the cursor has reached the
-        queues."""
-        return _FINISHED_JOB_STATES[self.stage] if self.stage < 0 else None
+        """The state of the finished jobs to visit, or None while the cursor visits the queues."""
+        if self.stage >= 0:
+            return None
+        return _FINISHED_JOB_STATES[self.stage % len(_FINISHED_JOB_STATES)]
+
+    @property
+    def is_in_cleanup(self) -> bool:
+        return self.stage < _FIRST_STAGE
 
     @property
     def queue_id(self) -> int:
         """The lowest id of the queues that remain. Valid only if `finished_job_state` is None."""
         return self.stage
 
-    def at_next_stage(self) -> BulkCursor:
+    def at_cleanup(self) -> BulkCursor:
+        return self._replace(stage=_FIRST_CLEANUP_STAGE, resume_seq=0)
+
+    def at_next_stage(self) -> BulkCursor | None:
+        """Returns None after the last cleanup stage."""
+        if self.stage + 1 == _FIRST_STAGE:
+            return None
         return self._replace(stage=self.stage + 1, resume_seq=0)
 
     def at_queue(self, queue_id: int, resume_seq: int = 0) -> BulkCursor:
@@ -166,7 +196,7 @@ class BulkCursor(NamedTuple):
         else:
             if (
                 0 <= highest_seq < MAX_INT64
-                and _FIRST_STAGE <= stage < MAX_INT64
+                and _FIRST_CLEANUP_STAGE <= stage < MAX_INT64
                 and 0 <= resume_seq < MAX_INT64
                 and len(workflow_number) <= 1
                 and all(0 < number < MAX_INT64 for number in workflow_number)
