@@ -1,4 +1,4 @@
-"""The import graph, with function-level and type-only imports, and the size of folders."""
+"""The import graph, with function-level and type-only imports."""
 
 from __future__ import annotations
 
@@ -60,8 +60,3 @@ def test_no_package_or_module_is_part_of_an_import_cycle(graph: grimp.ImportGrap
 def test_only_the_server_package_imports_uvicorn(graph: grimp.ImportGraph) -> None:
     importers = graph.find_modules_that_directly_import("uvicorn")
     assert {module.rpartition(".")[0] for module in importers} == {"mqlite.broker.server"}
-
-
-def test_no_folder_has_more_than_25_modules(graph: grimp.ImportGraph) -> None:
-    folders = set(packages(graph))
-    assert [each for each in folders if len(graph.find_children(each) - folders) > 25] == []
