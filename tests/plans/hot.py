@@ -76,7 +76,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_search.SELECT_NEWEST_JOBS_BY_INDEX[queue]": ["mqlite_jobs_queue (queue_name=? AND seq<?)"],
     "job_search.SELECT_NEWEST_JOBS_BY_INDEX[number]": ["rowid (rowid>? AND rowid<?)"],
     "job_search.SELECT_LOCKED": ["walk mqlite_messages_locked", "sort"],
-    "job_search.SELECT_CANDIDATES": ["rowid (rowid=?)"],
+    "job_search.SELECT_CANDIDATES": [ROWID, "key (seq=?)"],
     "paging.SELECT_EARLIEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq>?)"],
     "paging.SELECT_LATEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq<?)"],
     "browse.SELECT_FAILED": ["rowid (rowid=?)", "mqlite_failures_message (seq=?)"],
@@ -186,7 +186,7 @@ HOT: Final[dict[str, list[str]]] = {
     "keys.SELECT_BY_DIGEST": ["key (digest=?)"],
     # Retry, and arguments
     "bulk_actions.SELECT_FAILED_JOBS": [ROWID],
-    "job_arguments.SELECT_ARGUMENTS": [ROWID],
+    "job_arguments.SELECT_ARGUMENTS": [ROWID, "key (seq=?)"],
     "job_retry.SELECT_JOB": [_JOB],
     "dependent_restoring.SELECT_FORMER_KEYS": [ROWID],
     "dependent_restoring.SELECT_UNIQUE_KEY_HOLDER": [
@@ -249,7 +249,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_messages_ready (queue_id=?)",
     ],
     "job_limits.SELECT_NEXT_TO_EXPIRE": ["mqlite_slots_due (free_at>?)"],
-    "job_tracking.SELECT_JOB": [_JOB, ROWID],
+    "job_tracking.SELECT_JOB": [_JOB, ROWID, "key (seq=?)"],
     "job_tracking.SELECT_JOBS": [_JOB, ROWID],
     "job_tracking.SELECT_PREDECESSORS": ["key (job_id=? AND place>?)"],
     "job_tracking.LOCK_UNFINISHED_MESSAGE": [ROWID, _JOB],
@@ -291,7 +291,7 @@ HOT: Final[dict[str, list[str]]] = {
     "debouncing.REPLACE_CONTENT": [ROWID],
     "debouncing.SET_DEBOUNCE_KEY": [ROWID],
     "debouncing.POSTPONE": [ROWID],
-    "debouncing.STOP_WAITING_FOR_LIMIT": [ROWID],
+    "debouncing.STOP_WAITING_FOR_LIMIT": [ROWID, "key (seq=?)"],
     "janitor.DELETE_LOCKS": [ROWID],
     "claim_sql.SELECT_OBSTACLES": [
         "mqlite_messages_ready (queue_id=?)",
@@ -571,6 +571,13 @@ HOT: Final[dict[str, list[str]]] = {
     "failure_history.MESSAGE_EXISTS": [ROWID],
     "failure_history.SELECT_FAILURES": ["mqlite_failures_message (seq=? AND id<?)"],
     "fifo.COUNT_CLAIMABLE": ["mqlite_messages_ready (queue_id=?)"],
+    "job_properties.INSERT": [],
+    "job_properties.DELETE": ["key (seq=?)"],
+    "job_properties.MOVE": ["key (seq=?)"],
+    "job_properties.SELECT_OF_MESSAGE": [_JOB, ROWID],
+    "job_properties.SELECT_WITH_OWNERS": ["key (seq>?)", ROWID],
+    "job_properties.LOCK_WITHOUT_ROWS": [_JOB, "key (seq=?)"],
+    "job_properties.MARK_UNINDEXED": [ROWID],
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"

@@ -110,7 +110,7 @@ SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 , j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- checkpoint_listing.SELECT_CHILD_SIZES (no_lock, uses_jobs_table)
@@ -520,7 +520,9 @@ UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
 
 -- debouncing.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
-    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq);
+    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+              job_id, keep_arguments,
+              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq);
 
 -- dedup.SELECT_STORED_KEY (advisory, may_wait_for_row_lock, locks dedup)
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = $1 AND key = $2 AND seen_at > $3;
@@ -1288,7 +1290,8 @@ SELECT j.seq,
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, (
     SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
- FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+, CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
+    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_dependents.LOCK_MESSAGES (skip_locked)
 SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
@@ -1445,6 +1448,30 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, lim
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
  FOR KEY SHARE;
 
+-- job_properties.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_job_properties WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- job_properties.INSERT (write, may_wait_for_row_lock)
+INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, $2, $3, $4);
+
+-- job_properties.LOCK_WITHOUT_ROWS (try_update, uses_jobs_table)
+    SELECT seq FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
+        SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
+ FOR NO KEY UPDATE SKIP LOCKED;
+
+-- job_properties.MARK_UNINDEXED (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET call_id = 0 WHERE seq = $1;
+
+-- job_properties.MOVE (write, may_wait_for_row_lock)
+UPDATE mqlite_job_properties SET seq = $1 WHERE seq = $2;
+
+-- job_properties.SELECT_OF_MESSAGE (no_lock, uses_jobs_table)
+SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) FROM mqlite_jobs AS j WHERE j.job_id = $1;
+
+-- job_properties.SELECT_WITH_OWNERS (no_lock, uses_jobs_table)
+    SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
+      FROM mqlite_job_properties AS own WHERE own.seq > $1 ORDER BY own.seq LIMIT nullif($2::bigint, -1);
+
 -- job_results.SELECT_FREED_BYTES (no_lock)
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id);
@@ -1487,11 +1514,13 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
 -- job_search.SELECT_CANDIDATES (no_lock, uses_jobs_table)
     SELECT
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
+    + coalesce(length(CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
+    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END), 0)
 , j.job_id, j.queue_name, j.seq,
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 , j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND $2 IN ('', j.queue_name) AND $3 IN ('', j.subject);
 
 -- job_search.SELECT_IN_WORKFLOW (no_lock, uses_jobs_table)
@@ -1557,18 +1586,19 @@ SELECT j.error, j.result,
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, (
     SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
-, j.job_id, j.queue_name, j.seq,
+, CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
+    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END, j.job_id, j.queue_name, j.seq,
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 , j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
 
 -- job_tracking.SELECT_JOBS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.queue_name, j.seq,
     CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
          WHEN m.state = 'locked' THEN 'running' ELSE m.state END
 , j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- job_tracking.SELECT_PREDECESSORS (no_lock)
 SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER BY place;

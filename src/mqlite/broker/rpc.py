@@ -106,10 +106,10 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
 
 
 def _hide_arguments_unless_permitted(job: Job, call: ServerCall) -> None:
-    """Removes a job's arguments unless the client has `listen`, the permission to read messages. A
-    client that can only send may look up any job, but must not see the job's arguments."""
+    """Removes a job's arguments and properties unless the client has `listen`, the permission to
+    read messages. A client that can only send may look up any job."""
     if "listen" not in call.permissions:
-        job.arguments, job.arguments_cut = "", False
+        job.arguments, job.arguments_cut, job.properties = "", False, {}
 
 
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:

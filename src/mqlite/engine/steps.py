@@ -116,6 +116,8 @@ class InsertSingleMessage(_Step, frozen=True):
     job_retain_ms: int = 0
     job_call_id: int = 0
     """Identifies the enqueue request, so that a retry of it can be recognized."""
+    job_properties: str = ""
+    """The result of `job_properties.text_by_digest` as JSON, or "" if it is empty."""
 
 
 def key_column(into: str) -> str:

@@ -11,7 +11,7 @@ from importlib import import_module
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
-from mqlite.errors import PermissionDenied
+from mqlite.errors import InvalidArgument, PermissionDenied
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, validate_receiver_options
@@ -31,6 +31,7 @@ from mqlite.tasks.options import (
     warn_at_user_code,
     warn_of_ineffective_options,
 )
+from mqlite.tasks.properties import PropertiesFunction, add_properties
 from mqlite.tasks.registry import TaskRegistry, validate_name
 from mqlite.tasks.rules import validate_task_defaults
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
@@ -80,6 +81,8 @@ class App:
       in a transaction.
     - `max_result_bytes`: the size limit for results, from 64 KiB (the default) up to the size limit
       for messages.
+    - `properties`: a function without arguments, which returns properties for each new job, such as
+      the current request's tenant. It may return None, also as a value, to add nothing.
 
     Other options are defaults for `task`. Raises InvalidArgument.
     """
@@ -96,10 +99,14 @@ class App:
         unknown_wait: Duration = DEFAULT_UNKNOWN_WAIT,
         schema: str = "public",
         max_result_bytes: int | None = None,
+        properties: PropertiesFunction | None = None,
         **defaults: Unpack[AppOptions],
     ) -> None:
         checks.check_known_keys(defaults, AppOptions, "option")
         validate_task_defaults(defaults)
+        if properties is not None and (not callable(properties) or is_async(properties)):
+            raise InvalidArgument("properties must be a sync function that returns a dict")
+        self._properties = properties
         self._connection = AppConnection(location, token, schema, max_result_bytes)
         self._defaults = defaults
         self._included_modules = checks.validate_collection(include, "include")
@@ -201,7 +208,7 @@ class App:
         To enqueue the jobs inside your own open transaction, pass its connection or session, or an
         mqlite transaction, as `on`.
         """
-        new_jobs = _flatten_and_validate(calls)
+        new_jobs = _flatten_and_validate(calls, self._properties)
         return self._to_task_jobs(self._connection.enqueue(new_jobs, self.queues, on))
 
     @overload
@@ -212,7 +219,7 @@ class App:
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]: ...
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """`enqueue_batch` for async callers."""
-        new_jobs = _flatten_and_validate(calls)
+        new_jobs = _flatten_and_validate(calls, self._properties)
         return self._to_task_jobs(await self._connection.enqueue_async(new_jobs, self.queues, on))
 
     def get_job(self, id: str | UUID) -> TaskJob[Any]:
@@ -366,7 +373,12 @@ class App:
                 )
 
 
-def _flatten_and_validate(calls: _Calls) -> list[OutJob]:
+def _flatten_and_validate(calls: _Calls, properties: PropertiesFunction | None) -> list[OutJob]:
     """Returns the calls as a flat list of validated jobs."""
     # Building an enqueue request does that work. The request is not sent.
-    return cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+    new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+    if properties is not None:
+        for job in new_jobs:
+            if not isinstance(job, PreparedJob):  # `task.job` has called the function already.
+                add_properties(job, properties)
+    return new_jobs

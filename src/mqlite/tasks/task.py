@@ -18,6 +18,7 @@ from mqlite.tasks import direct_calls, result_waits, transactions
 from mqlite.tasks.arguments import ArgumentCodec
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
+from mqlite.tasks.properties import PropertiesFunction, add_properties
 from mqlite.tasks.rules import TaskRules
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
@@ -43,6 +44,7 @@ class TaskOwner(Protocol):
     """What tasks and jobs need of their app."""
 
     _connection: AppConnection
+    _properties: PropertiesFunction | None
 
     @property
     def queues(self) -> Collection[str]: ...
@@ -203,7 +205,7 @@ class TaskCaller(Generic[P, V_co]):
         `mqlite.chain`."""
         if self._transaction is not None:
             raise InvalidArgument("pass on= to enqueue_batch, whose jobs share one transaction")
-        prepared = self._prepare(args, kwargs)
+        prepared = self._prepare(args, kwargs, may_be_child=True)
         return PreparedJob(
             **{field: getattr(prepared, field) for field in prepared.__struct_fields__}
         )
@@ -232,7 +234,9 @@ class TaskCaller(Generic[P, V_co]):
             hint = f"; use task.{_METHOD_HINTS[name]}" if name in _METHOD_HINTS else ""
             raise AttributeError(f"a task has no attribute {name!r}{hint}", name=name, obj=self)
 
-    def _prepare(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> OutJob:
+    def _prepare(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], *, may_be_child: bool = False
+    ) -> OutJob:
         """Encodes the arguments of one call, and returns the job to enqueue."""
         body, properties = self._arguments.encode(
             args, kwargs, self._app._connection.max_body_bytes
@@ -240,6 +244,8 @@ class TaskCaller(Generic[P, V_co]):
         job = self._template.build_job(body, args, kwargs)
         if properties:
             job.message.properties = job.message.properties | properties
+        if self._app._properties is not None:
+            add_properties(job, self._app._properties, may_be_child=may_be_child)
         return job
 
 

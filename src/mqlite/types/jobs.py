@@ -149,6 +149,11 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     still_canceled: list[str] = []
     """The ids of up to 1,000 dependent jobs that stay canceled after a retry. Only `retry_job`
     returns them."""
+    properties: dict[str, str] = {}
+    """The properties that it was enqueued with, without trace headers. They are shown wherever
+    `arguments` is."""
+    parent_id: str = ""
+    """The id of the job whose `gather` created it."""
 
     @property
     def finished(self) -> bool:
@@ -156,10 +161,14 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
         return self.state in ("completed", "failed", "canceled")
 
     def __eq__(self, other: object) -> bool:
-        """Ignores the arguments, so that the response of an enqueue equals a later snapshot."""
+        """Ignores arguments and properties, so that an enqueue's response equals a snapshot."""
         if not isinstance(other, Job):
             return NotImplemented
-        compared = (name for name in self.__struct_fields__ if not name.startswith("arguments"))
+        compared = (
+            name
+            for name in self.__struct_fields__
+            if not name.startswith(("arguments", "properties"))
+        )
         return all(getattr(self, name) == getattr(other, name) for name in compared)
 
     def __ne__(self, other: object) -> bool:

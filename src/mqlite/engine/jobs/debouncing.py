@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from mqlite.engine import content
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
 from mqlite.engine.jobs.unique_keys import KeyHolder
+from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
@@ -47,12 +48,23 @@ starts at `?1`.
 postponed job is not ready to run, so the flag is cleared."""
 STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
-    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)
+    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+              job_id, keep_arguments,
+              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq)
 """)
 """Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
 The phase "open" means that a job can run as soon as its message is due.
 
-Returns each job's `seq`, the key that identifies its limit, and when its message expires."""
+Returns the fields of `_PostponedJob`."""
+
+
+class _PostponedJob(NamedTuple):
+    seq: int
+    limit_key: str
+    expires_at: int
+    id: str
+    keep_arguments: bool
+    property_count: int
 
 
 def debounce_delay_ms(job: OutJob, waited_ms: int = 0) -> int:
@@ -114,16 +126,28 @@ def merge_into_stored_jobs(
     yield from content.delete_unreferenced_payloads(
         old_payload_ids[original.seq] for original in duplicates
     )
-    yield from _postpone(due_at_by_seq)
+    postponed = yield from _postpone(due_at_by_seq)
+    duplicate_by_seq = {original.seq: duplicate for original, duplicate in duplicates.items()}
+    yield from job_properties.delete(job.seq for job in postponed if job.property_count)
+    yield from job_properties.store(
+        {
+            job.seq: replace(
+                duplicate_by_seq[job.seq], id=job.id, keep_arguments=job.keep_arguments
+            )
+            for job in postponed
+        }
+    )
 
 
-def _postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[None]:
+def _postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_PostponedJob]]:
     """Schedules jobs for their new times. The `WorkDue` values tell the background maintenance when
     the first of these jobs becomes due, and when the first one expires."""
     yield ExecuteMany(POSTPONE, [(due_at, seq) for seq, due_at in due_at_by_seq.items()])
     job_rows = yield Statement(STOP_WAITING_FOR_LIMIT, (json.dumps([*due_at_by_seq]),))
+    jobs = [_PostponedJob(*row) for row in job_rows]
     # A postponed job cannot run yet, so it gives up its share of a concurrency or rate limit.
-    yield from job_limits.vacate_slots({seq: limit_key for seq, limit_key, _ in job_rows})
+    yield from job_limits.vacate_slots({job.seq: job.limit_key for job in jobs})
     yield WorkDue(SCHEDULED_MESSAGE_DUE, min(due_at_by_seq.values()))
-    if expiry_times := [expires_at for _, _, expires_at in job_rows if expires_at]:
+    if expiry_times := [job.expires_at for job in jobs if job.expires_at]:
         yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
+    return jobs

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from mqlite.engine.state.jobs import job_ending
+from mqlite.engine.state.jobs import job_ending, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
@@ -33,13 +33,14 @@ STORED_ARGUMENTS_SQL: Final = f"""
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, {_BODY_START_SQL}) END
 """
 """SQL for the beginning of the arguments of the job `j`; NULL if `keep_arguments` is off."""
-READ_SIZE_SQL: Final = """
+READ_SIZE_SQL: Final = f"""
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
+    + coalesce(length({job_properties.SHOWN_SQL}), 0)
 """
-"""SQL for the number of bytes that `STORED_ARGUMENTS_SQL` reads. The query must join the job's
+"""SQL for the number of bytes that `SELECT_ARGUMENTS` reads. The query must join the job's
 message as `m`."""
 SELECT_ARGUMENTS: Final = Sql.no_lock(
-    f"SELECT j.seq, {STORED_ARGUMENTS_SQL} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
+    f"SELECT j.seq, {STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
 )
 
 
@@ -57,10 +58,11 @@ def set_arguments(job: Job, stored: bytes | None) -> None:
 
 
 def load_arguments(jobs: Sequence[Job]) -> OperationSteps[None]:
-    """Loads the `arguments` of these jobs."""
+    """Loads the `arguments` and `properties` of these jobs."""
     if job_by_seq := {job.seq_number: job for job in jobs}:
         rows = yield Statement(SELECT_ARGUMENTS, (json.dumps([*job_by_seq]),))
-        for seq, stored in rows:
+        for seq, stored, properties in rows:
+            job_by_seq[seq].properties = job_properties.decode(properties)
             set_arguments(job_by_seq[seq], stored)
 
 

@@ -29,6 +29,7 @@ from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS, insert_jobs, job
 from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import superseded
+from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -66,7 +67,8 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
     """
     estimated_bytes = send.estimate_bytes([job.message for job in jobs])
     try_fast_path = len(jobs) == 1 and _fits_fast_path(jobs[0])
-    create_steps = partial(_enqueue, jobs, max_bytes, call_id or new_call_id())
+    # The negative sign records that the job's properties are indexed; see `job_properties`.
+    create_steps = partial(_enqueue, jobs, max_bytes, -abs(call_id or new_call_id()))
     return Operation(
         "enqueue",
         create_steps,
@@ -77,7 +79,11 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
 
 def _fits_fast_path(job: OutJob) -> bool:
     """Whether the job uses only the options that `_insert_in_one_statement` can write."""
-    return job.expire_running and job.keep_arguments and not (job.unique or job.limit or job.after)
+    return (
+        job.expire_running
+        and job.keep_arguments
+        and not (job.unique or job.limit or job.after or job.message.properties)
+    )
 
 
 def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationSteps[list[Job]]:
@@ -125,7 +131,9 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     # A job is reported as a duplicate if its unique key was taken, or if another request has
     # already used its id.
     ids_from_other_requests = {
-        id_ for id_, stored_call_id in call_id_by_existing_id.items() if stored_call_id != call_id
+        id_
+        for id_, stored_call_id in call_id_by_existing_id.items()
+        if abs(stored_call_id) != abs(call_id)
     }
     duplicate_ids = original_id_by_duplicate_id.keys() | ids_from_other_requests
     return [
@@ -141,7 +149,9 @@ def _insert_in_one_statement(job: OutJob, now: int, call_id: int) -> OperationSt
     send.check_group_ids(queue, [job.message])
     send_times = job_send_times(job, now)
     subject = job.message.subject[:MAX_SUBJECT_CHARS]
-    job_columns = (job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id)
+    property_rows = job.message.properties and job_properties.text_by_digest(job)
+    properties_json = json.dumps(property_rows, ensure_ascii=False) if property_rows else ""
+    job_columns = (job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id, properties_json)
     seq = yield from insertion.insert_without_write_lock(
         queue, job.message, send_times, job_columns
     )

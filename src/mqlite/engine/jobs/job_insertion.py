@@ -22,7 +22,7 @@ from mqlite.engine.jobs.job_predecessors import WorkflowPosition
 from mqlite.engine.jobs.unique_keys import key_without_job_id
 from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import removal
-from mqlite.engine.state.jobs import job_phases, job_propagation
+from mqlite.engine.state.jobs import job_phases, job_propagation, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
 from mqlite.errors import InvalidArgument
@@ -62,6 +62,7 @@ def insert_jobs(
     positions = yield from job_predecessors.join_workflows(new_jobs, seqs, stored_predecessors)
     jobs_by_seq = dict(zip(seqs, new_jobs, strict=True))
     yield ExecuteMany(INSERT_JOB, _job_rows(jobs_by_seq, positions, queues, now, call_id))
+    yield from job_properties.store(jobs_by_seq)
 
     if blocked_seqs := [seq for seq, job in jobs_by_seq.items() if positions[job.id].blocker_count]:
         yield ExecuteMany(SUSPEND_EXPIRY, [(json.dumps(blocked_seqs),)])

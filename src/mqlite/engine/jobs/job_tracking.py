@@ -26,7 +26,7 @@ from mqlite.engine.messages.deliveries import cancel_unfinished_message
 from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
 from mqlite.engine.state import message_refs, removal, text_truncation
-from mqlite.engine.state.jobs import canceled_dependents
+from mqlite.engine.state.jobs import canceled_dependents, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -64,13 +64,14 @@ _FIELD_SQL: Final = {
     "limit_key": "j.limit_key",
     "waiting_for": "j.waiting_for",
     "step": "j.step",  # the depth in the job's workflow; 0 for a job without predecessors
+    "parent_id": "j.parent_id",
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
 JOBS_WITH_MESSAGES: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
 SELECT_JOB: Final = Sql.no_lock(
-    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
+    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id IN (SELECT value FROM json_each(?))
@@ -148,10 +149,11 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     rows = yield (FinalStatement(select) if is_outermost else select)
     if not rows:
         raise job_not_found_error(job_id)
-    [(full_error, result, arguments, *job_columns)] = rows
+    [(full_error, result, arguments, properties, *job_columns)] = rows
     job = job_from_row(tuple(job_columns))
     job.error = full_error
     job_arguments.set_arguments(job, arguments)
+    job.properties = job_properties.decode(properties)
     if result is not None:
         job.result = msgspec.json.decode(result)
     # `waiting_for` normally counts the job's unfinished predecessors. A blocked job that has none

@@ -19,7 +19,7 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, finished, removal
-from mqlite.engine.state.jobs import canceled_dependents
+from mqlite.engine.state.jobs import canceled_dependents, job_properties
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
@@ -252,6 +252,9 @@ def delete_orphans() -> TransactionPlan[None]:
     # When a job is canceled because an earlier job failed, a copy of its message is kept, so that a
     # retry of the failed job can restore it. Delete the copies whose jobs no longer exist.
     while (yield canceled_dependents.delete_orphaned_messages()):
+        pass
+    after_seq = 0
+    while after_seq := (yield job_properties.delete_orphaned_properties(after_seq)):
         pass
     yield from delete_expired_receipts(full_scan=True)
 

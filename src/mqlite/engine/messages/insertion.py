@@ -164,7 +164,7 @@ def insert_without_write_lock(
     queue: Queue,
     message: OutMessage,
     times: SendTimes,
-    job: tuple[str, str, int, int] | None = None,
+    job: tuple[str, str, int, int, str] | None = None,
 ) -> OperationSteps[int]:
     """Inserts one message in a single statement, even if it has a large body, a FIFO group or a
     job. Returns its sequence number.
@@ -172,8 +172,7 @@ def insert_without_write_lock(
     Call this only if yielding `RUNS_WITHOUT_WRITE_LOCK` gave True. The store has then skipped the
     database's write lock for speed, so the operation may write only once.
 
-    For a job's message, `job` is `(job_id, job_subject, job_retain_ms, job_call_id)`. The values
-    are passed on to `InsertSingleMessage`.
+    For a job's message, `job` has the `job_` fields of `InsertSingleMessage`.
     """
     state_and_times = _state_and_times(queue, times, for_job=bool(job))
     properties = content.encode_properties(message.properties)

@@ -21,10 +21,10 @@ from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
 from mqlite.engine.state import failure_history, fifo, removal, superseded
-from mqlite.engine.state.jobs import job_phases
+from mqlite.engine.state.jobs import job_phases, job_properties
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 
 LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
     SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
@@ -158,6 +158,8 @@ def move_to_queue(
 
     new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
     yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)
+    if moves := [(new_seq_by_job_id[ref.job_id], ref.seq) for ref in refs if ref.job_id]:
+        yield ExecuteMany(job_properties.MOVE, moves)
     yield from failure_history.delete_history_if_failed(refs)  # the copies start without a history
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()

@@ -62,7 +62,8 @@ def build_parameters(
     """Returns the parameters for the statement of `build_sql`. `catalog_version` is the version at
     which the queue was cached."""
     job_values = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
-    return catalog_version, *job_values, queue_name, *step.row
+    parameters = catalog_version, *job_values, queue_name, *step.row
+    return (*parameters, step.job_properties) if step.job_properties else parameters
 
 
 def _sql_type(parameter_name: str) -> str:
@@ -90,17 +91,20 @@ job has no unique key, no concurrency or rate limit, and no job to wait for.
 Jobs that depend on each other share a number in the column `workflow`. This job depends on no other
 job, so it uses its own sequence number, `seq`.
 """
+_PROPERTIES_CTE: Final = f""", job_properties AS (
+            INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
+            SELECT seq, key, job_id, value FROM message, json_each_text(${len(_PLACEHOLDERS) + 1}::text::json))"""
 
 
 @cache
-def build_sql(version_check: str, *, separate_payload: bool) -> str:
+def build_sql(version_check: str, *, separate_payload: bool, with_properties: bool = False) -> str:
     """Returns the statement that inserts a message which is in no FIFO group. It is one WITH query
     that chains up to three inserts:
 
     1. `payload`: the body and properties, as a row of `mqlite_payloads`. Without
        `separate_payload`, this insert is left out, and both go into the message's own row.
     2. `message`: the message.
-    3. `job`: the message's job, if it has one.
+    3. `job`: the message's job, if it has one. `with_properties` adds the rows of its properties.
 
     `version_check` is a query that returns a row only if the catalog version equals `$1`.
 
@@ -134,6 +138,6 @@ def build_sql(version_check: str, *, separate_payload: bool) -> str:
             INSERT INTO mqlite_messages ({_MESSAGE_COLUMN_LIST}, job_id, head)
             SELECT {message_values}, {_PLACEHOLDERS["job_id"]}, 1 {message_source}
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
-        job AS ({_INSERT_JOB})
+        job AS ({_INSERT_JOB}){_PROPERTIES_CTE if with_properties else ""}
         SELECT seq FROM message
     """

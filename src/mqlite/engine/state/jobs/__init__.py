@@ -12,6 +12,7 @@ if not TYPE_CHECKING:
         "job_ending",
         "job_phases",
         "job_propagation",
+        "job_properties",
         "job_retention",
         "waits",
         "workflows",

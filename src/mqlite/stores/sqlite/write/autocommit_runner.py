@@ -76,7 +76,7 @@ class AutocommitRunner(SqliteRunner):
         self.before_write = _refuse_autocommit
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
-        self._has_trigger = False
+        self._has_trigger = self._has_properties_trigger = False
 
     def _call_before_write_once(self) -> NoReturn:
         """Refuses the write. The inherited method would also clear `before_write`, and so let the
@@ -118,12 +118,17 @@ class AutocommitRunner(SqliteRunner):
         fifo_group = 0 if step.fifo_group is None else step.fifo_group
         job_values = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
         extra_values = (int(step.has_separate_payload), fifo_group, *job_values)
+        insert = autocommit_send.INSERT_THROUGH_TRIGGER
+        values = (*step.row, *extra_values, self._sqlite_name_cache.catalog_version)
+        if step.job_properties:
+            if not self._has_properties_trigger:
+                for sql in autocommit_send.CREATE_PROPERTIES_TRIGGER_STATEMENTS:
+                    self.execute(sql)
+                self._has_properties_trigger = True
+            insert, values = autocommit_send.INSERT_WITH_PROPERTIES, (*values, step.job_properties)
         changes_before = self._connection.total_changes
         try:
-            self.execute(
-                autocommit_send.INSERT_THROUGH_TRIGGER,
-                (*step.row, *extra_values, self._sqlite_name_cache.catalog_version),
-            )
+            self.execute(insert, values)
         except sqlite3.IntegrityError:
             # A job with this id already exists. Dealing with that takes more than one statement.
             raise CannotAutocommit from None

@@ -121,10 +121,24 @@ _CREATE_TRIGGER: Final = f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending 
 
 CREATE_SEND_TRIGGER_STATEMENTS: Final = (_CREATE_RESULT_TABLE, _CREATE_VIEW, _CREATE_TRIGGER)
 """A connection must run these once before `INSERT_THROUGH_TRIGGER`."""
-INSERT_THROUGH_TRIGGER: Final = f"""
-    INSERT INTO mqlite_append VALUES (?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, nullif(?, 0), ?, ?, ?, ?, ?)
-"""
+_PLACEHOLDERS: Final = (
+    f"?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, nullif(?, 0), ?, ?, ?, ?, ?"
+)
+INSERT_THROUGH_TRIGGER: Final = f"INSERT INTO mqlite_append VALUES ({_PLACEHOLDERS})"
 """Sends one message. The parameters are the values of `_VIEW_COLUMNS`. Pass 0 for `line` if the
 message has no FIFO group."""
+
+# A job with properties goes through a second view, so that other sends do not pay for them.
+CREATE_PROPERTIES_TRIGGER_STATEMENTS: Final = (
+    """CREATE TEMP VIEW IF NOT EXISTS mqlite_append_properties
+        AS SELECT *, NULL AS job_properties FROM mqlite_append""",
+    f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending_properties
+        INSTEAD OF INSERT ON mqlite_append_properties WHEN NEW.catalog = {CATALOG_VERSION_SQL}
+    BEGIN{_TRIGGER_BODY}
+        INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
+        SELECT last_insert_rowid(), key, NEW.job_id, value FROM json_each(NEW.job_properties);
+    END""",
+)
+INSERT_WITH_PROPERTIES: Final = f"INSERT INTO mqlite_append_properties VALUES ({_PLACEHOLDERS}, ?)"
 SELECT_TRIGGER_RESULT: Final = "SELECT seq, head FROM mqlite_appended"
 """Reads the trigger's result; see `_CREATE_RESULT_TABLE`."""

@@ -1,0 +1,118 @@
+"""Stores a job's properties for as long as the job, and indexes them.
+
+Each property is a row with a digest of its name and value, so the index accepts text of any length.
+One of a job's rows also has all its properties as JSON, unless the job keeps no arguments.
+
+mqlite 0.3 may share the database, and writes no such rows. To distinguish its jobs from jobs without
+properties at no cost, this version stores `call_id` as a negative number. Any other job is
+*unindexed*: only its message has its properties.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from hashlib import sha256
+from typing import Final
+
+from mqlite.engine import content
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, operation
+from mqlite.types.jobs import OutJob
+from mqlite.types.messages import TRACE_PROPERTIES
+
+_TRACE_HEADERS: Final = TRACE_PROPERTIES | {
+    "b3",
+    "uber-trace-id",
+    "x-amzn-trace-id",
+    "x-cloud-trace-context",
+}
+_UNINDEXED_PREFIXES: Final = ("mqlite.", "x-b3-", "x-datadog-", "ot-tracer-")
+_ROWS_PER_SWEEP: Final = 1000
+
+OF_MESSAGE_SQL: Final = (
+    f"(SELECT {content.PROPERTIES_SQL} FROM mqlite_messages AS b WHERE b.seq = j.seq)"
+)
+"""SQL for the properties of the message of the job `j`, as JSON."""
+SHOWN_SQL: Final = f"""CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN {OF_MESSAGE_SQL} ELSE (
+    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END"""
+"""SQL for the properties that the job `j` shows, to be passed to `decode`."""
+
+INSERT: Final = Sql.write(
+    "INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES (?, ?, ?, ?)"
+)
+DELETE: Final = Sql.write(
+    "DELETE FROM mqlite_job_properties WHERE seq IN (SELECT value FROM json_each(?))"
+)
+MOVE: Final = Sql.write("UPDATE mqlite_job_properties SET seq = ? WHERE seq = ?")
+SELECT_OF_MESSAGE: Final = Sql.no_lock(
+    f"SELECT {OF_MESSAGE_SQL} FROM mqlite_jobs AS j WHERE j.job_id = ?"
+)
+SELECT_WITH_OWNERS: Final = Sql.no_lock("""
+    SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
+      FROM mqlite_job_properties AS own WHERE own.seq > ? ORDER BY own.seq LIMIT ?
+""")
+LOCK_WITHOUT_ROWS: Final = Sql.skip_locked_no_delete("""
+    SELECT seq FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?)) AND (
+        SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
+""")
+MARK_UNINDEXED: Final = Sql.write("UPDATE mqlite_jobs SET call_id = 0 WHERE seq = ?")
+
+
+def indexed(properties: Mapping[str, str]) -> dict[str, str]:
+    """Returns the application's properties, without trace headers and mqlite's own."""
+    return {
+        name: value
+        for name, value in properties.items()
+        if name.lower() not in _TRACE_HEADERS and not name.lower().startswith(_UNINDEXED_PREFIXES)
+    }
+
+
+def decode(stored: str | None) -> dict[str, str]:
+    return indexed(content.decode_properties(stored)) if stored else {}
+
+
+def digests(properties: Mapping[str, str]) -> list[str]:
+    return [sha256(json.dumps(pair).encode()).hexdigest()[:32] for pair in properties.items()]
+
+
+def text_by_digest(job: OutJob) -> dict[str, str]:
+    """Returns the columns `digest` and `properties` of the job's rows."""
+    properties = indexed(job.message.properties)
+    rows = dict.fromkeys(digests(properties), "")
+    if rows and job.keep_arguments:
+        rows[min(rows)] = content.encode_properties(properties)
+    return rows
+
+
+def store(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
+    if rows := [
+        (seq, digest, job.id, text)
+        for seq, job in jobs_by_seq.items()
+        if job.message.properties
+        for digest, text in text_by_digest(job).items()
+    ]:
+        yield ExecuteMany(INSERT, rows)
+
+
+def delete(seqs: Iterable[int]) -> OperationSteps[None]:
+    if seq_list := [*seqs]:
+        yield ExecuteMany(DELETE, [(json.dumps(seq_list),)])
+
+
+def read_of_unfinished(job_id: str) -> OperationSteps[dict[str, str]]:
+    [(stored,)] = yield Statement(SELECT_OF_MESSAGE, (job_id,))
+    return decode(stored)
+
+
+@operation(try_without_write_lock=True)
+def delete_orphaned_properties(after_seq: int) -> OperationSteps[int]:
+    """Deletes, from the next chunk, the rows that mqlite 0.3 has left behind. Returns where to
+    continue, or 0 at the end."""
+    rows = yield Statement(SELECT_WITH_OWNERS, (after_seq, _ROWS_PER_SWEEP))
+    if orphans := {seq: job_id for seq, job_id, owner in rows if owner is None}:
+        # A job may still exist under a new number, because 0.3 has redriven it to another queue.
+        if moved := (yield Statement(LOCK_WITHOUT_ROWS, (json.dumps([*orphans.values()]),))):
+            yield ExecuteMany(MARK_UNINDEXED, moved)
+        yield from delete(orphans)
+    return rows[-1][0] if len(rows) == _ROWS_PER_SWEEP else 0
