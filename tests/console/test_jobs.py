@@ -126,6 +126,7 @@ def test_the_message_of_a_failed_job_is_called_failed_and_retried(tab: Tab, mq: 
     tab.click("Retry")
     tab.answer("Retry")
     tab.see("1 retried")
+    assert mq.list_jobs(state="canceled") == []
 
 
 def test_a_bulk_retry_says_what_stays_canceled_or_restores_it(tab: Tab, mq: Embedded) -> None:
@@ -133,12 +134,12 @@ def test_a_bulk_retry_says_what_stays_canceled_or_restores_it(tab: Tab, mq: Embe
     mq.receive("books")[0].reject("Gone")
     tab.go("#/jobs?state=failed")
     tab.click("Retry matching")
-    tab.page.get_by_label("Also restore the 3 steps").check()
     tab.answer("Retry 1")
     tab.see("1 retried, 3 steps restored")
     mq.receive("books")[0].reject("Gone")
     tab.renew()
     tab.click("Retry matching")
+    tab.page.get_by_label("Also restore the 3 steps").uncheck()
     tab.answer("Retry 1")
     tab.see("1 retried, 3 steps still canceled")
     tab.go("#/jobs/text")

@@ -49,3 +49,26 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     tab.see("sleeps in cool off")
     tab.see('"yes"')
     expect(tab.page.locator(".heading button")).to_have_text(["Cancel job"])
+
+
+def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders", lock_duration="1h")
+    mq.enqueue("orders", id="order", subject="fulfill")
+    for page, button, confirm in (
+        ("jobs/order", "Retry", "Retry"),
+        ("jobs?state=scheduled", "Retry matching", "Retry 1"),
+    ):
+        mq.do(
+            Gather(**held(mq), name="labels", jobs=[mqlite.job("orders", id="label", priority=-1)])
+        )
+        mq.receive("orders")[0].reject("Jammed")
+        lease = held(mq)
+        mq.do(
+            SaveCheckpoint(**lease, kind="gather", name="labels", value={"id": "label"}, fatal=True)
+        )
+        mq.abandon(*lease.values(), delay="1h")
+        tab.go(f"#/{page}")
+        tab.click(button)
+        tab.answer(confirm)
+        tab.see("Retried" if button == "Retry" else "1 retried")
+        assert [job.state for job in mq.list_jobs()] == ["queued", "queued"]

@@ -80,6 +80,7 @@ class WaitingJobModel(JobModel):
         job.attempts -= 1
         self._started(job)
         if self._is_over(job, wait) or 0 < wait.due <= now:
+            self._end_attempt(job)
             job.state = "ready"
         else:
             self._end_attempt(job)

@@ -5,6 +5,8 @@ Calls next to the transaction run on the same thread, so one that waited for it 
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import psycopg
 import pytest
 
@@ -132,3 +134,24 @@ def test_version_0_2_deletes_checkpoints_and_changes_no_parked_jobs_arguments(mq
     postgres.rows(url, "DELETE FROM mqlite_failures")
     postgres.rows(url, "DELETE FROM mqlite_jobs")
     assert postgres.rows(url, "SELECT 1 FROM mqlite_checkpoints") == []
+
+
+def test_exactly_one_of_the_concurrent_gathers_of_a_cycle_is_refused(mq) -> None:
+    for ring in range(10):
+        for n in range(4):
+            mq.enqueue("q", group_id=f"{ring} {n}")
+        messages = [mq.receive("q")[0] for _ in range(4)]
+        with ThreadPoolExecutor(4) as pool:
+            calls = [
+                pool.submit(
+                    ask,
+                    mq,
+                    Gather,
+                    message,
+                    name="a",
+                    jobs=[mqlite.job("q", group_id=messages[n - 1].group_id)],
+                )
+                for n, message in enumerate(messages)
+            ]
+        [error] = [call.exception() for call in calls if call.exception()]
+        assert "in a cycle" in str(error)

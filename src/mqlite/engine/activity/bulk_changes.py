@@ -94,6 +94,10 @@ def _retry(
         outcome = yield from job_retry.restore_dependents_and_waits(seq_by_job_id)
     else:
         outcome = yield from dependents.mark_dependents_left_canceled(seq_by_job_id)
+    if restore_dependents:
+        waiting = yield from job_retry.repair_waiting_jobs([ref.seq for ref in scheduled])
+        outcome.restored.extend(waiting.restored)
+        outcome.still_canceled.extend(waiting.still_canceled)
     # `create_steps` makes `deliver_now` run in the current transaction, instead of in its own.
     yield from delayed.deliver_now(queue.name, [ref.seq for ref in scheduled]).create_steps()
     return len(redriven) + len(scheduled), outcome

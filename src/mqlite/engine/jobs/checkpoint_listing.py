@@ -69,6 +69,13 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
 """)
 """Selects steps by id. The stored state of a wait can still be 'waiting' after the signal has
 arrived or the children have ended. The query reports such a wait as 'completed'."""
+SELECT_REPAIRED_GATHER: Final = Sql.no_lock(f"""
+    SELECT c.id, c.kind, c.name, CASE WHEN {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE 'waiting' END,
+           c.saved_at, c.due_at, c.children, 0, NULL
+      FROM mqlite_checkpoints AS c
+     WHERE c.id = ? AND (SELECT j.phase FROM mqlite_jobs AS j WHERE j.job_id = ?) NOT IN ('failed', 'canceled')
+""")
+"""Selects a failed gather as if it had not failed, if the given child has since been retried."""
 SELECT_GATHER: Final = Sql.no_lock(
     "SELECT id, children FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'gather'"
 )
@@ -119,6 +126,12 @@ def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSt
     rows = yield Statement(SELECT_STEPS, (json.dumps([*page_ids, last_wait_id]),))
     steps = [_step_from_row(row, last_wait_id, now) for row in rows]
     step_by_id = {step.number: step for step in steps}
+    for step in steps:
+        # A failure that the task has handled stays, so that later runs take the same branch.
+        if step.kind == "gather" and step.fatal and isinstance(step.value, dict):
+            child_id = str(step.value.get("id"))
+            for row in (yield Statement(SELECT_REPAIRED_GATHER, (step.number, child_id))):
+                step_by_id[step.number] = _step_from_row(row, last_wait_id, now)
     last_wait = step_by_id.get(last_wait_id)
     return StepPage(
         steps=[step_by_id[id_] for id_ in page_ids if id_ in step_by_id],

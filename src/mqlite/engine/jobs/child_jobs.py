@@ -11,20 +11,25 @@ The generators here yield SQL to the store, which runs it and sends back the row
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
 from mqlite.engine.state.jobs import waits
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import (
     ExecuteMany,
     OperationSteps,
     Statement,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.types.jobs import Job, OutJob
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, Job, OutJob
+
+_FIFO_SEARCH_DEPTH: Final = 1000
+"""How many messages at the front of a FIFO group are searched for a cycle. A parked job is at the
+front, and reading a whole backlog would slow down every gather."""
+_MAX_NAMED_JOBS: Final = 12
 
 MARK_CHILDREN_AWAITED: Final = Sql.write("""
     UPDATE mqlite_jobs
@@ -36,22 +41,42 @@ also sets the `parent_id` of each job that has no parent yet.
 
 The parameters are the parent's id, and the children's ids as a JSON list.
 """
-SELECT_ANCESTOR: Final = Sql.no_lock("""
-    SELECT j.parent_id, m.queue_id, m.line
-      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = ?
+LOCK_CYCLE_SEARCH: Final = Sql.with_advisory_lock(
+    "SELECT length(CAST(? AS TEXT))", key=LockKeySpec(parameter_indexes=(0,), kind="engine")
+)
+"""Orders the searches, because two concurrent gathers would not see each other's half of a cycle."""
+_SELECT_AWAITED_TEMPLATE: Final = """
+    SELECT j.job_id, a.job_id, a.subject, m.queue_id, CASE WHEN m.head = 0 THEN m.line END, m.seq
+      FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     CROSS JOIN mqlite_messages AS m ON m.seq = a.seq
+     WHERE j.job_id IN (SELECT value FROM json_each(?)) AND a.forget_at + 0 = 0 AND {}
+"""
+SELECT_AWAITED: Final = (
+    Sql.no_lock(_SELECT_AWAITED_TEMPLATE.format("j.waiting_for > 0 AND d.place >= 0")),
+    Sql.no_lock(
+        _SELECT_AWAITED_TEMPLATE.format(f"""j.phase || '' = 'blocked' AND j.parked_in > 0
+       AND d.place >= j.parked_in * -{MAX_JOBS_PER_ENQUEUE} AND d.place < (j.parked_in - 1) * -{MAX_JOBS_PER_ENQUEUE}""")
+    ),
+)
+"""Select the predecessors and the children that the given jobs wait for. A row names the FIFO group
+of the awaited job only if another message comes first in it."""
+SELECT_WAITING_AHEAD: Final = Sql.no_lock(f"""
+    SELECT job_id, subject FROM (
+        SELECT job_id, subject, state FROM mqlite_messages
+         WHERE queue_id = ? AND line = ? AND seq < ? ORDER BY seq LIMIT {_FIFO_SEARCH_DEPTH}) AS ahead
+     WHERE job_id <> '' AND state IN ('deferred', 'scheduled')
 """)
-"""Selects the id of a job's parent, and also the job's own queue and FIFO group (column `line`).
-The jobs of a FIFO group run one at a time, in order."""
 
 
 def enqueue_children(
     parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int
-) -> OperationSteps[None]:
-    """Enqueues the children, and links them to the parent's gather. Raises InvalidArgument if the
-    gather would deadlock, and any error that an ordinary enqueue can raise."""
+) -> OperationSteps[bool]:
+    """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
+    have to wait for another job. Raises the errors of an ordinary enqueue."""
     # `create_steps` runs the enqueue within the current transaction.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
-    yield from _check_no_deadlock(parent_id, requested, children)
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job
     # with `duplicate` set. The parent then waits for the existing job.
     if new_ids := [child.id for child in children if not child.duplicate]:
@@ -64,48 +89,64 @@ def enqueue_children(
     first_place = waits.first_child_place(gather_id)
     rows = [(parent_id, place, child.id) for place, child in enumerate(children, first_place)]
     yield ExecuteMany(job_predecessors.INSERT_DEPENDENCY, rows)
+    for queue_name in {job.queue for job in requested}:
+        if (yield from require_queue(queue_name)).is_strict_fifo:
+            return True
+    return bool(existing_ids) or any(job.after or job.message.group_id for job in requested)
 
 
-def _check_no_deadlock(
-    parent_id: str, requested: Sequence[OutJob], children: Sequence[Job]
-) -> OperationSteps[None]:
-    """Raises InvalidArgument if a child and one of its ancestors would wait for each other.
+def check_no_deadlock(parent_id: str) -> OperationSteps[None]:
+    """Raises InvalidArgument if a job that was just parked waits for itself, through any sequence
+    of children, predecessors and earlier jobs of FIFO groups."""
+    yield Statement(LOCK_CYCLE_SEARCH, ("gather cycles",))
+    # Each job that was reached has the id of a job that waits for it, and the words for that wait.
+    reached: dict[str, tuple[str, str]] = {}
+    frontier = [parent_id]
+    while frontier and parent_id not in reached:
+        predecessors, children = yield tuple(
+            Statement(sql, (json.dumps(frontier),)) for sql in SELECT_AWAITED
+        )
+        found: dict[str, tuple[str, str]] = {}
+        last_in_group: dict[tuple[int, str], tuple[int, str]] = {}
+        for verb, rows in (("comes after", predecessors), ("waits for", children)):
+            for waiter_id, job_id, subject, queue_id, group, seq in rows:
+                found[job_id] = waiter_id, f"{verb} {_name_job(job_id, subject)}"
+                if group is not None and job_id not in reached:
+                    key = queue_id, group
+                    last_in_group[key] = max(last_in_group.get(key, (0, "")), (seq, job_id))
+        selects = tuple(
+            Statement(SELECT_WAITING_AHEAD, (*key, seq)) for key, (seq, _) in last_in_group.items()
+        )
+        row_lists = (yield selects) if selects else []
+        for ((_, group), (_, waiter_id)), rows in zip(
+            last_in_group.items(), row_lists, strict=True
+        ):
+            place = f"FIFO group {group!r}" if group else "a strict_fifo queue"
+            for job_id, subject in rows:
+                found.setdefault(
+                    job_id, (waiter_id, f"in {place} is behind {_name_job(job_id, subject)}")
+                )
+        frontier = [job_id for job_id in found if job_id not in reached]
+        reached |= {job_id: found[job_id] for job_id in frontier}
+    if parent_id in reached:
+        raise _cycle_error(parent_id, reached)
 
-    The ancestors are the parent, the parent's parent, and so on. Every ancestor waits for the
-    child, so each of these cases is a deadlock:
 
-    - The child has the ancestor's id or unique key, and so is the ancestor itself.
-    - The child must run `after` the ancestor.
-    - The child is behind the ancestor in a FIFO group.
-    """
-    # Collect the ids for the first two cases, and the FIFO groups for the third case.
-    prerequisite_ids = {child.id for child in children if child.duplicate}
-    prerequisite_ids.update(id_ for job in requested for id_ in job.after)
-    child_fifo_groups = set()
-    for queue_name, group_id in {(job.queue, job.message.group_id) for job in requested}:
-        queue = yield from require_queue(queue_name)
-        if (fifo_group := queue.fifo_group_of(group_id)) is not None:
-            child_fifo_groups.add((queue.id, fifo_group))
-    if not prerequisite_ids and not child_fifo_groups:
-        return
+def _name_job(job_id: str, subject: str) -> str:
+    return f"job {job_id!r} ({subject[:80]})" if subject else f"job {job_id!r}"
 
-    # Walk up through the ancestors. The topmost job has the parent id "".
-    ancestor_id = parent_id
-    visited_ids = set()
-    while ancestor_id and ancestor_id not in visited_ids:
-        visited_ids.add(ancestor_id)
-        if ancestor_id in prerequisite_ids:
-            raise InvalidArgument(
-                f"gather would wait forever: a child comes after job {ancestor_id!r}, which waits for it,"
-                " or has its id or unique key"
-            )
-        rows = yield Statement(SELECT_ANCESTOR, (ancestor_id,))
-        if not rows:
-            return
-        [(next_ancestor_id, queue_id, fifo_group)] = rows
-        if (queue_id, fifo_group) in child_fifo_groups:
-            raise InvalidArgument(
-                f"gather would wait forever: a child is behind job {ancestor_id!r}, which waits for it,"
-                " in a FIFO group or strict_fifo queue; give the child another group or queue"
-            )
-        ancestor_id = next_ancestor_id
+
+def _cycle_error(parent_id: str, reached: Mapping[str, tuple[str, str]]) -> InvalidArgument:
+    job_id, words = reached[parent_id]
+    cycle = [words]
+    while job_id != parent_id:
+        job_id, words = reached[job_id]
+        cycle.append(words)
+    cycle.reverse()
+    if len(cycle) > _MAX_NAMED_JOBS:
+        cycle[_MAX_NAMED_JOBS - 2 : -1] = ["indirectly waits for another job"]
+    # Workers recognize this error by its first words.
+    return InvalidArgument(
+        f"gather would wait forever, in a cycle: job {parent_id!r} {', which '.join(cycle)};"
+        " give the child another group, queue, id or unique key"
+    )

@@ -22,9 +22,11 @@ from collections.abc import Collection
 from typing import Final
 
 from mqlite.engine.jobs import checkpoints
+from mqlite.engine.state import delayed
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
+    GetQueueById,
     OperationSteps,
     Statement,
 )
@@ -37,14 +39,14 @@ RESTART_FATAL_GATHERS: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
      WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'gather' RETURNING job_id, id, children
 """)
-SELECT_FAILED_CHILDREN: Final = Sql.no_lock("""
+SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock("""
     SELECT child.queue_id, child.job_id, child.seq
       FROM mqlite_dependencies AS link
      CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
      WHERE link.job_id = ?1 AND link.place >= ?2 AND link.place < ?3
-       AND child.phase || '' = 'failed'
+       AND child.phase || '' NOT IN ('completed', 'canceled')
 """)
-"""Selects the failed children of one gather.
+"""Selects the failed and the unfinished children of one gather.
 
 A row of `mqlite_dependencies` links a parent (`job_id`) to one child (`after_id`). The column
 `place` numbers the parent's links, and each gather of that parent has its own range of numbers.
@@ -53,10 +55,31 @@ Parameters: the parent's id, and the start and end of the gather's range.
 Appending `|| ''` to `phase` keeps the database from using an index on that column, which would be
 slower here.
 """
+LOCK_AWAITING_ATTEMPT: Final = Sql.for_update("""
+    SELECT job_id, seq, queue_id FROM mqlite_messages AS m
+     WHERE seq IN (SELECT value FROM json_each(?)) AND state || '' NOT IN ('locked', 'dead_lettered')
+       AND (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id AND c.fatal = 1 LIMIT 1) IS NOT NULL
+       AND (SELECT j.seq FROM mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+             WHERE j.seq = m.seq
+               AND (j.phase || '' = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at))) IS NULL
+     ORDER BY seq
+""")
+"""Locks each given job that has a fatal wait, and waits for its next attempt. A parked job is left
+out, because its task has since handled the error."""
+
+
+def start_next_attempts(seqs: Collection[int]) -> OperationSteps[dict[str, int]]:
+    """Ends the backoff of each given job whose last attempt a wait has failed. Returns the
+    sequence numbers of those jobs by id."""
+    rows = (yield Statement(LOCK_AWAITING_ATTEMPT, (json.dumps([*seqs]),))) if seqs else []
+    for queue_id in sorted({queue_id for _, _, queue_id in rows}):
+        if queue := (yield GetQueueById(queue_id)):
+            yield from delayed.deliver_now(queue.name, [seq for _, seq, _ in rows]).create_steps()
+    return {job_id: seq for job_id, seq, _ in rows}
 
 
 def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict[str, int]]]:
-    """Resets the fatal waits of these jobs. Returns the failed children that must be retried too,
+    """Resets the fatal waits of these jobs. Returns the children that may need a retry too,
     as `{queue id: {job id: sequence number}}`."""
     job_ids_json = json.dumps([*job_ids])
     yield from _undo_fatal_timeouts(job_ids_json)
@@ -64,13 +87,15 @@ def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict
 
 
 def _restart_fatal_gathers(job_ids_json: str) -> OperationSteps[dict[int, dict[str, int]]]:
-    """Makes these jobs wait for their children again, and returns the children that failed."""
+    """Makes these jobs wait for their children again, and returns the failed and unfinished ones."""
     gathers = yield Statement(RESTART_FATAL_GATHERS, (job_ids_json,))
     failed_children: dict[int, dict[str, int]] = defaultdict(dict)
     for parent_id, gather_id, child_count in gathers:
         first_place = waits.first_child_place(gather_id)
         end_place = first_place + child_count
-        children = yield Statement(SELECT_FAILED_CHILDREN, (parent_id, first_place, end_place))
+        children = yield Statement(
+            SELECT_UNSUCCESSFUL_CHILDREN, (parent_id, first_place, end_place)
+        )
         for queue_id, child_id, seq in children:
             failed_children[queue_id][child_id] = seq
     return failed_children

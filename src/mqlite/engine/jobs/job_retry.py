@@ -15,12 +15,13 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.jobs import job_tracking
+from mqlite.engine.jobs import child_reviving, job_tracking
 from mqlite.engine.jobs.dependent_restoring import restore_dependents
-from mqlite.engine.jobs.fatal_waits import reset_fatal_waits
+from mqlite.engine.jobs.fatal_waits import reset_fatal_waits, start_next_attempts
 from mqlite.engine.messages import redriving
 from mqlite.engine.messages.dependents import RestoreOutcome
 from mqlite.engine.names import check_name
@@ -42,11 +43,14 @@ SELECT_JOB: Final = Sql.no_lock("SELECT seq, phase, queue_id FROM mqlite_jobs WH
 def retry_job(job_id: str) -> TransactionPlan[Job]:
     """Retries a failed job, in two transactions.
 
-    `job_id` can also name a canceled dependent. The dependent is restored if the failed jobs that
-    it depends on have been redriven.
+    `job_id` can also name:
 
-    Raises InvalidArgument if the job is neither a failed job nor such a dependent. Raises NotFound
-    if the job or its dead letter does not exist.
+    - a job that a wait has failed, and that waits for its next attempt;
+    - a canceled child of a job that can still run;
+    - a canceled dependent, if the failed jobs that it depends on have been redriven.
+
+    Raises InvalidArgument for any other job. Raises NotFound if the job or its dead letter does not
+    exist.
     """
     check_name(job_id, "id")
     yield run_pending_follow_ups()
@@ -72,17 +76,22 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
     if not rows:
         raise job_tracking.job_not_found_error(job_id)
     [(seq, phase, queue_id)] = rows
+    seq_by_job_id = {job_id: seq}
     if phase == "failed":
         can_restore = yield from _try_redrive(job_id, seq, queue_id)
+    elif phase == "canceled":
+        seq_by_job_id |= yield from child_reviving.revive(job_id)
+        can_restore = True
     else:
-        can_restore = phase == "canceled"
+        can_restore = bool((yield from start_next_attempts([seq])))
     if not can_restore:
         raise _cannot_retry_error((yield from _read_job(job_id)))
-    outcome = yield from restore_dependents_and_waits({job_id: seq})
+    outcome = yield from restore_dependents_and_waits(seq_by_job_id)
     job = yield from _read_job(job_id)
     if job.state == "canceled":  # it was not a dependent that could be restored
         raise _cannot_retry_error(job)
-    job.restored = [id_ for id_ in outcome.restored if id_ != job_id][:MAX_JOBS_PER_PAGE]
+    restored = dict.fromkeys([*seq_by_job_id, *outcome.restored])
+    job.restored = [id_ for id_ in restored if id_ != job_id][:MAX_JOBS_PER_PAGE]
     job.still_canceled = outcome.still_canceled[:MAX_JOBS_PER_PAGE]
     return job
 
@@ -116,9 +125,16 @@ def _cannot_retry_error(job: Job) -> InvalidArgument | NotFound:
     return InvalidArgument(f"job {job.id!r} is {job.state}{reason}; only a failed job is retried")
 
 
+def repair_waiting_jobs(seqs: Collection[int]) -> OperationSteps[RestoreOutcome]:
+    """Retries each given job that a wait has failed, and that waits for its next attempt."""
+    if seq_by_job_id := (yield from start_next_attempts(seqs)):
+        return (yield from restore_dependents_and_waits(seq_by_job_id))
+    return RestoreOutcome(restored=[], still_canceled=[])
+
+
 def restore_dependents_and_waits(seq_by_job_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
     """Restores the dependents of the given jobs, and resets the jobs' fatal waits. Each given job
-    has just been redriven, or is itself a canceled dependent.
+    is about to run again, or is itself a canceled dependent.
 
     If a job failed because its child jobs failed, those children are retried too. The same applies
     to failed grandchildren, and so on.
@@ -144,4 +160,6 @@ def _redrive_children(
         if queue is not None:
             redriven_seqs = yield from redriving.redrive_messages(queue, seq_by_child_id.values())
             redriven |= {id_: seq for id_, seq in seq_by_child_id.items() if seq in redriven_seqs}
+            # An earlier redrive may have left a child repeating the failure of its own wait.
+            redriven |= yield from start_next_attempts({*seq_by_child_id.values()} - redriven_seqs)
     return redriven

@@ -24,7 +24,7 @@ from mqlite.engine.jobs import checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.state import lease_release, message_refs, receipts, superseded
-from mqlite.engine.state.jobs import waits
+from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -56,6 +56,14 @@ is restarted only if it has timed out. Otherwise nothing changes, and no row is 
 
 A restart clears the column `fatal`, which is 1 if the timeout made the job fail. The restart leaves
 the column `value` alone, because that column counts how often the wait has timed out."""
+RESTART_FATAL_GATHER: Final = Sql.write("""
+    UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
+     WHERE job_id = ? AND name = ? AND kind = 'gather' AND fatal = 1
+""")
+"""Lets a job wait again for children that were retried after they had failed it."""
+SELECT_RATE_KEY: Final = Sql.no_lock(
+    "SELECT seq, limit_key FROM mqlite_jobs WHERE seq = ? AND per_ms > 0"
+)
 SELECT_WAIT: Final = Sql.no_lock(f"""
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR {waits.WAIT_IS_OVER_SQL} THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
@@ -101,6 +109,7 @@ class _PendingWait(NamedTuple):
     id: int
     due_at: int
     """The deadline, or 0 for none."""
+    may_close_cycle: bool
 
 
 @operation(is_settlement=True)
@@ -157,6 +166,15 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
         wait = yield from _store_wait(job_id, request, now)
     if wait is not None:
         yield from _park_job_and_message(queue, seq, wait.id, wait.due_at, now)
+        if wait.may_close_cycle:
+            yield from child_jobs.check_no_deadlock(job_id)
+    elif limit_key_by_seq := dict((yield Statement(SELECT_RATE_KEY, (seq,)))):
+        # A released job would keep its slot, but this run has used up its share of the rate.
+        yield from job_limits.vacate_slots(limit_key_by_seq)
+        yield ExecuteMany(PARK_MESSAGE, [("deferred", now, seq)])
+        yield from job_phases.set_phases_of_due_jobs([seq])
+        yield from superseded.cancel_if_superseded([seq])
+        yield CountMessageEvent("released", queue.id)
     else:
         yield ExecuteMany(CLEAR_TTL, [(seq,)])
         yield from lease_release.release(queue, [(seq, token)], now)
@@ -174,13 +192,20 @@ def _store_wait(
     started_rows = yield Statement(
         INSERT_WAIT, (job_id, kind, name, now, new_due_at, len(children))
     )
+    may_close_cycle = kind == "gather"
     if started_rows and children:
         [(gather_id,)] = started_rows
-        yield from child_jobs.enqueue_children(job_id, gather_id, children, max_child_bytes)
+        may_close_cycle = yield from child_jobs.enqueue_children(
+            job_id, gather_id, children, max_child_bytes
+        )
+    elif kind == "gather":
+        yield ExecuteMany(RESTART_FATAL_GATHER, [(job_id, name)])
     # Read the wait back. If an earlier run of the job stored it, the old deadline applies.
     [(wait_id, due_at, is_over)] = yield Statement(SELECT_WAIT, (job_id, name, kind))
     deadline_has_passed = 0 < due_at <= now
-    return None if is_over or deadline_has_passed else _PendingWait(wait_id, due_at)
+    return (
+        None if is_over or deadline_has_passed else _PendingWait(wait_id, due_at, may_close_cycle)
+    )
 
 
 def _park_job_and_message(

@@ -113,6 +113,10 @@ def finish_messages(
     not_retained = yield from finished.retain_and_return_rest(
         queue, refs, outcome, reason, only_with_idempotency_key=retain_only_with_idempotency_key
     )
+    if outcome == "canceled" and not retain_only_with_idempotency_key:
+        yield from canceled_dependents.keep_messages_of_children(
+            [ref.seq for ref in refs if ref.job_id]
+        )
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete_rows_step(refs)
     # The copy of a retained message still needs its history and payload.
@@ -154,9 +158,9 @@ def delete_canceled_job_messages(
     For example, job B depends on job A, and A fails, so B is canceled. After such a failure, a copy
     of B's message is kept, so that retrying A can restore B.
     """
-    yield from canceled_dependents.keep_messages_for_retry(
-        [ref.seq for refs in refs_by_queue.values() for ref in refs]
-    )
+    seqs = [ref.seq for refs in refs_by_queue.values() for ref in refs]
+    yield from canceled_dependents.keep_messages_for_retry(seqs)
+    yield from canceled_dependents.keep_messages_of_children(seqs)
     for queue_id, refs in refs_by_queue.items():
         yield from delete_and_clean_up(queue_id, refs)
         yield CountMessageEvent("canceled", queue_id, len(refs))

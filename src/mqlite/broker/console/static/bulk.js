@@ -48,11 +48,12 @@ async function run({ method, body }, shouldContinue, report) {
  * count has finished. */
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
-  const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: false, outcome: "" };
+  const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
   const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
-  run(buildRequest({ dry_run: true }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped })).then((ended) => update({ counted: ended }), fail);
+  // Only a dry run without `restore` lists the canceled steps.
+  run(buildRequest({ dry_run: true, restore: undefined }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped })).then((ended) => update({ counted: ended }), fail);
 
   const submit = (close) => async (event) => {
     event.preventDefault();
@@ -82,7 +83,7 @@ async function confirm(action, filter, noun) {
           "div.field.check",
           h("label", { for: "restore" }, `Also restore the ${counted(state.stopped, "step")} that their failures canceled`),
           h("input", { id: "restore", type: "checkbox", checked: state.restore, onchange: ({ target }) => update({ restore: target.checked }) }),
-          h("small", "Otherwise they stay canceled."),
+          h("small", "Otherwise they stay canceled, and failed children are not retried."),
         ),
       action === "delete" && h("label.field", h("span", "Type ", h("b", "delete"), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
       state.problem && notice("bad", state.problem),

@@ -93,7 +93,12 @@ export function messageActions(queue, messages) {
     actionButton(onlyFailedJobs ? "Retry" : "Redrive", those("dead_lettered"), (seq_numbers, subject) => ({
       text: `${subject} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
       request: request("AdminService/Redrive", { queue, seq_numbers }),
-      done: (response) => redriven(response, onlyFailedJobs ? "retried" : "redriven"),
+      done: redriven,
+      ...(onlyFailedJobs && {
+        text: `${subject} will be retried, with any failed children. The steps that a failure canceled are restored.`,
+        request: messages.filter(({ state }) => state === "dead_lettered").map(({ job_id }) => request("AdminService/RetryJob", { id: job_id })),
+        done: `${count(seq_numbers.length)} retried`,
+      }),
     })),
     actionButton("Purge", those("dead_lettered"), (seq_numbers, subject) => ({
       text: `${subject} will be deleted permanently.`,
@@ -121,7 +126,7 @@ export async function redrive(queue) {
   });
 }
 
-const redriven = ({ moved, still_canceled = [] }, verb = "redriven") => `${count(moved)} ${verb}${outcomeOfRetry(0, still_canceled.length)}`;
+const redriven = ({ moved, still_canceled = [] }) => `${count(moved)} redriven${outcomeOfRetry(0, still_canceled.length)}`;
 
 /** Opens the dialogs to delete some or all of a queue's dead letters. */
 export async function purge(queue) {

@@ -11,6 +11,9 @@ messages. The copy is called a *kept* message.
 A kept message has the queue id 0, which no real queue has. This hides the copy from the listings of
 each queue, and from the cleanup of each queue's old messages.
 
+The message of a canceled child is kept under the queue id -1, so that the retry of a predecessor
+does not restore it. Only a retry of the child itself does.
+
 The generators here yield SQL to the store, which runs it and sends back the rows. A job's `seq` is
 the sequence number of its message.
 
@@ -26,9 +29,11 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from mqlite.engine import columns, content
+from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
+PARENT_CANCELED_ERROR: Final = "its parent was canceled"
 _MAX_ORPHANS_PER_TRANSACTION: Final = 500
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
@@ -48,8 +53,10 @@ def _is_kept_sql(job_alias: str) -> str:
 """
 
 
+_IS_REVIVABLE_CHILD: Final = """(a.phase || '' = 'canceled' AND a.awaited > 0
+    AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq) IS NOT NULL)"""
 SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
-    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} THEN 1 ELSE 0 END
+    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE_CHILD} THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -58,22 +65,31 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
 The last column is 1 if `a` has failed, or was itself canceled by a failure (its message is kept).
-It is 0 if, for example, the user canceled `a`.
+It is 0 if, for example, the user canceled `a`, unless `a` is a child that can be revived.
 """
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         ttl_ms, {columns.SENDER_COLUMN_LIST})
-    SELECT seq, 0, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
+    SELECT seq, ?, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages WHERE {_SEQ_IN_LIST}
 """)
-"""Copies messages to `mqlite_finished`. Parameters: the time and the sequence numbers.
+"""Copies messages to `mqlite_finished`. Parameters: the queue id, the time and the sequence numbers.
 
 The copies have no table of their own, because older versions of mqlite may share the database. They
 would not look in a new table, and so would delete a copy's separately stored large body as unused.
 """
+SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE j.{_SEQ_IN_LIST} AND j.awaited > 0 AND j.keep_arguments = ?
+       AND (j.forget_at + 0 = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
+       AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
+       AND (SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.job_id
+             WHERE d.after_id = j.job_id AND d.place + 0 < 0
+               AND (a.phase || '' NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
+""")
 DELETE_KEPT_MESSAGES: Final = Sql.write(
-    f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 = 0 RETURNING payload_id"
+    f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 <= 0 RETURNING payload_id"
 )
 SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j
@@ -95,7 +111,7 @@ as that message exists. A job that is being retried still matches, because it ma
 """
 SELECT_ORPHANS: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_finished AS f
-     WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
+     WHERE queue_id IN (0, -1) AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT ?
 """)
 """Selects kept messages whose jobs no longer exist."""
 
@@ -121,7 +137,22 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
         to_visit += dependents_by_predecessor.pop(seq, ())
     if to_keep:
         now: int = yield GET_TIME
-        yield ExecuteMany(KEEP_MESSAGES, [(now, json.dumps([*to_keep]))])
+        yield ExecuteMany(KEEP_MESSAGES, [(0, now, json.dumps([*to_keep]))])
+
+
+def keep_messages_of_children(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Keeps the message of each of these jobs that a parent may still need. The jobs are about to
+    be canceled, or were canceled with their parents."""
+    remaining = {*seqs}
+    # Each round keeps one generation, which makes the next one needed.
+    while remaining:
+        keep_arguments = yield from job_ending.keep_arguments_parameter(len(remaining))
+        rows = yield Statement(SELECT_NEEDED_CHILDREN, (json.dumps([*remaining]), keep_arguments))
+        if not (needed := [seq for (seq,) in rows]):
+            return
+        now: int = yield GET_TIME
+        yield ExecuteMany(KEEP_MESSAGES, [(-1, now, json.dumps(needed))])
+        remaining -= {*needed}
 
 
 def delete_kept_messages(seqs: Sequence[int]) -> OperationSteps[None]:
@@ -155,7 +186,7 @@ def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[s
 def delete_orphaned_messages() -> OperationSteps[int]:
     """Deletes a limited number of kept messages whose jobs no longer exist, and returns how many.
 
-    Such messages are left behind by mqlite 0.2, which may share the database. That version deletes
+    Such messages are left behind by earlier versions, which may share the database. They delete
     jobs without deleting their kept messages.
     """
     rows = yield Statement(SELECT_ORPHANS, (_MAX_ORPHANS_PER_TRANSACTION,))

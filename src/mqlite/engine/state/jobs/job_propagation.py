@@ -31,6 +31,7 @@ from typing import Final
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_dependents, job_ending, job_phases, waits
+from mqlite.engine.state.jobs.canceled_dependents import PARENT_CANCELED_ERROR
 from mqlite.engine.state.jobs.job_dependents import (
     ALL_DEPENDENTS,
     FAILURE_HANDLERS,
@@ -110,7 +111,7 @@ def cancel_children(
     children = yield from waits.lock_children_of_canceled(job_ids)
     child_seqs = [ref.seq for refs in children.values() for ref in refs]
     canceled_descendants = yield from end_jobs_and_update_dependents(
-        child_seqs, "canceled", "its parent was canceled", depth=depth + 1
+        child_seqs, "canceled", PARENT_CANCELED_ERROR, depth=depth + 1
     )
     return _merge_into(children, canceled_descendants)
 

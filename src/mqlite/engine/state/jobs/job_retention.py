@@ -55,12 +55,12 @@ ended. Until then, its worker may still read the job's row to learn of the cance
 keeps the query planner from using the index on `forget_at`, which would be slower.
 """
 DELETE_JOB_ROWS: Final = (
-    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step"),
+    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step + awaited"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
     Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}"),
 )
-"""Deletes jobs, their dependencies and their checkpoints (saved progress). The returned column
-`step` is the job's depth in its chain of dependencies, which is above 0 for a dependent."""
+"""Deletes jobs, their dependencies and their checkpoints (saved progress). The second returned
+column is above 0 for a dependent or a child."""
 
 
 @operation()
@@ -128,8 +128,8 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[int]:
     ids_json = json.dumps([*job_ids])
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
-    dependent_seqs = [seq for seq, depth in deleted_jobs if depth]
-    # A canceled dependent may have a copy of its message, from which a retry would restore it.
-    yield from canceled_dependents.delete_kept_messages(dependent_seqs)
+    linked_seqs = [seq for seq, is_linked in deleted_jobs if is_linked]
+    # A canceled dependent or child may have a copy of its message, for a retry.
+    yield from canceled_dependents.delete_kept_messages(linked_seqs)
     yield from failure_history.delete_history([seq for seq, _ in deleted_jobs])
     return len(deleted_jobs)

@@ -98,7 +98,9 @@ const drawn = ({ job, workflow }) =>
 
 /** Whether the job can be retried. That includes a step that another job's failure has canceled, once that
  * job was retried. */
-function canRetry({ job, workflow, message }) {
+function canRetry({ job, workflow, message, saved }) {
+  const failedInWait = saved.steps?.some(({ fatal }) => fatal) || (saved.next_after && /^(JobFailed|TimeoutError)/.test(job.error));
+  if (["scheduled", "queued", "limited"].includes(job.state)) return Boolean(failedInWait) && !saved.waiting;
   if (job.state === "failed") return Boolean(message);
   const before = workflow.filter(({ id }) => job.after?.includes(id));
   return job.state === "canceled" && isCanceledStep(job) && before.every(({ state }) => state !== "failed" && state !== "canceled");
