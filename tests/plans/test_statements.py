@@ -141,7 +141,7 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "sweep leases": (expiring, 4),
     "redrive groups": (redriving, 5),
     "enqueue a chain": (chaining, 8),
-    "cancel a chain": (canceling_a_chain, 61),
+    "cancel a chain": (canceling_a_chain, 63),
 }
 
 
