@@ -19,11 +19,12 @@ import mqlite
 import postgres
 from forking import forks
 from mqlite.clock import ManualClock
+from mqlite.engine import migrations
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.receiving import Receive
 from mqlite.stores import factory
-from mqlite.stores.factory import find_integrity_problems
+from mqlite.stores.factory import examine_database
 from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.sqlite.file import migration_ledger
@@ -31,7 +32,7 @@ from mqlite.types.activity import TaskSample, WorkerReport
 
 SELECT_TABLES = """
     SELECT name FROM sqlite_master
-     WHERE type = 'table' AND name LIKE 'mqlite%' AND name NOT IN ('mqlite_effects', 'mqlite_ledger', 'mqlite_meta')
+     WHERE type = 'table' AND name LIKE 'mqlite%' AND name NOT IN ('mqlite_effects', 'mqlite_ledger', 'mqlite_additions', 'mqlite_meta')
 """
 
 
@@ -118,7 +119,7 @@ def test_a_copy_to_postgresql_and_back_keeps_every_row(file: Path, clock: Manual
     assert copy(server, back) == counts
     assert contents(back) == contents(file)
     assert file.read_bytes() == before
-    assert [find_integrity_problems(str(each)) for each in (server, back)] == [[], []]
+    assert [examine_database(str(each)).problems for each in (server, back)] == [[], []]
     for database in (server, str(back)):
         with mqlite.open(database, clock=clock) as mq:
             mq.complete("plain", held.seq_number, held.lock_token)
@@ -208,7 +209,7 @@ def test_an_unfinished_copy_cannot_be_used_as_a_queue(
     break_off(file, target, "comparing mqlite_runs")
     for use in (
         mqlite.open,
-        find_integrity_problems,
+        examine_database,
         lambda queue: copy(queue, file.with_name("third.db")),
     ):
         with pytest.raises(SchemaMismatch, match="an unfinished copy"):
@@ -329,9 +330,9 @@ def test_an_invalid_source_creates_no_target(
     if what == "empty":
         file.touch()
     elif what != "missing":
-        every = migration_ledger.load_migrations()
+        every = migrations.load_migrations()
         with monkeypatch.context() as before, closing(sqlite3.connect(file)) as connection:
-            before.setattr(migration_ledger, "load_migrations", lambda: every[:-1])
+            before.setattr(migrations, "load_migrations", lambda: every[:15])
             migration_ledger.apply_missing_migrations(connection, now=0)
     with pytest.raises(MqliteError, match=r"does not exist|holds no queue|mqlite migrate"):
         copy(file, file.with_name("new.db"))

@@ -24,7 +24,7 @@ from mqlite.engine.messages import deliveries, receive, undo_claims
 from mqlite.engine.messages.send import send
 from mqlite.engine.messages.views import delivery_listing
 from mqlite.engine.steps import MergeSpec, Operation, OperationSteps
-from mqlite.stores.factory import find_integrity_problems
+from mqlite.stores.factory import examine_database
 from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR, parse_location
@@ -613,7 +613,7 @@ def test_a_copy_to_libsql_and_back_keeps_every_row(
         assert 0 not in copy(old, server.url).values()
         copy(server.url, new)
         assert contents(new) == contents(old)
-        assert find_integrity_problems(server.url) == []
+        assert examine_database(server.url).problems == []
 
 
 def test_a_refused_probe_is_logged_as_a_storage_failure(

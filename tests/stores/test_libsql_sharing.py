@@ -18,6 +18,7 @@ import mqlite
 from libsql import HranaServer
 from mqlite.cli import main
 from mqlite.clock import ManualClock
+from mqlite.engine import migrations
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.migrations import load_migrations
 from mqlite.stores.libsql import schema, signals, watcher
@@ -280,9 +281,7 @@ def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
             connection.execute("UPDATE mqlite_workers SET seen_at = seen_at + 1")
 
     with monkeypatch.context() as older:
-        older.setattr(
-            schema, "pending_migrations", lambda applied, _: load_migrations()[len(applied) : 12]
-        )
+        older.setattr(migrations, "load_migrations", lambda: load_migrations()[:12])
         process(visit=True).close()
     worker = "INSERT INTO mqlite_workers VALUES ('old', 0, ?, 0, 0, 0, '{}')"
     libsql.rows(server.url, worker, time.time_ns() // 1_000_000 + 25_000)
@@ -294,7 +293,7 @@ def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
         monkeypatch.setattr(schema, "HEARTBEAT_WAIT_S", 0.1)
         process()
     applied = libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger")
-    assert applied == [(12 if alive else len(load_migrations()),)]
+    assert applied == [(12 if alive else migrations.LAST_BASE_MIGRATION,)]
 
 
 def test_doctor_neither_creates_nor_upgrades_the_schema(
@@ -304,9 +303,7 @@ def test_doctor_neither_creates_nor_upgrades_the_schema(
     assert main(doctor) == 1
     assert "holds no queue" in capsys.readouterr().err
     with monkeypatch.context() as older:
-        older.setattr(
-            schema, "pending_migrations", lambda applied, _: load_migrations()[len(applied) : 12]
-        )
+        older.setattr(migrations, "load_migrations", lambda: load_migrations()[:12])
         process(visit=True).close()
     assert main(doctor) == 0
     assert libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger") == [(12,)]

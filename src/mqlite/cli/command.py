@@ -32,6 +32,7 @@ from mqlite.cli.parsing.parameters import (
 )
 from mqlite.cli.streams import CommandError, command_error_from_refusal
 from mqlite.errors import InvalidArgument, MqliteError
+from mqlite.stores import migration_policy
 
 _OUTPUT_FORMAT: Final = OneOf(*OUTPUT_FORMATS)
 _CREATING_COMMANDS: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
@@ -42,6 +43,22 @@ _LISTING_COMMANDS: Final = (
 )
 """The commands that report an empty database, instead of failing, if the default database file does
 not exist. Scripts rely on their output and exit code."""
+_READING_COMMANDS: Final = (
+    *_LISTING_COMMANDS,
+    *(
+        "message",
+        "peek",
+        "metrics",
+        "test-filter",
+        "failures",
+        "jobs show",
+        "jobs wait",
+        "attempts",
+    ),
+    *("failure-groups", "task-stats", "workers list", "health", "schedules next", "schedules runs"),
+    *("backup", "copy", "doctor", "console", "mcp"),
+)
+"""The commands that leave the schema of their database as it is."""
 
 
 class Command(click.Command):
@@ -182,6 +199,13 @@ def _missing_file_policy(command_name: str) -> MissingFilePolicy:
     return "empty" if command_name in _LISTING_COMMANDS else "refuse"
 
 
+def _migration_policy(name: str, options: dict[str, Any]) -> migration_policy.MigrationPolicy:
+    if name == "migrate":
+        return "explicit"
+    only_reads = name in _READING_COMMANDS and not options.get("repair")
+    return "inspect" if only_reads or options.get("dry_run") else "automatic"
+
+
 def command_from_method(
     name: str, method: Callable[..., object], arguments: ParameterDecorator, help: str
 ) -> Command:
@@ -219,7 +243,10 @@ def run_command(chosen_command: Command, name: str, args: list[str]) -> int:
     """Runs one command and returns its exit code. Raises CommandError."""
     ctx = click.Context(chosen_command, info_name=f"mqlite {name}")
     try:
-        with chosen_command.make_context(ctx.info_name, args) as ctx:
+        with (
+            chosen_command.make_context(ctx.info_name, args) as ctx,
+            migration_policy.using(_migration_policy(name, ctx.params)),
+        ):
             chosen_command.invoke(ctx)
     except HelpRequested:
         streams.print_note(chosen_command.get_help(ctx))

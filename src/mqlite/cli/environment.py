@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from mqlite.cli import streams
 from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
-from mqlite.runtime.text_input import strip_quotes_and_whitespace
+from mqlite.runtime.text_input import parse_bool, strip_quotes_and_whitespace
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
@@ -27,8 +27,6 @@ SYNC_LEVELS: Final = ("NORMAL", "FULL", "OFF", "EXTRA")
 """The values of SQLite's `PRAGMA synchronous`."""
 DEFAULT_DLQ_AGE: Final = "14d"
 DEFAULT_DLQ_COUNT: Final = 1_000_000
-_FALSE_WORDS: Final = ("off", "false", "0", "no")
-_TRUE_WORDS: Final = ("on", "true", "1", "yes")
 
 
 def read_env_var(name: str) -> str | None:
@@ -43,9 +41,10 @@ def read_bool_env(name: str, *, default: bool) -> bool:
     value = read_env_var(name)
     if not value:
         return default
-    if value.lower() not in (*_TRUE_WORDS, *_FALSE_WORDS):
-        raise CommandError(f"{name} must be on, true, 1, off, false or 0, got {value!r}")
-    return value.lower() in _TRUE_WORDS
+    try:
+        return parse_bool(value, name)
+    except ValueError as error:
+        raise CommandError(str(error)) from None
 
 
 @contextmanager

@@ -87,7 +87,7 @@ def vacuum(session: CommandSession, full: bool | None) -> None:
 @session_command(
     "migrate",
     help="Create or upgrade the schema in the database of MQLITE_DB. Opening a queue does the"
-    " same.",
+    " same, unless MQLITE_MIGRATE is off.",
 )
 @config_option
 def migrate(session: CommandSession, config: str | None) -> None:
@@ -95,20 +95,22 @@ def migrate(session: CommandSession, config: str | None) -> None:
         raise CommandError(_LOCAL_ONLY_ERROR.format("migrate"))
     from mqlite.stores.factory import open_store
 
-    # With `--app` or `--db`, open the file in shared mode, because it may already be open.
-    # Importing the application may have opened it, or the application may be running, as during a
-    # deployment.
     with (
         load_configuration(config).applied_to_environment(),
-        closing(open_store(database_from_env(), share=has_location_option())) as store,
+        closing(open_store(database_from_env(), share=True)) as store,
     ):
         location = str(store.location)
         applied = [migration.label for migration in store.applied_migrations]
+        indexes = store.built_indexes
     if session.out.is_json:
-        session.out.print_json({"action": "migrate", "database": location, "applied": applied})
+        session.out.print_json(
+            {"action": "migrate", "database": location, "applied": applied}
+            | ({"indexes": indexes} if indexes else {})
+        )
     else:
-        summary = f"applied {', '.join(applied)}" if applied else "nothing to do"
-        session.out.print_ok(f"{location}: {summary}")
+        work = {"applied": applied, "built": indexes}
+        summary = "; ".join(f"{verb} {', '.join(names)}" for verb, names in work.items() if names)
+        session.out.print_ok(f"{location}: {summary or 'nothing to do'}")
 
 
 @session_command(
@@ -219,22 +221,25 @@ def _print_copy_result(out: Output, result: CopyResult) -> None:
 def doctor(session: CommandSession, repair: bool | None) -> None:
     if session.uses_broker:
         raise CommandError(_LOCAL_ONLY_ERROR.format("doctor"))
-    from mqlite.stores.factory import find_integrity_problems, open_store
+    from mqlite.stores.factory import examine_database, open_store
 
     repaired: list[str] = []
     with ProgressLine() as progress:
         progress.show("examining the database")
-        problems = find_integrity_problems(database_from_env())
+        problems, warnings = examine_database(database_from_env())
         if repair and problems:
             # Open only the store, because opening an `MQ` would start background maintenance.
             with closing(open_store(database_from_env())) as store:
                 store.repair()
             problems_before = problems
-            problems = find_integrity_problems(database_from_env())
+            problems, warnings = examine_database(database_from_env())
             repaired = [problem for problem in problems_before if problem not in problems]
     if session.out.is_json:
-        session.out.print_json({"problems": problems} | ({"mended": repaired} if repair else {}))
+        report = {"problems": problems} | ({"mended": repaired} if repair else {})
+        session.out.print_json(report | ({"warnings": [*warnings]} if warnings else {}))
     else:
+        for warning in warnings:
+            streams.warn(warning)
         for problem in repaired:
             session.out.print_ok(f"mended: {problem}")
         if not problems:

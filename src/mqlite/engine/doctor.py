@@ -22,7 +22,6 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Sequence
 from typing import Final
 
@@ -30,14 +29,27 @@ from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
-from mqlite.engine.migrations import load_migrations
 from mqlite.engine.state import failure_history, fifo
-from mqlite.engine.state.jobs import waits
+from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Row, Statement, operation
 
 _MAX_ROWS_SHOWN: Final = 5
+SEQUENCE_IS_BEHIND: Final = "a sequence is behind the numbers that are in use"
+REPAIR_ADVICE: Final = "as after a restore or a move: run `mqlite doctor --repair`"
+HIGHEST_NUMBER_SQL: Final = {
+    table: "SELECT max(number) FROM ({}) AS numbers".format(
+        " UNION ALL ".join(
+            f"SELECT max({column}) AS number FROM mqlite_{user}" for user, column in users
+        )
+    )
+    for table, users in {
+        "mqlite_messages": (("messages", "seq"), ("jobs", "seq"), ("finished", "seq")),
+        "mqlite_queues": (("queues", "id"), ("jobs", "queue_id")),
+    }.items()
+}
+"""For each table whose numbers stay in use after its rows are deleted, a query for the highest."""
 
 # SQL fragments that both the checks and the repairs use. They rely on the table aliases of the
 # statements that include them, such as `s` for a subscription and `j` for a job.
@@ -155,7 +167,21 @@ _CHECKPOINT_CHECKS: Final = {
     "a job is blocked, and has nothing to wait for": f"""
         SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR {waits.WAIT_IS_OVER_SQL})""",
+    "a job waits for its timeout, although its wait is over": f"""
+        SELECT j.job_id FROM mqlite_messages AS m JOIN mqlite_jobs AS j ON j.seq = m.seq
+          JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE m.state = 'scheduled' AND m.visible_at = c.due_at AND {waits.WAIT_IS_OVER_SQL}""",
 }
+# SQLite itself skips the numbers that are still in the table. The PostgreSQL store checks its own
+# sequences.
+SELECT_LAGGING_SEQUENCES: Final = Sql.no_lock(
+    " UNION ALL ".join(
+        f"""SELECT '{table}', ({highest}) WHERE ({highest}) > coalesce(
+            (SELECT min(seq) FROM sqlite_sequence WHERE name = '{table}'), 0)"""
+        for table, highest in HIGHEST_NUMBER_SQL.items()
+    ),
+    postgres="SELECT WHERE false",
+)
 # A database from an older version of mqlite lacks some tables. So each set of checks is listed
 # under the name of a table, and runs only if that table exists.
 _CHECKS_BY_REQUIRED_TABLE: Final = {
@@ -224,6 +250,8 @@ REPAIRS: Final = (
     Sql.exclusive(f"""DELETE FROM mqlite_subscriptions AS s WHERE {_SUBSCRIPTION_LACKS_QUEUE} AND NOT EXISTS (
         SELECT 1 FROM mqlite_messages AS m WHERE m.queue_id = s.queue_id)"""),
     Sql.exclusive(f"DELETE FROM mqlite_topics WHERE {_IS_UNUSED_IMPLICIT_TOPIC}"),
+    Sql.exclusive("""DELETE FROM mqlite_checkpoints AS c
+         WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id)"""),
 )
 SELECT_MISSING_TOPICS: Final = Sql.no_lock(f"""
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE {_SUBSCRIPTION_LACKS_TOPIC}
@@ -231,6 +259,19 @@ SELECT_MISSING_TOPICS: Final = Sql.no_lock(f"""
 SELECT_UNUSED_LIMITS_WITH_WAITING_JOBS: Final = Sql.no_lock(
     f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT}"
 )
+_ONLY_ON_SQLITE: Final = "SELECT $1::text, $2::bigint"
+ADVANCE_SEQUENCE: Final = (
+    Sql.write("UPDATE sqlite_sequence SET seq = ?2 WHERE name = ?1", postgres=_ONLY_ON_SQLITE),
+    Sql.write(
+        """INSERT INTO sqlite_sequence (name, seq)
+           SELECT ?1, ?2 WHERE NOT EXISTS (SELECT 1 FROM sqlite_sequence WHERE name = ?1)""",
+        postgres=_ONLY_ON_SQLITE,
+    ),
+)
+SELECT_JOBS_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
+    SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+     WHERE j.forget_at = 0 AND {waits.WAIT_IS_OVER_SQL}
+""")
 SELECT_TOPICS: Final = Sql.no_lock("SELECT name FROM mqlite_topics")
 SELECT_QUEUE_IDS: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE deleted_at IS NULL")
 
@@ -239,7 +280,7 @@ SELECT_QUEUE_IDS: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE delete
 def examine() -> OperationSteps[list[str]]:
     """Returns one line of text for each problem, or an empty list for a consistent database."""
     tables = []
-    for table in (*_CHECKS_BY_REQUIRED_TABLE, "mqlite_follow_ups"):
+    for table in (*_CHECKS_BY_REQUIRED_TABLE, "mqlite_follow_ups", "sqlite_sequence"):
         if (yield Statement(SELECT_TABLE_EXISTS, (table,))):
             tables.append(table)
     problems = []
@@ -249,22 +290,19 @@ def examine() -> OperationSteps[list[str]]:
     return problems
 
 
-def expected_tables(migration_count: int) -> set[str]:
-    """Returns the tables that a database has after this many migrations."""
-    scripts = "\n".join(each.script for each in load_migrations()[:migration_count])
-    return set(re.findall(r"(?m)^CREATE TABLE (mqlite_\w+)", scripts))
-
-
 def checks_for(tables: Collection[str]) -> dict[str, Sql]:
     """Returns the query for each problem that a database with these tables can have."""
     queries = CHECKS | CHECKS_UNLESS_FOLLOW_UPS_PENDING if "mqlite_follow_ups" in tables else CHECKS
-    return {
+    checks = {
         description: queries[description]
         for table, group in _CHECKS_BY_REQUIRED_TABLE.items()
         # Every version has the table of messages. If it is missing, its checks must fail.
         if table in tables or group is _MESSAGE_CHECKS
         for description in group
     }
+    if "sqlite_sequence" in tables and "mqlite_jobs" in tables:
+        checks[SEQUENCE_IS_BEHIND] = SELECT_LAGGING_SEQUENCES
+    return checks
 
 
 def format_problem(description: str, rows: Sequence[Row]) -> str:
@@ -282,6 +320,11 @@ def repair() -> OperationSteps[None]:
         yield CatalogChanged(topic)
     for sql in REPAIRS:
         yield Statement(sql)
+    for table_and_highest in (yield Statement(SELECT_LAGGING_SEQUENCES)):
+        for sql in ADVANCE_SEQUENCE:
+            yield Statement(sql, table_and_highest)
+    ended_waits = yield Statement(SELECT_JOBS_WITH_ENDED_WAIT)
+    yield from job_phases.resume_parked_jobs({job_id for (job_id,) in ended_waits})
     # Recreate the topics that subscriptions refer to.
     for (topic,) in (yield Statement(SELECT_MISSING_TOPICS)):
         yield from topics.ensure_topic(topic, permanent=False)

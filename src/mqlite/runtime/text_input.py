@@ -40,6 +40,15 @@ def strip_quotes_and_whitespace(text: str) -> str:
     return text
 
 
+def parse_bool(text: str, setting: str) -> bool:
+    """Parses the value of an on/off setting. Raises a ValueError that names the setting."""
+    if text.lower() in ("on", "true", "1", "yes"):
+        return True
+    if text.lower() in ("off", "false", "0", "no"):
+        return False
+    raise ValueError(f"{setting} must be on, true, 1, off, false or 0, got {text!r}")
+
+
 def is_unexpanded_variable(text: str) -> bool:
     """Whether a setting refers to a variable that no shell or template engine has expanded, such
     as `$TOKEN`, `${TOKEN:?}`, `$(TOKEN)`, `%TOKEN%` or `{{ token }}`."""

@@ -21,12 +21,14 @@ and locks, which matter only to the processes that use the source database."""
 BOOKKEEPING_TABLES: Final = (
     *_TRANSIENT_TABLES,
     "mqlite_ledger",
+    "mqlite_additions",
     "mqlite_meta",
     "mqlite_catalogue",
 )
 """All mqlite tables that are not copied. They are listed so that a copy does not report them as
-left behind. The last three describe the database itself, such as which migrations it has applied.
-The migrations do not create these three, so `tables_to_copy` never sees them."""
+left behind. The last four describe the database itself, such as which migrations it has applied.
+The migrations do not create these four, so `tables_to_copy` never sees them."""
+POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 
 # Selects each table's name, and whether it has AUTOINCREMENT, in creation order.
 _SELECT_TABLES: Final = r"""
@@ -81,7 +83,7 @@ class CopiedTable(NamedTuple):
 @cache
 def tables_to_copy() -> Sequence[CopiedTable]:
     """Returns the tables to copy, in creation order."""
-    with closing(sqlite3.connect(":memory:")) as connection:
+    with closing(sqlite3.Connection(":memory:")) as connection:
         for migration in load_migrations():
             connection.executescript(migration.script)
         return [

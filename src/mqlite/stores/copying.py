@@ -13,9 +13,10 @@ from itertools import zip_longest
 from sys import getsizeof
 from typing import Final, NamedTuple, Protocol
 
-from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, load_migrations
+from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, read_ledger
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
+from mqlite.stores import migration_policy
 from mqlite.stores.copied_tables import (
     BOOKKEEPING_TABLES,
     CopiedTable,
@@ -30,7 +31,6 @@ _CHUNK_ROWS: Final = 5_000
 _CHUNK_BYTES: Final = 8 * 1024 * 1024
 _ROWS_PER_PROGRESS_MESSAGE: Final = 1_000
 
-_COUNT_MIGRATIONS: Final = "SELECT count(*) FROM mqlite_ledger"
 _CREATE_UNFINISHED: Final = (
     f"CREATE TABLE IF NOT EXISTS {UNFINISHED_COPY_TABLE} (source TEXT NOT NULL)"
 )
@@ -112,13 +112,11 @@ def copy(
     backend for a path or URL. Raises InvalidArgument, DatabaseLocked, SchemaMismatch, Unavailable.
     """
     with backend_for(source).open_source(normalize_server_url(source)) as source_db:
-        if source_db.execute(_COUNT_MIGRATIONS) != [(len(load_migrations()),)]:
-            raise SchemaMismatch(
-                f"{source_db.name} is from an earlier version: upgrade it with 'mqlite migrate'"
-            )
-        mqlite_tables = {*BOOKKEEPING_TABLES, *(table.name for table in tables_to_copy())}
-        left_behind = sorted({*source_db.table_names()} - mqlite_tables)
-        with backend_for(target).open_target(normalize_server_url(target)) as target_db:
+        left_behind = _check_source(source_db)
+        with (
+            migration_policy.using("explicit"),
+            backend_for(target).open_target(normalize_server_url(target)) as target_db,
+        ):
             is_unfinished = _try_mark_unfinished(target_db, source_db.name)
             reader = _SourceReader(source_db, progress)
             if is_unfinished:
@@ -140,11 +138,33 @@ def copy(
         return CopyResult(source_db.name, target_db.name, counts, left_behind)
 
 
+def _check_source(source: CopyDatabase) -> list[str]:
+    """Returns the tables that do not belong to mqlite. Raises SchemaMismatch if this version cannot
+    copy all of mqlite's data."""
+    tables = {*source.table_names()}
+    ledger = read_ledger(source.execute, tables, source.name)
+    if ledger.lacks_base_migrations:
+        raise SchemaMismatch(
+            f"{source.name} is from an earlier version: upgrade it with 'mqlite migrate'"
+        )
+    if missing := sorted(ledger.tables - tables):
+        raise SchemaMismatch(f"{source.name} lacks {', '.join(missing)}: restore a backup")
+    other_tables = sorted(tables - ledger.tables - {*BOOKKEEPING_TABLES})
+    if unknown := [name for name in other_tables if name.startswith("mqlite_") and "." not in name]:
+        raise SchemaMismatch(
+            f"{source.name} has tables that this version of mqlite does not know"
+            f" ({', '.join(unknown)}): copy it with the newer version that created them, or rename"
+            " them if they are yours"
+        )
+    return other_tables
+
+
 class _SourceReader:
     """Reads the source and reports progress."""
 
     def __init__(self, database: CopyDatabase, progress: ProgressCallback) -> None:
         self.database = database
+        self.tables = {*database.table_names()}
         self._progress = progress
         self._row_counts: dict[str, int] = {}
 
@@ -152,6 +172,8 @@ class _SourceReader:
         self, activity: str, table: CopiedTable, prefix: _CommonPrefix = _EMPTY_PREFIX
     ) -> Rows:
         """Yields the rows after the common prefix. `activity` labels the progress messages."""
+        if table.name not in self.tables:  # The source lacks this addition.
+            return
         if table.name not in self._row_counts:
             [(total,)] = self.database.execute(f"SELECT count(*) FROM {table.name}")
             self._row_counts[table.name] = total
@@ -197,7 +219,7 @@ def _copy_missing_rows(source: _SourceReader, target: CopyDatabase) -> None:
             _delete_from_difference(target, tables_to_copy()[index:], common.last_key)
             for rows in _chunks(source.rows("copying", table, common)):
                 _insert(target, table, rows)
-        if table.has_autoincrement:
+        if table.has_autoincrement and table.name in source.tables:
             target.continue_ids_after(table, source.database.last_assigned_id(table))
 
 

@@ -57,6 +57,7 @@ from mqlite.engine.steps import (
     Statement,
     SupportsCombinedWrites,
 )
+from mqlite.stores import missing_tables
 from mqlite.stores.due_times import UNKNOWN_DUE_TIME
 from mqlite.stores.name_cache import NameCache
 
@@ -81,6 +82,8 @@ class Driver(ABC):
 
     can_combine_writes = False
     """Whether one statement can write to several tables, as it can on PostgreSQL."""
+    may_lack_tables = False
+    """Whether the database may lack additions; see `missing_tables.py`."""
 
     def __init__(
         self,
@@ -159,7 +162,8 @@ class Driver(ABC):
 
     def run(self, operation: Operation[T]) -> T:
         """Returns the operation's result. Raises its errors, and those of the database library."""
-        return self._drive(operation.create_steps())
+        steps = operation.create_steps()
+        return self._drive(missing_tables.treat_as_empty(steps) if self.may_lack_tables else steps)
 
     def take_effects(self) -> list[Effect]:
         """Returns the effects collected so far, and clears the list."""

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from mqlite.errors import InvalidArgument, SchemaMismatch
+from mqlite.errors import InvalidArgument
 from mqlite.runtime.links import install_hint
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url
@@ -19,6 +19,7 @@ from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_ur
 if TYPE_CHECKING:
     from mqlite.clock import Clock
     from mqlite.stores.copying import CopyBackend, CopyResult, ProgressCallback
+    from mqlite.stores.examining import Findings
     from mqlite.stores.store import AsyncJoinedTransaction, JoinedTransaction, Store
 
 
@@ -65,39 +66,25 @@ def explain_missing_postgres_extra() -> Iterator[None]:
         ) from None
 
 
-def find_integrity_problems(database: str) -> list[str]:
+def examine_database(database: str) -> Findings:
     """Returns the problems found in a database, which may be in use.
 
-    This only reads. It does not call `open_store`, which would upgrade the schema and so keep
-    programs of an earlier release from starting. Raises InvalidArgument, SchemaMismatch,
-    Unavailable.
+    This only reads, and also works on the schema of an earlier release. Raises InvalidArgument,
+    SchemaMismatch, Unavailable.
     """
+    if is_libsql_url(database):
+        from mqlite.stores.libsql import copying as libsql
+
+        return libsql.examine(normalize_server_url(database))
     if is_server_url(database):
-        return _find_problems_on_server(normalize_server_url(database))
+        with explain_missing_postgres_extra():
+            from mqlite.stores.postgres import copying as postgres
+        return postgres.examine(normalize_server_url(database))
+    from mqlite.stores.examining import Findings
     from mqlite.stores.sqlite.admin import integrity_check
     from mqlite.stores.sqlite.location import parse_location
 
-    return integrity_check.find_problems(parse_location(database))
-
-
-def _find_problems_on_server(url: str) -> list[str]:
-    from mqlite.engine import doctor
-
-    if is_libsql_url(url):
-        from mqlite.stores.libsql.copying import open_for_reading
-    else:
-        with explain_missing_postgres_extra():
-            from mqlite.stores.postgres.copying import open_for_reading
-    with open_for_reading(url) as database:
-        [(migration_count,)] = database.execute("SELECT count(*) FROM mqlite_ledger")
-        tables = doctor.expected_tables(migration_count)
-        if missing := sorted(tables.difference(database.table_names())):
-            raise SchemaMismatch(f"{database.name} lacks {', '.join(missing)}: restore a backup")
-        return [
-            doctor.format_problem(description, rows)
-            for description, query in doctor.checks_for(tables).items()
-            if (rows := database.execute(query.text))
-        ]
+    return Findings(integrity_check.find_problems(parse_location(database)))
 
 
 def copy_database(source: str, target: str, progress: ProgressCallback) -> CopyResult:

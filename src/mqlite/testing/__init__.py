@@ -28,6 +28,7 @@ from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import QueueLane
 from mqlite.requests.base import run_requests, run_requests_async
+from mqlite.stores import migration_policy
 from mqlite.tasks.app import App
 from mqlite.tasks.task import Task
 from mqlite.testing import apps
@@ -61,7 +62,8 @@ def open_file(path: str | os.PathLike[str]) -> Embedded:
     Such messages are stamped with the real time, so this database's clock does not stand still.
     `later` can still move the clock forward.
     """
-    return open_queue(path, clock=_OffsetClock())
+    with migration_policy.using("explicit"):
+        return open_queue(path, clock=_OffsetClock())
 
 
 @contextmanager

@@ -119,7 +119,7 @@ def test_doctor_creates_no_tables_and_refuses_an_incomplete_or_newer_schema(cli)
     postgres.rows(url, "DROP TABLE mqlite_checkpoints")
     assert "lacks mqlite_checkpoints" in cli("doctor", "--db", url).err
     postgres.rows(url, "INSERT INTO mqlite_ledger VALUES (999, 'future', '', 0)")
-    assert "is newer than this version" in cli("doctor", "--db", url).err
+    assert "written by a newer version" in cli("doctor", "--db", url).err
 
 
 def test_doctor_repairs_stuck_groups_and_limits_while_the_queue_is_open(cli, monkeypatch):

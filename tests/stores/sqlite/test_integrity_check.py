@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
+from mqlite.engine import migrations
 from mqlite.engine.migrations import load_migrations
 from mqlite.errors import InvalidArgument, MqliteError, SchemaMismatch, Unavailable
 from mqlite.stores.sqlite.admin.integrity_check import find_problems
@@ -199,7 +200,7 @@ def test_lines_that_an_earlier_version_left_without_a_head_are_healed_on_opening
 ) -> None:
     every = load_migrations()
     with monkeypatch.context() as earlier:
-        earlier.setattr(migration_ledger, "load_migrations", lambda: every[:2])
+        earlier.setattr(migrations, "load_migrations", lambda: every[:2])
         with closing(sqlite3.connect(path, isolation_level=None)) as connection:
             migration_ledger.apply_missing_migrations(connection, 0)
             connection.executescript(EARLIER)

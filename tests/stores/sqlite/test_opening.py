@@ -19,6 +19,7 @@ import pytest
 import mqlite
 from forking import forks
 from mqlite.clock import ManualClock
+from mqlite.engine import migrations
 from mqlite.errors import (
     DatabaseLocked,
     InvalidArgument,
@@ -250,6 +251,7 @@ def no_ledger(connection: sqlite3.Connection) -> None:
 
 def shortened_ledger(connection: sqlite3.Connection) -> None:
     connection.execute("DELETE FROM mqlite_ledger WHERE version > 1")
+    connection.execute("DELETE FROM mqlite_additions")
 
 
 def missing_index(connection: sqlite3.Connection) -> None:
@@ -346,9 +348,9 @@ def test_a_file_held_exclusively_is_unavailable(
 def test_a_file_of_an_earlier_version_is_brought_up_to_date(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    every = migration_ledger.load_migrations()
+    every = migrations.load_migrations()
     with monkeypatch.context() as earlier:
-        earlier.setattr(migration_ledger, "load_migrations", lambda: every[:1])
+        earlier.setattr(migrations, "load_migrations", lambda: every[:1])
         with closing(foreign(path)) as connection:
             migration_ledger.apply_missing_migrations(connection, 0)
             SqliteRunner(connection.cursor(), ManualClock(), NullNameCache()).run(put(b"kept"))
@@ -358,15 +360,18 @@ def test_a_file_of_an_earlier_version_is_brought_up_to_date(
     store.close()
     assert applied(path) == {each.version: each.checksum for each in every}
     connection = foreign(path)
-    assert migration_ledger.read_schema(connection) == migration_ledger.expected_schema(len(every))
+    assert (
+        migration_ledger.read_schema(connection).items()
+        > migration_ledger.schema_after(every).items()
+    )
     connection.close()
     SqliteStore(path).close()
 
 
 def test_a_file_of_a_later_version_is_refused(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    every = migration_ledger.load_migrations()
+    every = migrations.load_migrations()
     SqliteStore(path).close()
-    monkeypatch.setattr(preflights, "load_migrations", lambda: every[:1])
+    monkeypatch.setattr(migrations, "load_migrations", lambda: every[:1])
     with pytest.raises(SchemaMismatch, match=r"newer version.*upgrade the package"):
         SqliteStore(path)
 
@@ -377,18 +382,19 @@ def applied(path: Path) -> dict[int, str]:
     try:
         return {
             version: sum_
-            for version, _, sum_ in connection.execute(migration_ledger.SELECT_APPLIED)
+            for table in ("mqlite_ledger", "mqlite_additions")
+            for version, sum_ in connection.execute(f"SELECT version, checksum FROM {table}")
         }
     finally:
         connection.close()
 
 
 def test_a_failed_migration_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    first, *_ = migration_ledger.load_migrations()
+    first, *_ = migrations.load_migrations()
     broken = migration_ledger.Migration(
         2, "broken", "CREATE TABLE mqlite_half (x); CREATE NONSENSE;"
     )
-    monkeypatch.setattr(migration_ledger, "load_migrations", lambda: (first, broken))
+    monkeypatch.setattr(migrations, "load_migrations", lambda: (first, broken))
     connection = sqlite3.connect(":memory:", isolation_level=None)
     with pytest.raises(sqlite3.OperationalError):
         migration_ledger.apply_missing_migrations(connection, 0)
@@ -400,20 +406,22 @@ def test_a_new_database_is_what_the_migrations_would_make() -> None:
     """A new database gets only the final tables, so no migration may add rows or triggers."""
     scripts = [
         migration_ledger.CREATE_LEDGER_TABLES,
-        *(each.script for each in migration_ledger.load_migrations()),
+        *(each.script for each in migrations.load_migrations()),
     ]
     with closing(sqlite3.connect(":memory:")) as stepwise, closing(foreign(":memory:")) as new:
         stepwise.executescript("".join(scripts))
         migration_ledger.apply_missing_migrations(new, 0)
-        new.executescript("DELETE FROM mqlite_ledger; DELETE FROM mqlite_meta")
+        new.executescript(
+            "DELETE FROM mqlite_ledger; DELETE FROM mqlite_additions; DELETE FROM mqlite_meta"
+        )
         stepwise.executescript("DELETE FROM sqlite_sequence WHERE seq = 0")
         assert [*new.iterdump()] == [*stepwise.iterdump()]
 
 
 def test_the_schema_is_pinned() -> None:
     """A released migration never changes: add another."""
-    assert [migration.version for migration in migration_ledger.load_migrations()] == list(
-        range(1, len(migration_ledger.load_migrations()) + 1)
+    assert [migration.version for migration in migrations.load_migrations()] == list(
+        range(1, len(migrations.load_migrations()) + 1)
     )
 
 

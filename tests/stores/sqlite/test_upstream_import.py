@@ -16,7 +16,7 @@ import postgres
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, DedupConflict, LockLost, SchemaMismatch
 from mqlite.stores import factory
-from mqlite.stores.factory import find_integrity_problems
+from mqlite.stores.factory import examine_database
 
 HOUR = 3600 * 1000
 NOW = ManualClock().now()
@@ -158,7 +158,7 @@ def test_clients_can_continue_after_the_import(tmp_path: Path, target: str) -> N
     counts = copy(old.path, target)
     assert (counts["mqlite_messages"], counts["mqlite_receipts"]) == (7, 1)
     assert old.path.read_bytes() == before
-    assert find_integrity_problems(target) == []
+    assert examine_database(target).problems == []
     with mqlite.open(target, clock=ManualClock()) as mq:
         queues = {queue.name: queue for queue in mq.list_queues()}
         assert [queue.kind for queue in queues.values()] == [
@@ -208,7 +208,7 @@ def test_fifo_order_is_kept(mode: str, tmp_path: Path) -> None:
     old.close()
     target = str(tmp_path / "new.db")
     copy(old.path, target)
-    assert find_integrity_problems(target) == []
+    assert examine_database(target).problems == []
     with mqlite.open(target, clock=ManualClock()) as mq:
         received = [message.text for message in mq.receive("q", max_messages=10)]
         assert received == ([] if mode == "strict_fifo" else ["b1", "free"])

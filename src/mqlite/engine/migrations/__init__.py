@@ -1,5 +1,10 @@
-"""Loads the SQL migrations that build the schema. Each database has a *ledger*: a table that lists
-the migrations applied to it.
+"""Loads the SQL migrations that build the schema, and compares them with a database's *ledger*: its
+list of the migrations that were applied.
+
+The ledger has two tables. `mqlite_ledger` lists the first 16 migrations, and version 0.3.0 refuses a
+database that has any other row there. Every later migration is an *addition*: it only creates tables
+and indexes, so running programs can ignore it. `mqlite_additions` lists each addition with the
+oldest version of mqlite that may use the database.
 
 Never edit a released migration: its checksum is in the ledger of every database that it was applied
 to.
@@ -9,13 +14,14 @@ from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import cache
 from importlib import import_module
 from logging import Logger
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from mqlite import __version__
 from mqlite.errors import SchemaMismatch
 
 if TYPE_CHECKING:
@@ -25,6 +31,22 @@ SCHEMA_VERSION: Final = "py1"
 UNFINISHED_COPY_TABLE: Final = "mqlite_copy"
 """The name of a table that exists only while `mqlite copy` fills a database. It holds the name of
 the source database. Stores refuse to open a database that has this table."""
+
+LAST_BASE_MIGRATION: Final = 16
+"""The last migration that is not an addition."""
+OLDEST_COMPATIBLE_VERSION: Final = "0.3.0"
+ADDITIONS_TABLE: Final = "mqlite_additions"
+CREATE_ADDITIONS_TABLE: Final = """
+CREATE TABLE IF NOT EXISTS mqlite_additions (
+    version        INTEGER PRIMARY KEY,
+    name           TEXT    NOT NULL,
+    checksum       TEXT    NOT NULL,
+    applied_at     INTEGER NOT NULL,
+    oldest_version TEXT    NOT NULL
+) STRICT;
+"""
+SELECT_BASE_MIGRATIONS: Final = "SELECT version, name, checksum FROM mqlite_ledger ORDER BY version"
+SELECT_ADDITIONS: Final = "SELECT version, name, checksum, oldest_version FROM mqlite_additions"
 
 _FILE_NAME_PATTERN: Final = re.compile(r"(\d{4})_(\w+)\.sql")
 
@@ -44,6 +66,41 @@ class Migration(NamedTuple):
         """The digest of the script. It is the same for every git checkout, because
         `load_migrations` normalizes line endings."""
         return sha256_hex(self.script)
+
+    @property
+    def is_addition(self) -> bool:
+        return self.version > LAST_BASE_MIGRATION
+
+    @property
+    def tables(self) -> list[str]:
+        """The tables that the migration creates."""
+        return re.findall(r"(?m)^CREATE TABLE (mqlite_\w+)", self.script)
+
+    def ledger_insert(self, now: int) -> tuple[str, tuple[object, ...]]:
+        """Returns the statement that records the migration as applied, and its parameters."""
+        row = (self.version, self.name, self.checksum, now)
+        if self.is_addition:
+            insert = "INSERT INTO mqlite_additions VALUES (?, ?, ?, ?, ?)"
+            return insert, (*row, OLDEST_COMPATIBLE_VERSION)
+        return "INSERT INTO mqlite_ledger VALUES (?, ?, ?, ?)", row
+
+
+class Ledger(NamedTuple):
+    """The migrations of this version of mqlite, divided by whether a database has them."""
+
+    applied: tuple[Migration, ...]
+    pending: tuple[Migration, ...]
+    is_newer: bool
+    """Whether the database also has additions of a later version."""
+
+    @property
+    def lacks_base_migrations(self) -> bool:
+        return not all(each.is_addition for each in self.pending)
+
+    @property
+    def tables(self) -> set[str]:
+        """The tables that the applied migrations have created."""
+        return {table for each in self.applied for table in each.tables}
 
 
 def sha256_hex(text: str) -> str:
@@ -76,31 +133,65 @@ def _folder() -> Traversable:
     return files(__name__)
 
 
-def pending_migrations(
-    applied: Sequence[tuple[Any, ...]], database_name: object
-) -> tuple[Migration, ...]:
-    """Returns the migrations that a database still needs. `applied` has the rows of its ledger:
-    version, name and checksum. Raises SchemaMismatch if the ledger differs from this version's
-    migrations or has newer ones."""
-    known = load_migrations()
-    for (version, name, checksum), migration in zip(applied, known, strict=False):
-        if (version, checksum) != (migration.version, migration.checksum):
-            raise SchemaMismatch(
-                f"migration {name} of {database_name} does not match this version of mqlite"
-            )
-    if len(applied) > len(known):
-        raise SchemaMismatch(f"the schema of {database_name} is newer than this version of mqlite")
-    return known[len(applied) :]
+def read_ledger(
+    query: Callable[[str], Sequence[tuple[Any, ...]]],
+    tables: Collection[str],
+    database_name: object,
+) -> Ledger:
+    """Reads the ledger of a database that has these `tables`. Raises SchemaMismatch if this version
+    of mqlite must not use the database."""
+    base_rows = query(SELECT_BASE_MIGRATIONS) if "mqlite_ledger" in tables else []
+    addition_rows = query(SELECT_ADDITIONS) if ADDITIONS_TABLE in tables else []
+    check_version_is_allowed(addition_rows, database_name)
+    known = {each.version: each for each in load_migrations()}
+    versions = [version for version, _name, _checksum in base_rows]
+    if versions and (versions[-1] > LAST_BASE_MIGRATION or versions[-1] not in known):
+        raise SchemaMismatch(
+            f"{database_name} was written by a newer version of this package (migration"
+            f" {versions[-1]}): upgrade the package"
+        )
+    checksums = {version: checksum for version, _, checksum, *_ in (*base_rows, *addition_rows)}
+    applied = tuple(each for each in known.values() if each.version in checksums)
+    expected_count = LAST_BASE_MIGRATION if addition_rows else len(versions)
+    is_incomplete = versions != [*range(1, expected_count + 1)] or (
+        not versions and "mqlite_messages" in tables
+    )
+    if is_incomplete or any(each.checksum != checksums[each.version] for each in applied):
+        raise SchemaMismatch(
+            f"the migrations recorded in {database_name} do not match this package (found"
+            f" {versions}): the ledger is altered or incomplete. Restore the database, with all of"
+            " its rows, from a backup"
+        )
+    pending = tuple(each for each in known.values() if each.version not in checksums)
+    return Ledger(applied, pending, is_newer=len(checksums) > len(applied))
+
+
+def check_version_is_allowed(additions: Sequence[tuple[Any, ...]], database_name: object) -> None:
+    """Raises SchemaMismatch if a row of `SELECT_ADDITIONS` requires a later version of mqlite."""
+    required = max({row[-1] for row in additions}, key=_release_numbers, default=__version__)
+    if _release_numbers(required) > _release_numbers(__version__):
+        raise SchemaMismatch(
+            f"{database_name} has a newer schema, which needs mqlite {required} or later: upgrade"
+            f" the package, which is {__version__}"
+        )
+
+
+@cache
+def _release_numbers(version: str) -> tuple[int, ...]:
+    return tuple(int(number) for number in re.findall(r"\d+", version)[:3])
 
 
 def warn_if_upgraded(applied: Sequence[Migration], database_name: object, logger: Logger) -> None:
     """Logs a warning if the migrations that were just applied have changed an existing database."""
     if applied and applied[0].version > 1:  # a new database starts with migration 1
         logger.warning(
-            "%s was upgraded from migration %d to %d: earlier versions no longer open it",
+            "%s was upgraded from migration %d to %d: %s",
             database_name,
             applied[0].version - 1,
             applied[-1].version,
+            f"mqlite {OLDEST_COMPATIBLE_VERSION} and later can keep using it"
+            if applied[0].is_addition
+            else f"versions before {OLDEST_COMPATIBLE_VERSION} no longer open it",
         )
 
 

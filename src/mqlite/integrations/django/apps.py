@@ -33,6 +33,7 @@ from mqlite.integrations.django.database import (
     make_sqlite_name_absolute,
     sqlite_path_of,
 )
+from mqlite.stores import migration_policy
 from mqlite.stores.sqlite.connection_state import mark_engine_configured
 from mqlite.stores.sqlite.transactions.connection_setup import configure_app_locking
 from mqlite.stores.sqlite.transactions.django_write_lock import AliasContext
@@ -119,7 +120,8 @@ def _migrate(using: str, **_: Any) -> None:
     SQLite test database, it also arranges to remove the lock files at exit."""
     for backend in backends_stored_in(connections[using]):
         # Opening creates or updates the tables and queues.
-        backend.open().close()
+        with migration_policy.using("explicit"):
+            backend.open().close()
         file = _sqlite_file_of(using)
         if file and _is_test_database(file, connections[using].settings_dict):
             atexit.register(_remove_lock_files, file)

@@ -13,13 +13,13 @@ from mqlite.engine.activity import timeline
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages.views import browse
-from mqlite.engine.migrations import load_migrations
+from mqlite.engine.migrations import ADDITIONS_TABLE, SELECT_ADDITIONS, load_migrations
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument, NotFound, SchemaMismatch
 from mqlite.integrations.django.database import add_migrate_hint_on_error, connection_for_reading
-from mqlite.stores import factory
+from mqlite.stores import factory, missing_tables
 from mqlite.stores.store import AsyncJoinedTransaction
 from mqlite.types.activity import JobAttempt
 from mqlite.types.jobs import Job
@@ -28,8 +28,7 @@ from mqlite.types.queues import QueueInfo
 
 T = TypeVar("T")
 
-_COUNT_MIGRATIONS: Final = Sql.no_lock("SELECT count(*) FROM mqlite_ledger")
-"""`mqlite_ledger` has a row for each of mqlite's migrations that has been applied."""
+_SELECT_ADDITIONS: Final = Sql.no_lock(SELECT_ADDITIONS)
 
 
 class StoredJob(NamedTuple):
@@ -72,8 +71,9 @@ def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
 
 @operation(read_only=True)
 def _read_queues() -> OperationSteps[list[QueueInfo]]:
-    [(applied,)] = yield Statement(_COUNT_MIGRATIONS)
-    if applied < len(load_migrations()):
+    has_additions = yield Statement(missing_tables.select_table(ADDITIONS_TABLE))
+    additions = (yield Statement(_SELECT_ADDITIONS)) if has_additions else []
+    if load_migrations()[-1].version not in {version for version, *_ in additions}:
         raise SchemaMismatch("mqlite's tables are from an earlier version")
     return (yield from queues.list_queues().create_steps())
 

@@ -12,10 +12,11 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import SystemClock
-from mqlite.engine.migrations import pending_migrations
+from mqlite.engine.migrations import Migration
 from mqlite.engine.sizes import byte_length_sql
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
+from mqlite.stores.examining import Findings, find_broken_invariants
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.failures import (
     TRANSACTION_LOST_ERRORS,
@@ -31,7 +32,7 @@ from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 if TYPE_CHECKING:
     from mqlite.stores.copied_tables import CopiedTable
-    from mqlite.stores.copying import CopyDatabase, Rows
+    from mqlite.stores.copying import Rows
 
 _TIMEOUT_S: Final = 30.0
 _MAX_PARAMETERS: Final = 30_000
@@ -148,21 +149,21 @@ def open_target(database: str) -> Iterator[LibsqlCopyDatabase]:
         yield LibsqlCopyDatabase(location, server)
 
 
-@contextmanager
-def open_for_reading(database: str) -> Iterator[CopyDatabase]:
-    """Opens a database of this or an earlier release. The database may be in use."""
+def examine(database: str) -> Findings:
+    """Checks a database of this or an earlier release. The database may be in use."""
     with _connected(database) as (location, server):
-        applied_migrations = _require_migrations(server, location, monotonic() + _TIMEOUT_S)
-        pending_migrations(applied_migrations, location)  # raises if the schema is too new
-        yield LibsqlCopyDatabase(location, server)
+        _require_migrations(server, location, monotonic() + _TIMEOUT_S)
+        return Findings(
+            find_broken_invariants(LibsqlCopyDatabase(location, server), "sqlite_sequence")
+        )
 
 
 def _require_migrations(
     server: HranaClient, location: LibsqlLocation, deadline: float
-) -> list[Row]:
-    """Returns a row for each applied migration. Raises SchemaMismatch if there is none."""
+) -> Sequence[Migration]:
+    """Returns the applied migrations. Raises SchemaMismatch if there is none."""
     applied_migrations = open_with_retries(
-        lambda: schema.read_applied_migrations(server, location, deadline), deadline
+        lambda: schema.read_server_ledger(server, location, deadline).applied, deadline
     )
     if not applied_migrations:
         raise SchemaMismatch(f"{location} holds no queue")

@@ -27,7 +27,7 @@ import os
 from typing import Final
 
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.migrations import load_migrations
+from mqlite.engine.migrations import LAST_BASE_MIGRATION
 from mqlite.engine.steps import Row
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.libsql.hrana import Query
@@ -81,7 +81,7 @@ class SharedCatalogCache:
         The arguments are the result of `SELECT_VERSIONS`. Raises SchemaMismatch if the schema is
         newer than this version of mqlite.
         """
-        if last_migration > load_migrations()[-1].version:
+        if last_migration > LAST_BASE_MIGRATION:
             raise SchemaMismatch(
                 "a newer version of mqlite has migrated the database: upgrade this process"
             )
@@ -184,7 +184,7 @@ class TransactionCatalogCache:
         if self._version_query_succeeded:
             return []
         if self._has_used_cache:
-            expected = (self._cache.catalog_version, load_migrations()[-1].version)
+            expected = (self._cache.catalog_version, LAST_BASE_MIGRATION)
             return [Query(_CHECK_VERSIONS, expected, error_on_failure=OutdatedCatalogCache)]
         if self._read_only or ends_transaction:
             return []

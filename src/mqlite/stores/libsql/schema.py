@@ -16,12 +16,14 @@ from typing import Final
 from mqlite.engine.migrations import (
     SCHEMA_VERSION,
     UNFINISHED_COPY_TABLE,
+    Ledger,
     Migration,
-    pending_migrations,
+    read_ledger,
     unfinished_copy_error,
 )
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, SchemaMismatch
+from mqlite.stores import migration_policy
 from mqlite.stores.libsql.clock import SERVER_TIME_MS_SQL
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
@@ -29,7 +31,7 @@ from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.preflight import GO_TABLES, SELECT_GO_SCHEMA_VERSION
 from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
-_SELECT_TABLES: Final = Query("SELECT name FROM sqlite_master WHERE type = 'table'")
+_SELECT_TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
 _SELECT_META_COLUMNS: Final = Query("SELECT name FROM pragma_table_info('meta')")
 _WORKERS_MIGRATION: Final = 11
 """The migration that created the table of workers."""
@@ -54,21 +56,24 @@ def migrate(
     deadline: float,
     *,
     allow_unfinished_copy: bool = False,
-) -> tuple[Migration, ...]:
-    """Applies the pending migrations in one transaction, and returns them.
+) -> tuple[Migration, ...] | None:
+    """Applies the pending migrations in one transaction, and returns them. Returns None if the
+    policy leaves them pending.
 
     A database that an interrupted `mqlite copy` has only partly filled is normally refused.
     `allow_unfinished_copy` accepts it, so that the copy can be resumed. Raises SchemaMismatch,
     DatabaseLocked, and the errors of `Stream.execute`.
     """
 
-    def find_pending() -> tuple[Migration, ...]:
-        applied = read_applied_migrations(
+    def read() -> Ledger:
+        return read_server_ledger(
             server, location, deadline, allow_unfinished_copy=allow_unfinished_copy
         )
-        return pending_migrations(applied, location)
 
-    pending = find_pending()
+    ledger = read()
+    pending = ledger.pending
+    if not migration_policy.should_migrate(ledger, location):
+        return None if pending else ()
 
     # Refuse to migrate a database that an older mqlite is using as its only user.
     if pending and pending[0].version <= _SHARING_MIGRATION:
@@ -78,7 +83,7 @@ def migrate(
         deadline += monotonic() - wait_started  # The wait does not count against the deadline.
         if worker_running:
             # A worker of the current version may have migrated the database during the wait.
-            pending = find_pending()
+            pending = read().pending
             if pending:
                 raise DatabaseLocked(
                     f"a worker of an older version of mqlite uses {location}, which must be "
@@ -98,34 +103,33 @@ def migrate(
         except sqlite3.Error:
             # Another process may have applied some of the migrations first. If so, try the rest.
             attempted = pending
-            pending = find_pending()
+            pending = read().pending
             if pending == attempted:
                 raise
     return pending
 
 
-def read_applied_migrations(
+def read_server_ledger(
     server: HranaClient,
     location: LibsqlLocation,
     deadline: float,
     *,
     allow_unfinished_copy: bool = False,
-) -> list[Row]:
-    """Returns a row for each applied migration, or an empty list if the database has no mqlite
-    tables. Raises SchemaMismatch if the database belongs to the Go implementation of mqlite, or if
-    it is an unfinished copy and `allow_unfinished_copy` is not set."""
-    [result] = Stream(server).execute([_SELECT_TABLES], deadline, close_stream=True)
-    tables = {name for (name,) in result.rows()}
+) -> Ledger:
+    """Reads the ledger. Also raises SchemaMismatch if the database belongs to the Go implementation
+    of mqlite, or if it is an unfinished copy and `allow_unfinished_copy` is not set."""
+
+    def query(sql: str) -> list[Row]:
+        [result] = Stream(server).execute([Query(sql)], deadline, close_stream=True)
+        return result.rows()
+
+    tables = {name for (name,) in query(_SELECT_TABLES)}
     if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
         raise unfinished_copy_error(location)
-    if "mqlite_ledger" in tables:
-        [result] = Stream(server).execute(
-            [Query(migration_ledger.SELECT_APPLIED)], deadline, close_stream=True
-        )
-        return result.rows()
-    if tables >= GO_TABLES and _has_go_schema_version(server, deadline):
+    ledger = read_ledger(query, tables, location)
+    if not ledger.applied and tables >= GO_TABLES and _has_go_schema_version(server, deadline):
         raise SchemaMismatch(f"{location} belongs to the Go program mqlite: give another database")
-    return []
+    return ledger
 
 
 def _has_go_schema_version(server: HranaClient, deadline: float) -> bool:
@@ -172,17 +176,11 @@ def _migration_queries(pending: tuple[Migration, ...], now: int) -> Iterator[Que
         # Insert the migration's row before running its script. If another process has already
         # applied the migration, the insert fails on the primary key, and the script does not run
         # again.
-        row = (each.version, each.name, each.checksum, now)
-        yield Query(migration_ledger.INSERT_APPLIED, row, returns_rows=False)
+        yield Query(*each.ledger_insert(now), returns_rows=False)
         yield from _split_script(each.script)
     yield Query(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,), returns_rows=False)
     yield Query("COMMIT", returns_rows=False)
 
 
 def _split_script(script: str) -> Iterator[Query]:
-    statement = ""
-    for line in script.splitlines(keepends=True):
-        statement += line
-        if sqlite3.complete_statement(statement):
-            yield Query(statement.strip(), returns_rows=False)
-            statement = ""
+    return (Query(sql, returns_rows=False) for sql in migration_ledger.split_script(script))

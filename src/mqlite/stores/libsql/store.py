@@ -137,7 +137,8 @@ class LibsqlStore(RemoteStore):
     def _migrate(self, deadline: float) -> Sequence[Migration]:
         applied = schema.migrate(self.server, self.location, self.clock.now(), deadline)
         self._sync_clock(deadline)
-        return applied
+        self.may_lack_tables = applied is None
+        return applied or ()
 
     def _sync_clock(self, deadline: float) -> None:
         """Measures how far the server's clock differs from this machine's. The measurement is
@@ -208,6 +209,7 @@ class LibsqlStore(RemoteStore):
             use_catalog_cache=use_catalog_cache,
             row_limit=row_limit,
         )
+        runner.may_lack_tables = self.may_lack_tables
         try:
             result = runner.run_and_commit(operation)
         except BaseException as error:

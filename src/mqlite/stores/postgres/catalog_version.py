@@ -13,8 +13,12 @@ this module also builds the SQL that begins a transaction.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
+from mqlite.engine import doctor
+from mqlite.engine.steps import Row
+from mqlite.errors import Unavailable
 from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.locking import catalog_lock
 from mqlite.stores.postgres.statements import qualify_tables
@@ -66,3 +70,14 @@ def build_begin_sql(
         commands.append(qualify_tables(schema, catalog_lock.LOCK_SHARED))
     select_version = _SELECT_AND_LOCK_VERSION if block_catalog_changes else _SELECT_VERSION
     return "; ".join([*commands, qualify_tables(schema, select_version)])
+
+
+def only_row(rows: Sequence[Row]) -> Row:
+    """Returns the result of a statement on `mqlite_catalogue`. Raises Unavailable unless it has
+    exactly one row."""
+    if len(rows) != 1:
+        raise Unavailable(
+            f"mqlite_catalogue has {len(rows)} rows instead of one, {doctor.REPAIR_ADVICE}",
+            reason="storage",
+        )
+    return rows[0]

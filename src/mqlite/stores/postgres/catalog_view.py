@@ -16,7 +16,7 @@ from collections.abc import Callable
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.steps import Row
 from mqlite.stores.name_cache import CatalogCache
-from mqlite.stores.postgres.catalog_version import INCREMENT_VERSION
+from mqlite.stores.postgres.catalog_version import INCREMENT_VERSION, only_row
 from mqlite.stores.postgres.name_cache import SharedNameCache, VersionedNameCache
 
 
@@ -86,7 +86,7 @@ class CatalogView:
         """Increments the version in the database, if the transaction has changed a queue or topic.
         Call it just before the commit."""
         if self.was_changed:
-            [(self._written_version,)] = self._execute(INCREMENT_VERSION)
+            (self._written_version,) = only_row(self._execute(INCREMENT_VERSION))
             had_concurrent_change = self._written_version != self.cached_version + 1
             if had_concurrent_change and self._can_restart:
                 # The other transaction might have created a queue or topic with the same name.

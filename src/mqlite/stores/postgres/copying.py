@@ -21,18 +21,20 @@ from mqlite.clock import SystemClock
 from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, unfinished_copy_error
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch
+from mqlite.stores.copied_tables import POSTGRES_TYPES
+from mqlite.stores.examining import Findings, find_broken_invariants
+from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.connections import Connection, connect
 from mqlite.stores.postgres.failures import raise_translated
 from mqlite.stores.postgres.location import PostgresLocation, parse_location
-from mqlite.stores.postgres.schema import migrating, vacuuming
+from mqlite.stores.postgres.schema import indexes, migrating, privileges, restores, vacuuming
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import translate_statement
 
 if TYPE_CHECKING:
     from mqlite.stores.copied_tables import CopiedTable
-    from mqlite.stores.copying import CopyDatabase, Rows
+    from mqlite.stores.copying import Rows
 
-_POSTGRES_TYPES: Final = {"INTEGER": "int8", "TEXT": "text", "BLOB": "bytea", "REAL": "float8"}
 _MAX_ROWS_PER_FETCH: Final = 2_000
 _MAX_BYTES_PER_FETCH: Final = 16 * 1024 * 1024
 _DISCONNECT_WAIT_S: Final = 2.0
@@ -98,7 +100,7 @@ class PostgresCopyDatabase:
         sql = self._qualify_tables(f"COPY {table.name} ({columns}) FROM STDIN (FORMAT BINARY)")
         try:
             with self.transaction(), self._connection.cursor().copy(sql) as copy:
-                copy.set_types([_POSTGRES_TYPES[type_] for type_ in table.columns.values()])
+                copy.set_types([POSTGRES_TYPES[type_] for type_ in table.columns.values()])
                 for row in rows:
                     copy.write_row(row)
         except psycopg.IntegrityError as error:
@@ -163,21 +165,29 @@ def open_target(database: str) -> Iterator[PostgresCopyDatabase]:
             vacuuming.vacuum(location, full=False)
 
 
-@contextmanager
-def open_for_reading(database: str) -> Iterator[CopyDatabase]:
-    """Opens a snapshot of a schema of this or an earlier release. The schema may be in use."""
+def examine(database: str) -> Findings:
+    """Checks a snapshot of a schema of this or an earlier release. The schema may be in use."""
     with _connected(database, read_only=True) as (location, connection):
+        schema = location.schema
         connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+        settings.disable_timeouts(connection, for_session=False)
         _require_queue_tables(connection, location)
-        migrating.missing_migrations(connection, location)  # raises if the schema is too new
-        yield PostgresCopyDatabase(location, connection)
+        problems, can_read = privileges.find_problems(connection, schema)
+        warnings = []
+        if can_read:
+            problems += find_broken_invariants(PostgresCopyDatabase(location, connection))
+            problems += restores.find_problems(connection, schema)
+            for find in (privileges.find_warnings, indexes.find_warnings, restores.find_unchecked):
+                warnings += find(connection, schema)
+        return Findings(problems, warnings)
 
 
 def _require_queue_tables(connection: Connection, location: PostgresLocation) -> list[str]:
     """Returns mqlite's tables. Raises SchemaMismatch for an empty schema or an unfinished copy."""
     tables = migrating.list_tables(connection, location)
     if not tables:
-        raise SchemaMismatch(f"{location} holds no queue")
+        hint = migrating.describe_other_schemas(connection, location)
+        raise SchemaMismatch(f"{location} holds no queue{hint}")
     if UNFINISHED_COPY_TABLE in tables:
         raise unfinished_copy_error(location)
     return tables

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, NoReturn, TypeVar
 import psycopg
 from psycopg import errors
 
+from mqlite.engine import doctor
 from mqlite.errors import (
     InvalidArgument,
     MqliteError,
@@ -17,6 +18,7 @@ from mqlite.errors import (
     Unavailable,
 )
 from mqlite.stores import retries
+from mqlite.stores.copied_tables import tables_to_copy
 from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
@@ -128,7 +130,7 @@ def _retry_pause(error: Exception) -> float | None:
     """Returns the pause before a retry, or None if the error is permanent."""
     if isinstance(error, retries.CommitUnacknowledged):
         return _SHORT_PAUSE_S
-    if not isinstance(error, psycopg.Error):
+    if not isinstance(error, psycopg.Error) or is_reused_number(error):
         return None
     if isinstance(error, CatalogLockBusy):
         return _LONG_PAUSE_S
@@ -146,6 +148,18 @@ def _retry_pause(error: Exception) -> float | None:
         return None
     # psycopg's message starts with "connection" if connecting has failed.
     return _LONG_PAUSE_S if text.startswith("connection") else _SHORT_PAUSE_S
+
+
+def is_reused_number(error: BaseException) -> bool:
+    """Whether a sequence has assigned a number that one of mqlite's rows already has."""
+    if not isinstance(error, errors.UniqueViolation) or "_pkey" not in _first_line(error):
+        return False
+    numbered = [table.name for table in tables_to_copy() if table.has_autoincrement]
+    # Errors from other drivers have no structured fields, so look at the text.
+    return any(
+        f"{table}_pkey" in _first_line(error)
+        for table in (*numbered, "mqlite_jobs", "mqlite_finished")
+    )
 
 
 def is_lost_insert_race(error: BaseException) -> bool:
@@ -197,6 +211,11 @@ def _translate(error: psycopg.Error) -> MqliteError | None:
         return InvalidArgument(f"PostgreSQL cannot store this: {_first_line(error)}")
     if isinstance(error, errors.InFailedSqlTransaction):
         return TransactionNotWritable("a statement of the transaction has failed: roll it back")
+    if is_reused_number(error):
+        return Unavailable(
+            f"{doctor.SEQUENCE_IS_BEHIND} ({_first_line(error)}), {doctor.REPAIR_ADVICE}",
+            reason="storage",
+        )
     code = error.sqlstate or ""
     cause = _CAUSE_BY_SQLSTATE.get(code) or _CAUSE_BY_SQLSTATE.get(code[:2])
     if cause is None and isinstance(error, psycopg.OperationalError):

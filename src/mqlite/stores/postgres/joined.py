@@ -18,7 +18,14 @@ from psycopg import errors
 
 from mqlite.clock import Clock
 from mqlite.engine.effects import FilterFailed, MessagesReady, WakeWaiters
-from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, load_migrations, unfinished_copy_error
+from mqlite.engine.migrations import (
+    ADDITIONS_TABLE,
+    LAST_BASE_MIGRATION,
+    SELECT_ADDITIONS,
+    UNFINISHED_COPY_TABLE,
+    check_version_is_allowed,
+    unfinished_copy_error,
+)
 from mqlite.engine.steps import Operation
 from mqlite.errors import (
     InvalidArgument,
@@ -27,13 +34,19 @@ from mqlite.errors import (
     TransactionNotWritable,
 )
 from mqlite.stores.effects import log_filter_failure
+from mqlite.stores.missing_tables import added_tables
 from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.caller_connections import (
     ApplicationPostgresConnection,
     adapt_connection,
 )
 from mqlite.stores.postgres.connections import Connection
-from mqlite.stores.postgres.failures import CONFLICT_ERRORS, is_lost_insert_race, raise_translated
+from mqlite.stores.postgres.failures import (
+    CONFLICT_ERRORS,
+    is_lost_insert_race,
+    is_reused_number,
+    raise_translated,
+)
 from mqlite.stores.postgres.greenlet_bridge import run_in_greenlet
 from mqlite.stores.postgres.location import check_schema_name
 from mqlite.stores.postgres.locking import catalog_lock
@@ -52,11 +65,13 @@ from mqlite.stores.transactions.orm import is_async
 
 T = TypeVar("T")
 
+_NEWEST_TABLE: Final = (ADDITIONS_TABLE, *added_tables())[-1]
 _SELECT_SCHEMA_STATUS: Final = f"""
     SELECT CASE WHEN NOT {settings.IS_READ_COMMITTED_SQL} THEN current_setting('transaction_isolation') END,
            {settings.UNSUPPORTED_SETTING_SQL}, count(*),
            to_regclass('{UNFINISHED_COPY_TABLE}') IS NOT NULL, current_database()::text,
-           'mqlite_messages'::regclass::oid::bigint, min(applied_at)
+           'mqlite_messages'::regclass::oid::bigint, min(applied_at),
+           to_regclass('{_NEWEST_TABLE}') IS NOT NULL
       FROM mqlite_ledger
 """
 """Selects the fields of `_SchemaStatus`."""
@@ -84,10 +99,15 @@ class _SchemaStatus(NamedTuple):
     database: str
     messages_table_oid: int
     first_migration_at_ms: int
+    has_all_tables: bool
 
     @property
     def identity(self) -> SchemaIdentity:
         return SchemaIdentity(self.database, self.messages_table_oid, self.first_migration_at_ms)
+
+
+_allowed_schemas: Final[set[SchemaIdentity]] = set()
+"""The schemas whose additions allow this version. An outbox checks once, as opening a store does."""
 
 
 def read_schema_identity(connection: Connection, schema: str) -> SchemaIdentity:
@@ -188,11 +208,16 @@ class PostgresJoinedTransaction:
                 "joined in READ COMMITTED; set that level explicitly if "
                 "default_transaction_isolation differs"
             )
-        if status.applied_migration_count != len(load_migrations()):
+        if status.applied_migration_count != LAST_BASE_MIGRATION:
             raise SchemaMismatch(
                 f"the queue in schema {self._schema!r} is from another version of mqlite: use the "
                 "same one in every process"
             )
+        runner.may_lack_tables = not status.has_all_tables
+        is_checked = self._expected_identity is not None or status.identity in _allowed_schemas
+        if status.has_all_tables and not is_checked:
+            check_version_is_allowed(runner.execute(SELECT_ADDITIONS), "the database")
+            _allowed_schemas.add(status.identity)
         if self._expected_identity is not None and status.identity != self._expected_identity:
             raise InvalidArgument(
                 f"connection is to the database {status.database!r}, and the queue is in another one"
@@ -231,7 +256,7 @@ class PostgresJoinedTransaction:
                 " the schema= of the queue's URL, or create one here with"
                 f" mqlite.open('postgresql://...?schema={self._schema}')"
             ) from error
-        if isinstance(error, CONFLICT_ERRORS):
+        if isinstance(error, CONFLICT_ERRORS) and not is_reused_number(error):
             raise TransactionConflict(
                 "another transaction conflicts with this one: roll it back, and retry the whole "
                 "transaction"

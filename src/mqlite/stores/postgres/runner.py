@@ -210,7 +210,7 @@ class PostgresRunner(Driver):
             raise
         while self._cursor.nextset():  # the last statement of `begin_sql` returns the version
             pass
-        [(version,)] = self._cursor.fetchall()
+        (version,) = catalog_version.only_row(self._cursor.fetchall())
         self._has_contacted_server = True
         return int(version)
 
@@ -230,7 +230,7 @@ class PostgresRunner(Driver):
         """Raises RestartOperation if the catalog version has changed. The same query reads the
         isolation level, and so updates `_may_autocommit`."""
         sql = qualify_tables(self._schema, catalog_version.SELECT_VERSION_AND_ISOLATION)
-        [(version, is_read_committed)] = self._query_raw(sql, ())
+        version, is_read_committed = catalog_version.only_row(self._query_raw(sql, ()))
         self._may_autocommit = is_read_committed
         self.catalog.restart_if_stale(version)
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 from mqlite.engine.statements import Sql
 from mqlite.errors import InvalidArgument
 from mqlite.stores.postgres import statements
+from mqlite.stores.postgres.connections import Connection
 
 IS_READ_COMMITTED_SQL: Final = """
     current_setting('transaction_isolation') IN ('read committed', 'read uncommitted')
@@ -79,3 +80,12 @@ def _python_codec(encoding: str) -> str:
         return codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name
     except LookupError:
         return "ascii"
+
+
+def disable_timeouts(connection: Connection, *, for_session: bool) -> None:
+    """Turns off the server's timeouts, for the session or for the open transaction."""
+    names = ["statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"]
+    if connection.info.server_version >= 170_000:
+        names.append("transaction_timeout")
+    scope = "SESSION" if for_session else "LOCAL"
+    connection.execute("; ".join(f"SET {scope} {name} = 0" for name in names), prepare=False)

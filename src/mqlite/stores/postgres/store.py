@@ -49,7 +49,7 @@ from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.restarts import run_with_restarts
 from mqlite.stores.postgres.runner import PostgresRunner
 from mqlite.stores.postgres.scan_floors import ScanFloorsByQueue
-from mqlite.stores.postgres.schema import migrating, vacuuming
+from mqlite.stores.postgres.schema import indexes, migrating, privileges, restores, vacuuming
 from mqlite.stores.postgres.transactions import PostgresTransaction
 from mqlite.stores.remote import RemoteStore
 from mqlite.stores.store import (
@@ -157,9 +157,12 @@ class PostgresStore(RemoteStore):
         select_unsupported = f"SELECT {settings.UNSUPPORTED_SETTING_SQL}"
         [(unsupported_setting,)] = connection.execute(select_unsupported).fetchall()
         settings.reject_unsupported_setting(unsupported_setting)
-        self.applied_migrations = migrating.migrate(connection, self.location, self.clock.now())
+        applied = migrating.migrate(connection, self.location, self.clock.now())
+        self.applied_migrations = applied or ()
+        self.may_lack_tables = applied is None
         warn_if_upgraded(self.applied_migrations, self.location, self._logger)
         self._schema_identity = joined.read_schema_identity(connection, self.location.schema)
+        self.built_indexes = indexes.build_missing(connection, self.location, self._logger)
 
     @property
     def listener_healthy(self) -> bool:
@@ -285,6 +288,7 @@ class PostgresStore(RemoteStore):
                 encoding=connection.info.parameter_status("server_encoding") or "UTF8",
                 floors_by_queue=self._scan_floors,
             )
+            runner.may_lack_tables = self.may_lack_tables
             runner.publish_autocommitted_effects = self.publish_effects
             runner.expects_follow_ups = lambda: monotonic() < self._expects_follow_ups_until
             self._runners[connection] = runner
@@ -351,9 +355,31 @@ class PostgresStore(RemoteStore):
         except psycopg.Error as error:
             raise_translated(error)
 
+    def find_problems(self) -> list[str]:
+        # The engine's checks cannot run while `mqlite_catalogue` is damaged.
+        return self._run_on_schema(restores.find_problems) or super().find_problems()
+
+    def repair(self) -> None:
+        self._run_on_schema(restores.repair)
+        super().repair()
+
+    def _run_on_schema(self, work: Callable[[Connection, str], T]) -> T:
+        self.check_usable()
+        try:
+            with connect(self.location, DEFAULT_LOCK_TIMEOUT_S) as connection:
+                return work(connection, self.location.schema)
+        except psycopg.Error as error:
+            raise_translated(error)
+
     def _warnings(self) -> list[str]:
+        def find_warnings(connection: Connection) -> list[str]:
+            return [
+                *vacuuming.vacuum_warnings(connection, self.location),
+                *privileges.find_warnings(connection, self.location.schema),
+                *indexes.find_warnings(connection, self.location.schema),
+            ]
+
         with suppress(psycopg.Error, Unavailable):
-            find_warnings = partial(vacuuming.vacuum_warnings, location=self.location)
             return self._main_connections.run(find_warnings, _SHORT_POOL_WAIT_S)
         return []
 

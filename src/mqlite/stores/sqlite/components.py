@@ -183,9 +183,11 @@ class SqliteComponents:
 
         self.connection = connections.open_writer(location, synchronous)
         cleanup.callback(self.connection.close)
-        self.applied_migrations = migration_ledger.upgrade_on_open(
+        applied = migration_ledger.upgrade_on_open(
             self.connection, location, self._store.clock, is_only_process, self._logger
         )
+        self.applied_migrations = applied or ()
+        self.may_lack_tables = applied is None
         connections.disable_busy_handler(self.connection)  # the committer does its own waiting
 
         # On POSIX, closing any descriptor of a file drops the process's ordinary locks on the file.
@@ -212,6 +214,8 @@ class SqliteComponents:
         self.committer.runner.get_expiry_postponed_until = (
             self._coordinator.expiry_postponement.get_end
         )
+        for runner in (self.committer.runner, self.committer.autocommit_runner):
+            runner.may_lack_tables = self.may_lack_tables
         self.committer.on_retry = self._store.meters.storage.record_retry
 
     def _set_up_file(self, path: Path) -> None:
@@ -286,4 +290,6 @@ class SqliteComponents:
         connection = connections.open_reader(self._location)
         self._cleanup.callback(connection.close)
         postponed_until = self._coordinator.expiry_postponement.get_end
-        return Reader(connection, self.file_monitor, self._store.clock, postponed_until)
+        reader = Reader(connection, self.file_monitor, self._store.clock, postponed_until)
+        reader.runner.may_lack_tables = self.may_lack_tables
+        return reader

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import sqlite3
 from typing import Final
 
+from mqlite.engine import doctor
 from mqlite.errors import Unavailable
 
 _BUSY_CODES: Final = frozenset(
@@ -36,6 +38,7 @@ _REASONS: Final = {
 """The result codes that count as a *database failure*: a problem with the file, the disk, memory or
 a lock, rather than with the statement. Each code maps to the `reason` and the message of the
 `Unavailable` error that mqlite raises for it."""
+_REUSED_NUMBER: Final = re.compile(r"UNIQUE constraint failed: mqlite_(jobs|finished)\.seq")
 DAMAGED_HELP: Final = "; see 'The database fails' in docs/operations.md"
 _HELP_BY_CODE: Final = {
     sqlite3.SQLITE_CORRUPT: DAMAGED_HELP,
@@ -81,6 +84,10 @@ def as_unavailable_error(
 ) -> Unavailable | None:
     """Converts a database failure to an `Unavailable` error. Returns None for any other error.
     `file` is the text by which the error's message refers to the database."""
+    if isinstance(error, sqlite3.IntegrityError) and _REUSED_NUMBER.search(str(error)):
+        return Unavailable(
+            f"{doctor.SEQUENCE_IS_BEHIND} ({error}), {doctor.REPAIR_ADVICE}", reason="storage"
+        )
     if not isinstance(error, sqlite3.Error) or (code := _result_code(error)) not in _REASONS:
         return None
     reason, text = _REASONS[code]

@@ -68,8 +68,8 @@ class Reader:
         expires. Workers get that extra time when a locked database keeps them from renewing."""
         self.connection = connection
         self._file_monitor = file_monitor
-        self._runner = _SnapshotRunner(connection.cursor(), clock)
-        self._runner.get_expiry_postponed_until = get_expiry_postponed_until
+        self.runner = _SnapshotRunner(connection.cursor(), clock)
+        self.runner.get_expiry_postponed_until = get_expiry_postponed_until
         self.lock = new_lock()
         """Held while the connection is in use."""
         self._is_closed = False
@@ -147,8 +147,8 @@ class Reader:
 
     def _run_in_snapshot(self, operation: Operation[T]) -> T:
         try:
-            self._runner.begin()
-            return self._runner.run(operation)
+            self.runner.begin()
+            return self.runner.run(operation)
         finally:
             # This is a single C call, so a signal handler's exception cannot skip it and leave
             # the snapshot open.

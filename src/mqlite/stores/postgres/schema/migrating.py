@@ -1,45 +1,45 @@
 """Brings a PostgreSQL schema up to date: applies the missing migrations, and installs mqlite's
 triggers and stored functions.
 
-The table `mqlite_ledger` records which migrations have been applied. Several processes may open a
-schema at the same time, so they take an advisory lock before they change the schema.
-
-No other transaction may write while a migration runs. So the migrating process also takes the
-*catalog lock*, in exclusive mode. Every writing transaction holds that lock in shared mode.
+Several processes may open a schema at the same time, so they take an advisory lock before they
+change it. An addition's indexes on existing tables are built afterwards, by `indexes.py`.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
+import logging
+import re
 from time import monotonic
 from typing import Final
 
-from psycopg.errors import (
-    DeadlockDetected,
-    InsufficientPrivilege,
-    InvalidSchemaName,
-    LockNotAvailable,
-    UndefinedTable,
-)
+import psycopg
+from psycopg.errors import DeadlockDetected, InsufficientPrivilege, LockNotAvailable
 
 from mqlite.engine.migrations import (
+    CREATE_ADDITIONS_TABLE,
     UNFINISHED_COPY_TABLE,
+    Ledger,
     Migration,
-    load_migrations,
-    pending_migrations,
+    read_ledger,
     unfinished_copy_error,
 )
-from mqlite.errors import SchemaMismatch
-from mqlite.stores.postgres import failures
+from mqlite.engine.steps import Row
+from mqlite.errors import SchemaMismatch, Unavailable
+from mqlite.stores import migration_policy
+from mqlite.stores.postgres import failures, settings
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.location import PostgresLocation
-from mqlite.stores.postgres.locking import catalog_lock
-from mqlite.stores.postgres.schema import functions
+from mqlite.stores.postgres.locking import blockers, catalog_lock
+from mqlite.stores.postgres.schema import functions, indexes, privileges
 from mqlite.stores.postgres.schema.triggers import TRIGGERS_BY_MIGRATION
 from mqlite.stores.postgres.statements import qualify_tables
-from mqlite.stores.postgres.translation import translate_schema
+from mqlite.stores.postgres.translation import number_parameters, translate_schema
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
+_log: Final = logging.getLogger("mqlite")
+
+_LONG_LOCK_WAIT_MS: Final = 2_000
+"""The timeout for a lock whose waiter blocks no writer. Autovacuum yields its locks after a second."""
 _LOCK_MIGRATIONS: Final = "SELECT pg_advisory_xact_lock(hashtextextended('mqlite ' || $1, 0))"
 _SELECT_SCHEMA: Final = "SELECT 1 FROM pg_namespace WHERE nspname = $1"
 _CREATE_LEDGER_AND_CATALOG: Final = """
@@ -50,9 +50,6 @@ INSERT INTO mqlite_catalogue SELECT 1 WHERE NOT EXISTS (SELECT 1 FROM mqlite_cat
 """
 """Creates the tables `mqlite_ledger` and `mqlite_catalogue`. The second table has a single row,
 which counts the changes to queues and topics."""
-_DISABLE_TIMEOUTS: Final = "SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0"
-"""Turns the timeouts off, because a migration may take long. This process may also have to wait
-while another process migrates."""
 
 # An older release of mqlite may use the schema at the same time as this release. The older release
 # locks differently, so it cannot safely delete a queue, or switch one to or from `strict_fifo`. The
@@ -78,8 +75,10 @@ often."""
 _COUNT_OLD_VERSION_TRIGGERS: Final = """
     SELECT count(*) FROM pg_proc WHERE proname = 'mqlite_guard' AND pronamespace = to_regnamespace($1)
 """
-_SELECT_APPLIED: Final = "SELECT version, name, checksum FROM mqlite_ledger ORDER BY version"
-_INSERT_APPLIED: Final = "INSERT INTO mqlite_ledger VALUES ($1, $2, $3, $4)"
+_SELECT_OTHER_SCHEMAS: Final = """
+    SELECT schemaname::text FROM pg_tables
+     WHERE tablename = 'mqlite_ledger' AND schemaname <> $1 ORDER BY 1 LIMIT 20
+"""
 _SELECT_TABLES: Final = """
     SELECT tablename::text FROM pg_tables
      WHERE schemaname = $1 AND starts_with(tablename, 'mqlite_') ORDER BY 1
@@ -92,8 +91,9 @@ def migrate(
     now: int,
     *,
     allow_unfinished_copy: bool = False,
-) -> tuple[Migration, ...]:
-    """Applies the missing migrations in one transaction, and returns them.
+) -> tuple[Migration, ...] | None:
+    """Applies the missing migrations in one transaction, and returns them. Returns None if the
+    policy leaves them pending.
 
     The database role needs the privilege to change the schema only if a migration is missing, or
     the trigger that restricts older releases.
@@ -104,38 +104,63 @@ def migrate(
 
     Raises SchemaMismatch, and psycopg's errors.
     """
-    if not allow_unfinished_copy and UNFINISHED_COPY_TABLE in list_tables(connection, location):
-        raise unfinished_copy_error(location)
-    # Return early, without a lock, if the schema is up to date. The suppressed errors mean that the
-    # schema or its ledger has yet to be created.
-    tables_and_trigger_are_current = False
-    with suppress(UndefinedTable, InvalidSchemaName):
-        if not missing_migrations(connection, location):
-            tables_and_trigger_are_current = _has_old_version_trigger(connection, location)
-        if tables_and_trigger_are_current and functions.are_up_to_date(connection, location.schema):
+    ledger = read_schema_ledger(connection, location, allow_unfinished_copy=allow_unfinished_copy)
+    try:
+        should_migrate = migration_policy.should_migrate(ledger, location)
+    except SchemaMismatch as error:
+        hint = "" if ledger.applied else describe_other_schemas(connection, location)
+        raise SchemaMismatch(f"{error}{hint}") from None
+    # A newer version's functions stay, or the two versions would keep replacing each other's.
+    if not should_migrate and (ledger.is_newer or not migration_policy.may_change_schema()):
+        return None if ledger.pending else ()
+    tables_and_trigger_are_current = not should_migrate and _has_old_version_trigger(
+        connection, location
+    )
+    if tables_and_trigger_are_current and functions.are_up_to_date(connection, location.schema):
+        return ()
+    try:
+        return _apply_with_retries(connection, location, now)
+    except InsufficientPrivilege as error:
+        if tables_and_trigger_are_current:
+            # Only mqlite's stored function differs, probably because another release installed
+            # it. mqlite can still use the schema, so do not fail.
             return ()
+        raise SchemaMismatch(
+            f"the schema of {location} is not up to date, and this role may not change it: run"
+            f" `mqlite migrate` as its owner ({error.diag.message_primary})"
+        ) from error
+    except (
+        psycopg.errors.DuplicateTable,
+        psycopg.errors.DuplicateColumn,
+        psycopg.errors.DuplicateFunction,
+    ) as error:
+        raise SchemaMismatch(
+            f"the ledger of {location} is incomplete ({error.diag.message_primary}): restore the"
+            " backup into an empty database"
+        ) from error
 
+
+def _apply_with_retries(
+    connection: Connection, location: PostgresLocation, now: int
+) -> tuple[Migration, ...]:
     def apply_in_transaction() -> tuple[Migration, ...]:
         try:
             with connection.transaction():
                 return _apply_missing(connection, location, now)
         except (LockNotAvailable, DeadlockDetected) as error:
-            raise failures.CatalogLockBusy(
-                "an open transaction delays the schema's upgrade"
-            ) from error
-        except InsufficientPrivilege as error:
-            if tables_and_trigger_are_current:
-                # Only mqlite's stored function differs, probably because another release installed
-                # it. mqlite can still use the schema, so do not fail.
-                return ()
-            raise SchemaMismatch(
-                f"the schema of {location} is not up to date, and this role may not change it: run"
-                f" `mqlite migrate` as its owner ({str(error).splitlines()[0]})"
-            ) from error
+            raise failures.CatalogLockBusy from error
 
-    return failures.retry_while_catalog_lock_busy(
-        apply_in_transaction, monotonic() + DEFAULT_LOCK_TIMEOUT_S
-    )
+    try:
+        return failures.retry_while_catalog_lock_busy(
+            apply_in_transaction, monotonic() + DEFAULT_LOCK_TIMEOUT_S
+        )
+    except failures.CatalogLockBusy as error:
+        holders = blockers.of_tables(connection, location.schema)
+        raise Unavailable(
+            f"an open transaction delays the schema's upgrade: {holders}; end it, and try again",
+            reason="database_locked",
+            retry_after=1,
+        ) from error
 
 
 def _has_old_version_trigger(connection: Connection, location: PostgresLocation) -> bool:
@@ -145,39 +170,87 @@ def _has_old_version_trigger(connection: Connection, location: PostgresLocation)
     return bool(count)
 
 
-def missing_migrations(connection: Connection, location: PostgresLocation) -> tuple[Migration, ...]:
-    select = qualify_tables(location.schema, _SELECT_APPLIED)
-    return pending_migrations(connection.execute(select).fetchall(), location)
+def read_schema_ledger(
+    connection: Connection, location: PostgresLocation, *, allow_unfinished_copy: bool = False
+) -> Ledger:
+    """Raises SchemaMismatch if the schema must not be used, or if the role cannot read its ledger."""
+    tables = list_tables(connection, location)
+    if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
+        raise unfinished_copy_error(location)
+
+    def query(sql: str) -> list[Row]:
+        rows = connection.execute(qualify_tables(location.schema, sql)).fetchall()
+        if not rows and (problems := privileges.find_row_security(connection, location.schema)):
+            raise SchemaMismatch(f"{location}: {problems[0]}")
+        return rows
+
+    return read_ledger(query, tables, location)
+
+
+def describe_other_schemas(connection: Connection, location: PostgresLocation) -> str:
+    """Returns the end of an error message, which names the other schemas that hold a queue."""
+    rows = connection.execute(_SELECT_OTHER_SCHEMAS, (location.schema,)).fetchall()
+    options = " or ".join(f"schema={name}" for (name,) in rows)
+    return options and f"; another schema holds a queue: put {options} in the URL's query"
 
 
 def _apply_missing(
     connection: Connection, location: PostgresLocation, now: int
 ) -> tuple[Migration, ...]:
-    connection.execute(_DISABLE_TIMEOUTS)
-    connection.execute(_LOCK_MIGRATIONS, (location.schema,))
+    settings.disable_timeouts(connection, for_session=False)
+    _wait_for_other_migrations(connection, location)
     if not connection.execute(_SELECT_SCHEMA, (location.schema,)).fetchall():
         connection.execute(f'CREATE SCHEMA "{location.schema}"')
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
-    connection.execute(_CREATE_LEDGER_AND_CATALOG)
     # Read the ledger again, because another process may have migrated while we waited for the lock.
-    missing = missing_migrations(connection, location)
-    if missing:
-        # Take the catalog lock first. Other transactions lock the tables in any order, so without
-        # the catalog lock the migration could deadlock with those transactions.
-        connection.execute(
-            f"SET LOCAL lock_timeout = {catalog_lock.EXCLUSIVE_WAIT_MS}; {catalog_lock.LOCK_EXCLUSIVE}"
-        )
-    for migration in missing:
-        triggers = TRIGGERS_BY_MIGRATION.get(migration.name, "")
-        connection.execute(translate_schema(migration.script) + triggers)
-        row = (migration.version, migration.name, migration.checksum, now)
-        connection.execute(_INSERT_APPLIED, row)
-    if missing == load_migrations():  # the tables have just been created
-        connection.execute(_TUNE_BUSY_TABLES)
-    if not _has_old_version_trigger(connection, location):
-        connection.execute(_INSTALL_OLD_VERSION_TRIGGER)
-    functions.install(connection, location.schema)  # the stored function `mqlite_send`
-    return missing
+    ledger = read_schema_ledger(connection, location, allow_unfinished_copy=True)
+    with privileges.inherited_by_new_objects(connection, location.schema):
+        connection.execute(_CREATE_LEDGER_AND_CATALOG + translate_schema(CREATE_ADDITIONS_TABLE))
+        _lock_out_writers(connection, ledger)
+        for migration in ledger.pending:
+            script = (
+                indexes.script_without_builds(migration) if ledger.applied else migration.script
+            )
+            triggers = TRIGGERS_BY_MIGRATION.get(migration.name, "")
+            connection.execute(translate_schema(script) + triggers)
+            insert, row = migration.ledger_insert(now)
+            connection.execute(number_parameters(insert), row)
+        if not ledger.applied:
+            connection.execute(_TUNE_BUSY_TABLES)
+        if not _has_old_version_trigger(connection, location):
+            connection.execute(_INSTALL_OLD_VERSION_TRIGGER)
+        if not functions.are_up_to_date(connection, location.schema):
+            functions.install(connection, location.schema)
+    return ledger.pending
+
+
+def _wait_for_other_migrations(connection: Connection, location: PostgresLocation) -> None:
+    """Takes the advisory lock. A long wait is logged with the session that holds the lock."""
+    connection.execute(f"SET LOCAL lock_timeout = {_LONG_LOCK_WAIT_MS}")
+    has_warned = False
+    while True:
+        try:
+            with connection.transaction():
+                connection.execute(_LOCK_MIGRATIONS, (location.schema,))
+            return
+        except LockNotAvailable:
+            if not has_warned:
+                has_warned = True
+                holder = blockers.of_advisory_lock(connection, f"mqlite {location.schema}")
+                _log.warning("waiting for %s, which is migrating %s", holder, location)
+
+
+def _lock_out_writers(connection: Connection, ledger: Ledger) -> None:
+    """Takes the catalog lock if a pending migration locks an existing table, as a foreign key does.
+    Other transactions lock the tables in any order, and could otherwise deadlock with it."""
+    scripts = "".join(each.script for each in ledger.pending)
+    referenced_tables = ledger.tables.intersection(re.findall(r"REFERENCES (\w+)", scripts))
+    for table in sorted(referenced_tables):
+        # This lock makes autovacuum leave the table, while writers can still use it.
+        connection.execute(f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE")
+    connection.execute(f"SET LOCAL lock_timeout = {catalog_lock.EXCLUSIVE_WAIT_MS}")
+    if referenced_tables or ledger.lacks_base_migrations:
+        connection.execute(catalog_lock.LOCK_EXCLUSIVE)
 
 
 def list_tables(connection: Connection, location: PostgresLocation) -> list[str]:

@@ -104,9 +104,10 @@ class _UpstreamSourceDatabase(SqliteCopyDatabase):
     """An upstream file, read through views that present it in our schema."""
 
     def table_names(self) -> list[str]:
-        """Returns the file's tables other than upstream's own."""
+        """Returns our tables, and the file's tables other than upstream's own."""
         rows = self.execute(_SELECT_TABLES.format("upstream.sqlite_master"))
-        return [name for (name,) in rows if name not in upstream_import.UPSTREAM_TABLES]
+        others = [name for (name,) in rows if name not in upstream_import.UPSTREAM_TABLES]
+        return [*super().table_names(), *others]
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Applies migrations to a database file, and records them in its ledger, the table `mqlite_ledger`.
+"""Applies migrations to a database file, and records them in its ledger.
 
 A migration's `version` is its number, counted from 1. `SCHEMA_VERSION` is unrelated to that number.
 It is a fixed text in the table `mqlite_meta`, and mqlite refuses a file that has a different one.
@@ -8,23 +8,28 @@ from __future__ import annotations
 
 import logging
 import sqlite3
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Final
 
 from mqlite.clock import Clock
 from mqlite.engine.migrations import (
+    CREATE_ADDITIONS_TABLE,
+    LAST_BASE_MIGRATION,
     SCHEMA_VERSION,
+    Ledger,
     Migration,
-    load_migrations,
+    read_ledger,
     sha256_hex,
     warn_if_upgraded,
 )
 from mqlite.errors import DatabaseLocked
+from mqlite.stores import migration_policy
 from mqlite.stores.sqlite.connection import retry_while_busy
 from mqlite.stores.sqlite.failures import raise_if_database_failure
+from mqlite.stores.sqlite.location import SqliteLocation
 
-CREATE_LEDGER_TABLES: Final = """
+_CREATE_BASE_LEDGER: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_ledger (
     version    INTEGER PRIMARY KEY,
     name       TEXT    NOT NULL,
@@ -36,10 +41,7 @@ CREATE TABLE IF NOT EXISTS mqlite_meta (
     value TEXT NOT NULL
 ) STRICT, WITHOUT ROWID;
 """
-SELECT_APPLIED: Final = "SELECT version, name, checksum FROM mqlite_ledger ORDER BY version"
-INSERT_APPLIED: Final = (
-    "INSERT INTO mqlite_ledger (version, name, checksum, applied_at) VALUES (?, ?, ?, ?)"
-)
+CREATE_LEDGER_TABLES: Final = _CREATE_BASE_LEDGER + CREATE_ADDITIONS_TABLE
 INSERT_VERSION: Final = (
     "INSERT INTO mqlite_meta (key, value) VALUES ('schema_version', ?) "
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
@@ -47,28 +49,35 @@ INSERT_VERSION: Final = (
 SELECT_DIGEST: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_digest'"
 _INSERT_DIGEST: Final = "INSERT OR REPLACE INTO mqlite_meta VALUES ('schema_digest', ?)"
 _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
+_SHARED_FILE_WAIT_S: Final = 30.0
+"""How long an upgrade waits for the write lock. Another new process may hold it to build an index."""
 
 
 def upgrade_on_open(
     connection: sqlite3.Connection,
-    location: object,
+    location: SqliteLocation,
     clock: Clock,
     is_only_process: bool,
     logger: logging.Logger,
-) -> tuple[Migration, ...]:
-    """Applies and returns the migrations that a file lacks. Logs a warning if that upgrades an
-    existing database. `location` names the file in messages.
+) -> tuple[Migration, ...] | None:
+    """Applies and returns the migrations that a file lacks, or returns None if the policy leaves
+    them pending. Logs a warning if it upgrades an existing database.
 
-    Raises Unavailable, or DatabaseLocked if migrations are missing while another process has the
-    file open.
+    Raises Unavailable, SchemaMismatch, or DatabaseLocked if a version before 0.3.0 has the file open.
     """
     try:
-        if not is_only_process and retry_while_busy(lambda: _find_missing_migrations(connection)):
+        ledger = retry_while_busy(lambda: read_file_ledger(connection, location))
+        if location.path and not migration_policy.should_migrate(ledger, location, is_file=True):
+            return None if ledger.pending else ()
+        if ledger.lacks_base_migrations and not is_only_process:
             raise DatabaseLocked(
                 f"an older version of mqlite has {location} open, and it must be upgraded: stop "
                 "all of that version's processes first"
             )
-        applied = retry_while_busy(lambda: apply_missing_migrations(connection, clock.now()))
+        applied = retry_while_busy(
+            lambda: apply_missing_migrations(connection, clock.now()),
+            None if is_only_process else _SHARED_FILE_WAIT_S,
+        )
     except sqlite3.Error as error:
         raise_if_database_failure(error, str(location))
         raise
@@ -76,30 +85,24 @@ def upgrade_on_open(
     return applied
 
 
-def _find_missing_migrations(connection: sqlite3.Connection) -> tuple[Migration, ...]:
-    if "mqlite_ledger" not in read_schema(connection):
-        return load_migrations()
-    applied_count = len(connection.execute(SELECT_APPLIED).fetchall())
-    return load_migrations()[applied_count:]
+def read_file_ledger(connection: sqlite3.Connection, name: object = "the database") -> Ledger:
+    """Raises SchemaMismatch, sqlite3.Error."""
+    return read_ledger(
+        lambda sql: connection.execute(sql).fetchall(), read_schema(connection), name
+    )
 
 
 def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
     """Applies the missing migrations and returns them. They share one transaction, so that after a
     failure the earlier version can still open the file. Raises sqlite3.Error."""
-    missing = _find_missing_migrations(connection)
-    if not missing:
-        return ()
     try:
-        # `executescript` commits any open transaction first, so the BEGIN must be in the script.
-        connection.executescript(
-            f"BEGIN IMMEDIATE; {CREATE_LEDGER_TABLES} {_build_migration_script(missing)}"
-        )
-        connection.executemany(
-            INSERT_APPLIED, [(each.version, each.name, each.checksum, now) for each in missing]
-        )
-        connection.execute(INSERT_VERSION, (SCHEMA_VERSION,))
-        digest = schema_digest(read_schema(connection), len(load_migrations()))
-        connection.execute(_INSERT_DIGEST, (digest,))
+        connection.execute("BEGIN IMMEDIATE")
+        # Read the ledger under the write lock, because another process may have migrated first.
+        missing = read_file_ledger(connection).pending
+        if missing:
+            apply_in_transaction(connection.cursor(), missing, now)
+            digest = schema_digest(read_schema(connection), missing[-1].version)
+            connection.execute(_INSERT_DIGEST, (digest,))
         connection.execute("COMMIT")
     except BaseException:
         if connection.in_transaction:
@@ -108,20 +111,39 @@ def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[
     return missing
 
 
-def _build_migration_script(missing: tuple[Migration, ...]) -> str:
-    """Returns the SQL that applies these migrations.
+def apply_in_transaction(cursor: sqlite3.Cursor, missing: tuple[Migration, ...], now: int) -> None:
+    """Applies and records the migrations in the open transaction."""
+    # `executescript` would commit the transaction, so run one statement at a time.
+    for statement in _migration_statements(missing):
+        cursor.execute(statement).fetchall()
+    for migration in missing:
+        cursor.execute(*migration.ledger_insert(now))
+    cursor.execute(INSERT_VERSION, (SCHEMA_VERSION,))
+
+
+def _migration_statements(missing: tuple[Migration, ...]) -> Iterator[str]:
+    """Yields the SQL that applies these migrations.
 
     For a new database, the SQL creates the final tables directly, which is about three times as
     fast. That matters to test suites that create a database for each test. To learn the final
     definitions, each process runs the migrations once in memory.
     """
+    yield from split_script(CREATE_LEDGER_TABLES)
     if missing[0].version == 1:
-        # Leave out the ledger's own tables, which the caller creates.
-        ledger_tables = _schema_after(migrations=())
-        return "".join(
-            f"{sql};" for name, sql in _schema_after(missing).items() if name not in ledger_tables
-        )
-    return "\n".join(each.script for each in missing)
+        ledger_tables = schema_after(migrations=())
+        yield from (sql for name, sql in schema_after(missing).items() if name not in ledger_tables)
+    else:
+        for migration in missing:
+            yield from split_script(migration.script)
+
+
+def split_script(script: str) -> Iterator[str]:
+    statement = ""
+    for line in script.splitlines(keepends=True):
+        statement += line
+        if sqlite3.complete_statement(statement):
+            yield statement.strip()
+            statement = ""
 
 
 def read_schema(connection: sqlite3.Connection) -> dict[str, str]:
@@ -129,27 +151,23 @@ def read_schema(connection: sqlite3.Connection) -> dict[str, str]:
     return dict(connection.execute(_SELECT_SCHEMA))
 
 
-def schema_digest(schema: Mapping[str, str], migration_count: int) -> str:
-    """Returns a digest of a result of `read_schema` and the number of applied migrations.
+def schema_digest(schema: Mapping[str, str], last_migration: int) -> str:
+    """Returns a digest of a result of `read_schema` and the last applied migration.
 
     Each upgrade stores this digest. While it still matches, opening the file can skip the slow
-    comparison with `expected_schema`.
+    comparison with `schema_after`. Additions do not count, so that every version from 0.3.0 on
+    computes the same digest.
     """
-    return sha256_hex(repr((migration_count, sorted(schema.items()))))
-
-
-def expected_schema(migration_count: int) -> dict[str, str]:
-    """Returns what `read_schema` should find after this many migrations."""
-    return _schema_after(load_migrations()[:migration_count])
+    return sha256_hex(repr((min(last_migration, LAST_BASE_MIGRATION), sorted(schema.items()))))
 
 
 @cache
-def _schema_after(migrations: tuple[Migration, ...]) -> dict[str, str]:
-    """Returns the definitions of the ledger's own tables and of what these migrations create, by
-    running them in memory."""
+def schema_after(migrations: tuple[Migration, ...]) -> dict[str, str]:
+    """Returns what `read_schema` must at least find after these migrations, by running them in
+    memory."""
     connection = sqlite3.Connection(":memory:", isolation_level=None)
     try:
-        connection.executescript(CREATE_LEDGER_TABLES)
+        connection.executescript(_CREATE_BASE_LEDGER)
         for migration in migrations:
             connection.executescript(migration.script)
         return read_schema(connection)

@@ -14,7 +14,9 @@ from typing import Final
 from mqlite.engine.migrations import (
     SCHEMA_VERSION,
     UNFINISHED_COPY_TABLE,
+    Ledger,
     load_migrations,
+    read_ledger,
     unfinished_copy_error,
 )
 from mqlite.engine.steps import Row
@@ -83,6 +85,7 @@ def check_file(
         uri = location.uri(mode="ro") if in_use else _inspection_uri(location, path)
         connection = sqlite3.Connection(uri, uri=True, isolation_level=None)
         try:
+            connection.execute("BEGIN")  # Another process may be migrating.
             _check_tables(connection, path, allow_unfinished_copy)
         finally:
             connection.close()
@@ -116,7 +119,7 @@ def _check_tables(connection: sqlite3.Connection, path: Path, allow_unfinished_c
     if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
         raise unfinished_copy_error(path)
     if "mqlite_ledger" in tables:
-        _check_ledger(connection, path)
+        _check_ledger(connection, tables, path)
     elif migration_ledger.read_schema(connection):
         raise SchemaMismatch(
             f"{path} has mqlite_* tables but no mqlite_ledger: it is incomplete. Restore it from a "
@@ -139,43 +142,28 @@ def _refuse_go_database(connection: sqlite3.Connection, path: Path) -> None:
         raise GoDatabaseError(path, rows[0][0])
 
 
-def _check_ledger(connection: sqlite3.Connection, path: Path) -> None:
+def _check_ledger(connection: sqlite3.Connection, tables: set[str], path: Path) -> None:
     """Checks that the ledger lists this package's migrations, and that the schema matches it."""
-    known = load_migrations()
-    applied = _rows_or_empty(connection, migration_ledger.SELECT_APPLIED)
-    expected = [(each.version, each.name, each.checksum) for each in known]
-    if applied:
-        last_number, _name, _checksum = applied[-1]
-        if len(applied) > len(known) or last_number > known[-1].version:
-            raise SchemaMismatch(
-                f"{path} was written by a newer version of this package (migration {last_number}, "
-                f"this one knows {known[-1].version}): upgrade the package"
-            )
-    if applied != expected[: len(applied)] or not applied:
-        found = [(number, name) for number, name, _checksum in applied]
-        raise SchemaMismatch(
-            f"the migrations recorded in {path} do not match this package (found "
-            f"{found}): the ledger is altered or incomplete. Restore the file "
-            "from a backup"
-        )
+    ledger = read_ledger(lambda sql: _rows_or_empty(connection, sql), tables, path)
     _check_schema_version(connection, path)
     actual_schema = migration_ledger.read_schema(connection)
     recorded_digest = _rows_or_empty(connection, migration_ledger.SELECT_DIGEST)
-    # Each upgrade stores a digest of the schema. Only a mismatch needs the slow comparison.
-    if recorded_digest != [(migration_ledger.schema_digest(actual_schema, len(applied)),)]:
-        _check_definitions(actual_schema, len(applied), path)
+    # Each upgrade stores a digest of the schema, which saves the slow comparison.
+    digest = migration_ledger.schema_digest(actual_schema, len(ledger.applied))
+    if ledger.pending or recorded_digest != [(digest,)]:
+        _check_definitions(actual_schema, ledger, path)
 
 
-def _check_definitions(actual: Mapping[str, str], migration_count: int, path: Path) -> None:
-    """Compares the `actual` definitions of tables and indexes with those that the first
-    `migration_count` migrations create."""
-    expected = migration_ledger.expected_schema(migration_count)
-    latest = migration_ledger.expected_schema(len(load_migrations()))
+def _check_definitions(actual: Mapping[str, str], ledger: Ledger, path: Path) -> None:
+    """Compares the `actual` definitions of tables and indexes with those that the applied
+    migrations create."""
+    expected = migration_ledger.schema_after(ledger.applied)
+    latest = migration_ledger.schema_after(load_migrations())
     from_later_migrations = sorted((latest.keys() - expected.keys()) & actual.keys())
     if from_later_migrations:
         raise SchemaMismatch(
             f"{path} has the table or index {from_later_migrations[0]}, but the last migration "
-            f"recorded in it is {migration_count}: the ledger is incomplete. Restore the file from "
+            f"recorded in it is {len(ledger.applied)}: the ledger is incomplete. Restore the file from "
             "a backup"
         )
     for name, sql in expected.items():

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, load_migrations
+from mqlite.engine.migrations import LAST_BASE_MIGRATION, Ledger, load_migrations
 from mqlite.errors import InvalidArgument, SchemaMismatch
+from mqlite.stores import migration_policy
 from mqlite.stores.sqlite.caller_connections import (
     CallerConnection,
     main_database_path,
@@ -44,12 +45,14 @@ def join(
             verify_and_record_database_path(app_connection, path)  # raises InvalidArgument
         if not raw_connection.in_transaction:
             open_file()
-        elif not _has_tables(raw_connection):
+        elif not _has_tables(raw_connection) and migration_policy.should_migrate(
+            Ledger(applied=(), pending=load_migrations(), is_newer=False), path, is_file=True
+        ):
             # Do not call `open_file` here. It uses another connection, which could wait for the
             # write lock that the application's transaction holds.
             _create_tables(raw_connection, clock.now())
         joined.check_schema_and_record_path(app_connection)
-        if raw_connection.in_transaction and not _has_all_migrations(raw_connection):
+        if raw_connection.in_transaction and not _has_base_migrations(raw_connection):
             raise SchemaMismatch(
                 f"{path} must be upgraded, which cannot be done inside a transaction; call"
                 " app.prepare() at startup, or start a worker first"
@@ -64,14 +67,7 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
     cursor = sqlite3.Cursor(connection)
     cursor.execute("SAVEPOINT mqlite_create")
     try:
-        migrations = load_migrations()
-        scripts = [migration_ledger.CREATE_LEDGER_TABLES, *(each.script for each in migrations)]
-        # `executescript` would commit the transaction, so run one statement at a time.
-        for statement in _split_statements("\n".join(scripts)):
-            cursor.execute(statement).fetchall()
-        ledger_rows = [(each.version, each.name, each.checksum, now) for each in migrations]
-        cursor.executemany(migration_ledger.INSERT_APPLIED, ledger_rows)
-        cursor.execute(migration_ledger.INSERT_VERSION, (SCHEMA_VERSION,))
+        migration_ledger.apply_in_transaction(cursor, load_migrations(), now)
     except BaseException as error:
         if connection.in_transaction:
             cursor.execute("ROLLBACK TO mqlite_create")
@@ -83,19 +79,10 @@ def _create_tables(connection: sqlite3.Connection, now: int) -> None:
             cursor.execute("RELEASE mqlite_create")
 
 
-def _split_statements(script: str) -> Iterator[str]:
-    statement = ""
-    for piece in script.split(";"):
-        statement += f"{piece};"
-        if sqlite3.complete_statement(statement):  # False if the ";" is in a comment or string
-            yield statement
-            statement = ""
-
-
-def _has_all_migrations(connection: sqlite3.Connection) -> bool:
+def _has_base_migrations(connection: sqlite3.Connection) -> bool:
     cursor = sqlite3.Cursor(connection).execute("SELECT count(*) FROM main.mqlite_ledger")
     applied_count: int = cursor.fetchone()[0]
-    return applied_count >= len(load_migrations())
+    return applied_count >= LAST_BASE_MIGRATION
 
 
 def _has_tables(connection: sqlite3.Connection) -> bool:

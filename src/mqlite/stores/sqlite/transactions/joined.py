@@ -23,7 +23,14 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.migrations import SCHEMA_VERSION, UNFINISHED_COPY_TABLE, unfinished_copy_error
+from mqlite.engine.migrations import (
+    ADDITIONS_TABLE,
+    SCHEMA_VERSION,
+    SELECT_ADDITIONS,
+    UNFINISHED_COPY_TABLE,
+    check_version_is_allowed,
+    unfinished_copy_error,
+)
 from mqlite.engine.steps import Operation
 from mqlite.errors import SchemaMismatch, TransactionNotWritable, Unavailable
 from mqlite.stores import effects
@@ -54,12 +61,18 @@ T = TypeVar("T")
 INSERT_EFFECTS: Final = "INSERT INTO mqlite_effects (effects) VALUES (?)"
 TAKE_WRITE_LOCK: Final = "DELETE FROM main.mqlite_meta WHERE 0"
 """Deletes nothing, but makes the transaction take SQLite's write lock."""
-# Selects the schema version, and whether the file is the target of an unfinished `mqlite copy`.
+# Selects the schema version, whether the file is the target of an unfinished `mqlite copy`, and
+# whether it has additions.
 _SELECT_SCHEMA_VERSION: Final = f"""
-    SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED_COPY_TABLE}')
+    SELECT CAST(value AS BLOB), EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{UNFINISHED_COPY_TABLE}'),
+           EXISTS (SELECT 1 FROM main.sqlite_master WHERE name = '{ADDITIONS_TABLE}')
       FROM main.mqlite_meta WHERE key = 'schema_version'
 """
 _BUSY_RETRY_DELAY_S: Final = 0.002
+
+
+class _JoinedRunner(SqliteRunner):
+    may_lack_tables = True
 
 
 class SqliteJoinedTransaction:
@@ -122,7 +135,7 @@ class SqliteJoinedTransaction:
         keep that lock until the transaction ends."""
         cursor.execute("SAVEPOINT mqlite_joined")
         try:
-            return SqliteRunner(cursor, self._clock, NullNameCache()).run(operation)
+            return _JoinedRunner(cursor, self._clock, NullNameCache()).run(operation)
         finally:
             cursor.execute("RELEASE mqlite_joined")
 
@@ -134,7 +147,7 @@ class SqliteJoinedTransaction:
         cursor.execute("BEGIN IMMEDIATE")
 
     def _write_in_savepoint(self, cursor: sqlite3.Cursor, operation: Operation[T]) -> T:
-        runner = SqliteRunner(cursor, self._clock, NullNameCache())
+        runner = _JoinedRunner(cursor, self._clock, NullNameCache())
         try:
             cursor.execute("SAVEPOINT mqlite_joined")
             # The application may have used a plain BEGIN, which takes no lock. Take the write lock
@@ -282,9 +295,14 @@ def check_schema_and_record_path(app_connection: CallerConnection) -> None:
             f"{path} holds no queue yet: create one with mqlite.open({str(path)!r}) and "
             f"create_queue, or run 'MQLITE_DB=file:{path} mqlite create-queue NAME' once"
         )
-    version_bytes, is_unfinished_copy = row
+    version_bytes, is_unfinished_copy, has_additions = row
     if is_unfinished_copy:
         raise unfinished_copy_error(path)
+    if has_additions:
+        additions = with_text_factory(
+            app_connection.connection, str, lambda: cursor.execute(SELECT_ADDITIONS).fetchall()
+        )
+        check_version_is_allowed(additions, path)
     version = version_bytes.decode()
     if version != SCHEMA_VERSION:
         raise SchemaMismatch(

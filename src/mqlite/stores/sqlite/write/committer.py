@@ -120,7 +120,7 @@ class Committer:
 
         self.runner = SqliteRunner(connection.cursor(), clock, name_cache, self.due_times.earliest)
         """Runs an operation's statements inside a transaction, and collects its effects."""
-        self._autocommit_runner = AutocommitRunner(
+        self.autocommit_runner = AutocommitRunner(
             connection.cursor(), clock, name_cache, self.due_times.earliest, self.runner.effects
         )
         self._execute = self.runner.execute
@@ -272,7 +272,7 @@ class Committer:
         while True:
             self._start_attempt()
             changes_before = self._connection.total_changes
-            self._autocommit_runner.is_send = is_send
+            self.autocommit_runner.is_send = is_send
             try:
                 # Validating the cache costs a query, which `_autocommit_send` normally avoids.
                 if not is_send or self._name_cache.may_be_stale:
@@ -281,7 +281,7 @@ class Committer:
                 if is_send:
                     result = self._autocommit_send(operation, changes_before)
                 else:
-                    result = self._autocommit_runner.run(operation)
+                    result = self.autocommit_runner.run(operation)
                 wrote = self._connection.total_changes != changes_before
             except StaleNameCache:
                 self._name_cache.clear()
@@ -309,7 +309,7 @@ class Committer:
         separate check is needed only if the send fails or returns before its INSERT.
         """
         try:
-            result = self._autocommit_runner.run(send)
+            result = self.autocommit_runner.run(send)
         except MqliteError:  # possibly caused by outdated queue settings
             if not self.external_commits.validate_name_cache():
                 raise StaleNameCache from None
@@ -428,7 +428,7 @@ class Committer:
             # later sends would stay uncommitted. Executing an empty string on each cursor ends the
             # statement.
             self._execute("")
-            self._autocommit_runner.execute("")
+            self.autocommit_runner.execute("")
         if self._gil_switch_interval.saved_interval_s:
             self._gil_switch_interval.restore()
         self.runner.effects.clear()

@@ -1,0 +1,72 @@
+"""Finds and repairs what moving a database can leave behind.
+
+A restore into existing tables duplicates the single row of `mqlite_catalogue`, which has no key.
+Logical replication and most migration services copy rows, but not the positions of sequences.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from mqlite.engine import doctor
+from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.locking import catalog_lock
+from mqlite.stores.postgres.statements import qualify_tables
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
+
+_COUNT_CATALOG_ROWS: Final = "SELECT count(*) FROM mqlite_catalogue"
+# The new version is one that no running process has cached.
+_RESET_CATALOG: Final = """
+    WITH old AS (DELETE FROM mqlite_catalogue RETURNING version)
+    INSERT INTO mqlite_catalogue
+    SELECT coalesce(max(version), extract(epoch FROM now())::bigint) + 1 FROM old
+"""
+_SELECT_SEQUENCES: Final = """
+    SELECT relname::text, attname::text, sequence, has_sequence_privilege(sequence, 'SELECT')
+      FROM (SELECT relname, attname, pg_get_serial_sequence(oid::regclass::text, attname) AS sequence
+              FROM pg_class JOIN pg_attribute ON attrelid = oid
+             WHERE relnamespace = to_regnamespace($1) AND starts_with(relname, 'mqlite_')
+               AND attidentity <> '' OFFSET 0) AS sequences ORDER BY 1
+"""
+
+
+def find_problems(connection: Connection, schema: str) -> list[str]:
+    problems = [
+        f"{doctor.SEQUENCE_IS_BEHIND}: {table}" for table, _, _ in _lagging(connection, schema)
+    ]
+    [(count,)] = connection.execute(qualify_tables(schema, _COUNT_CATALOG_ROWS)).fetchall()
+    if count != 1:
+        problems.append(f"mqlite_catalogue has {count} rows instead of one")
+    return problems
+
+
+def find_unchecked(connection: Connection, schema: str) -> list[str]:
+    """Returns a warning if the role may not read the sequences."""
+    if all(may_read for *_, may_read in connection.execute(_SELECT_SEQUENCES, (schema,))):
+        return []
+    return ["this role may not read the sequences: run `mqlite doctor` as the owner to check them"]
+
+
+def repair(connection: Connection, schema: str) -> None:
+    if not find_problems(connection, schema):
+        return
+    with connection.transaction():
+        connection.execute(f"SET LOCAL lock_timeout = '{DEFAULT_LOCK_TIMEOUT_S:g}s'")
+        connection.execute(qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE))
+        connection.execute(qualify_tables(schema, _RESET_CATALOG))
+        for _, sequence, highest in _lagging(connection, schema):
+            connection.execute("SELECT setval($1::regclass, $2)", (sequence, highest))
+
+
+def _lagging(connection: Connection, schema: str) -> Iterator[tuple[str, str, int]]:
+    """Yields the table, the name and the highest used number of each sequence that is behind."""
+    sequences = connection.execute(_SELECT_SEQUENCES, (schema,)).fetchall()
+    for table, column, sequence, may_read in sequences:
+        select_highest = doctor.HIGHEST_NUMBER_SQL.get(table, f"SELECT max({column}) FROM {table}")
+        if may_read:
+            for (highest,) in connection.execute(
+                f"SELECT highest FROM ({qualify_tables(schema, select_highest)}) AS used (highest),"
+                f" {sequence} WHERE highest >= last_value + is_called::int"
+            ).fetchall():
+                yield table, sequence, highest

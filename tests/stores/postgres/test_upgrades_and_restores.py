@@ -1,0 +1,213 @@
+"""Migrating a schema that is in use or belongs to another role, and restoring its dump."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import subprocess
+from pathlib import Path
+
+import psycopg
+import pytest
+
+import cluster
+import external
+import mqlite
+import postgres
+from mqlite.cli import main
+from mqlite.stores import migration_policy
+from mqlite.stores.postgres.schema import migrating
+from patience import eventually, start
+from released.test_additions import fill, remove_additions
+
+IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('mqlite_jobs_task')"
+
+
+@pytest.fixture
+def create():
+    """Creates a DATABASE or a ROLE, and returns its name."""
+    created = []
+    with psycopg.connect(postgres.server(), autocommit=True) as admin:
+
+        def create(kind, name=""):
+            name = name or f"moved_{os.urandom(4).hex()}"
+            admin.execute(f"CREATE {kind} {name}" + " LOGIN" * (kind == "ROLE"))
+            created.append((kind, name))
+            return name
+
+        yield create
+        for kind, name in sorted(created):
+            admin.execute(f"DROP {kind} {name}" + " WITH (FORCE)" * (kind == "DATABASE"))
+
+
+def url_of(database):
+    return postgres.server().replace("/postgres?", f"/{database}?")
+
+
+def as_role(url, role):
+    return url.replace("user=postgres", f"user={role}")
+
+
+def sql(url, text):
+    with psycopg.connect(url, autocommit=True) as connection:
+        cursor = connection.execute(text)
+        return cursor.fetchall() if cursor.description else []
+
+
+@pytest.fixture
+def url(create):
+    url = url_of(create("DATABASE"))
+    fill(url)
+    return url
+
+
+def test_a_listing_names_the_schema_that_holds_a_queue(url, capsys):
+    for command in (["jobs", "list"], ["doctor"]):
+        assert main([*command, "--db", f"{url}&schema=jobs"]) == 1
+        assert "put schema=public in the URL" in capsys.readouterr().err
+    assert sql(url, "SELECT to_regnamespace('jobs')") == [(None,)]
+
+
+def test_a_blocked_build_names_the_session_outlasts_timeouts_and_stops_no_enqueue(url, caplog):
+    sql(url, "DROP INDEX mqlite_jobs_task")
+    timeouts = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout")
+    strict = url + "&options=" + "%20".join(f"-c{name}%3D1500" for name in timeouts)
+
+    def migrate():
+        with migration_policy.using("explicit"), mqlite.open(strict) as mq:
+            return mq.core.store.built_indexes
+
+    with psycopg.connect(url, application_name="report") as blocker:
+        mqlite.outbox(blocker).enqueue("q", "open")
+        migration = start(migrate)
+        session = f"waits for process {blocker.info.backend_pid} (user postgres, report"
+        eventually(lambda: session in caplog.text)
+        with mqlite.open(url) as mq:
+            assert mq.enqueue("q", "meanwhile").state == "queued"
+            assert session in mq.status().warnings[0]
+    assert migration.result() == ["mqlite_jobs_task"]
+    assert sql(url, IS_VALID) == [(True,)]
+
+
+@pytest.mark.parametrize("resumed_by", ["command", "program"])
+def test_an_interrupted_build_is_resumed(url, resumed_by, caplog, capsys):
+    sql(url, "DROP INDEX mqlite_jobs_task")
+    with psycopg.connect(url) as own_transaction:
+        mqlite.outbox(own_transaction).enqueue("q", "open")
+        mqlite.open(url).close()
+        eventually(lambda: sql(url, IS_VALID) == [(False,)])
+        sql(url, "SELECT pg_cancel_backend(pid) FROM pg_stat_progress_create_index")
+        eventually(lambda: "was not built" in caplog.text)
+    assert main(["doctor", "--db", url]) == 0
+    assert "mqlite_jobs_task; run `mqlite migrate`" in capsys.readouterr().err
+    if resumed_by == "command":
+        assert main(["migrate", "--db", url]) == 0
+        assert "built mqlite_jobs_task" in capsys.readouterr().out
+    else:
+        mqlite.open(url).close()
+    eventually(lambda: sql(url, IS_VALID) == [(True,)])
+
+
+def test_a_blocked_migration_names_the_session_and_changes_nothing(url, monkeypatch):
+    remove_additions(url)
+    monkeypatch.setattr(migrating, "DEFAULT_LOCK_TIMEOUT_S", 0)
+    monkeypatch.setattr(migrating, "_LONG_LOCK_WAIT_MS", 100)
+    with psycopg.connect(url) as blocker:
+        blocker.execute("LOCK TABLE mqlite_catalogue IN SHARE MODE")
+        with pytest.raises(mqlite.Unavailable, match=f"process {blocker.info.backend_pid} "):
+            mqlite.open(url)
+    assert sql(url, "SELECT to_regclass('mqlite_additions')") == [(None,)]
+
+
+def test_new_tables_get_the_owner_and_grants_of_the_old_ones(create):
+    url = url_of(create("DATABASE"))
+    owner, user, stranger = (create("ROLE") for _ in range(3))
+    sql(url, f"GRANT CREATE ON SCHEMA public TO {owner}")
+    fill(as_role(url, owner))
+    remove_additions(url)
+    sql(url, f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {user}")
+    sql(url, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {stranger}")
+    for (table,) in sql(url, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"):
+        sql(url, f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
+        sql(url, f"CREATE POLICY app ON {table} TO {user} USING (true)")
+    select = """SELECT DISTINCT relkind, relowner, relacl::text, relrowsecurity FROM pg_class
+                 WHERE starts_with(relname, 'mqlite_') ORDER BY 1"""
+    before = sql(url, select)
+    assert main(["migrate", "--db", url]) == 0
+    assert sql(url, select) == before
+    assert main(["doctor", "--db", as_role(url, user)]) == 0
+    with mqlite.open(as_role(url, user)) as mq:
+        assert mq.enqueue("q", "x", properties={"tenant": "a"}).state == "queued"
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ("REVOKE INSERT ON mqlite_locks FROM {}", "lacks the privilege INSERT on mqlite_locks"),
+        ("REVOKE SELECT ON mqlite_jobs FROM {}", "lacks the privilege SELECT on mqlite_jobs"),
+        ("REVOKE USAGE ON SCHEMA public FROM PUBLIC", "lacks the privilege USAGE"),
+        ("ALTER TABLE mqlite_ledger ENABLE ROW LEVEL SECURITY", "row-level security hides"),
+    ],
+)
+def test_doctor_reports_missing_privileges(url, create, change, problem, capsys):
+    user = create("ROLE")
+    sql(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {user}; {change.format(user)}")
+    for checked_as in (as_role(url, user), url)[: 2 if "{}" in change else 1]:
+        assert main(["doctor", "--db", checked_as]) == 1
+        assert problem in capsys.readouterr().err
+    with (
+        pytest.raises(mqlite.MqliteError, match=r"privilege|row-level security"),
+        mqlite.open(as_role(url, user)) as mq,
+    ):
+        mq.enqueue("q", "x", unique="key")
+
+
+@pytest.mark.parametrize("role", ["PUBLIC", "anon"])
+def test_status_and_doctor_warn_of_tables_that_are_open_to_the_web(url, create, role, capsys):
+    if role != "PUBLIC":
+        create("ROLE", role)
+    sql(url, f"GRANT SELECT ON mqlite_jobs TO {role}")
+    for command in ("status", "doctor"):
+        assert main([command, "--db", url, "--output", "json"]) == 0
+        [warning] = json.loads(capsys.readouterr().out)["warnings"]
+        assert f"{role} can use mqlite_jobs" in warning
+    sql(url, "ALTER TABLE mqlite_jobs ENABLE ROW LEVEL SECURITY")
+    with mqlite.open(url) as mq:
+        assert mq.status().warnings == []
+
+
+@pytest.mark.parametrize("target", ["empty", "migrated"])
+def test_the_manuals_dump_and_restore(create, target, tmp_path):
+    old, new = (url_of(create("DATABASE")) for _ in range(2))
+    queue = f"{new}&schema=mqlite"
+    fill(f"{old}&schema=mqlite")
+    if target == "migrated":
+        assert main(["migrate", "--db", queue]) == 0
+    page = (Path(__file__).parents[3] / "docs/postgresql.md").read_text()
+    for line in re.findall(r"(?m)^pg_(?:dump|restore) .*", page):
+        program, *words = shlex.split(line.replace("$OLD", old).replace("$NEW", new))
+        if target == "migrated":
+            words = [word for word in words if word != "--single-transaction"]
+        command = [cluster.programs() / program, *words]
+        subprocess.run(command, cwd=tmp_path, env=external.libraries(), check=target == "empty")
+    if target == "migrated":
+        with mqlite.open(queue) as mq, pytest.raises(mqlite.Unavailable, match="doctor --repair"):
+            mq.enqueue("q", "x", unique="key")
+        assert main(["doctor", "--db", queue]) == 1
+    assert main(["doctor", "--repair", "--db", queue]) == 0
+    with mqlite.open(f"{old}&schema=mqlite") as original, mqlite.open(queue) as restored:
+        assert restored.list_jobs() == original.list_jobs()
+        assert restored.enqueue("q", "x", unique="key").seq_number == 4
+        assert restored.receive("q")[0].job_id == "waiting"
+
+
+def test_a_missing_catalog_row_is_named_and_repaired(url):
+    with mqlite.open(url) as mq:
+        sql(url, "DELETE FROM mqlite_catalogue")
+        with pytest.raises(mqlite.Unavailable, match="0 rows instead of one"):
+            mq.send("q", "x")
+        assert mq.examine() == ["mqlite_catalogue has 0 rows instead of one"]
+        mq.repair()
+        assert mq.send("q", "x") == 4
