@@ -164,9 +164,7 @@ def test_an_action_applies_to_the_jobs_that_are_listed(mq: MQ, state: str, small
     wanted = {"task": "a", "state": [state] if state else [], "jobs_only": True}
     assert mq.delete_matching(**wanted, dry_run=True) == len(listed) > 0
     assert mq.delete_matching(**wanted) == len(listed)
-    # A job that was canceled as it ran is kept until its worker must have heard of that.
-    left = {job.id for job in mq.list_jobs() if not (job.id in listed and job.state == "canceled")}
-    assert left == before - listed
+    assert {job.id for job in mq.list_jobs()} == before - listed
     assert sum(not message.job_id for message in mq.peek("q")) == 2
 
 
@@ -258,10 +256,11 @@ def test_a_bad_filter_changes_nothing(mq: MQ, failing, options, problem):
 def test_a_search_of_jobs_is_bounded_and_continues(mq: MQ, monkeypatch):
     monkeypatch.setattr(job_search, "MAX_EXAMINED_JOBS", 5)
     mq.create_queue("q")
-    rare = mq.enqueue("q", "x", subject="rare", delay="1h")
+    rare = mq.enqueue("q", "x", subject="rare")
+    mq.receive("q")[0].abandon("1h", error="rare")
     mq.enqueue_batch([mqlite.job("q", "x") for _ in range(30)])
-    page = mq.find_jobs(task="rare", limit=1)
+    page = mq.find_jobs(error="rare", limit=1)
     assert (page.jobs, page.examined) == ([], 10)
     while not page.jobs:
-        page = mq.find_jobs(task="rare", limit=1, before_seq=page.next_before_seq)
-    assert page.jobs == [rare] == mq.list_jobs(state="scheduled", limit=1)
+        page = mq.find_jobs(error="rare", limit=1, before_seq=page.next_before_seq)
+    assert page.jobs == [mq.get_job(rare)] == mq.list_jobs(state="scheduled", limit=1)

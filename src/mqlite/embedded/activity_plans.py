@@ -1,4 +1,4 @@
-"""Plans for the statistics and bulk actions that the web console and the CLI request.
+"""Plans for the statistics, listings and bulk actions that the web console and the CLI request.
 
 A plan is a generator that yields operations and gets their results back. Each operation runs as one
 transaction. Counts that scan many rows go through the cache `OpenDatabase.recent_counts`. In the
@@ -15,18 +15,19 @@ from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
 from mqlite.engine.activity import (
     bulk_actions,
-    bulk_selection,
     failure_groups,
     task_counts,
     task_history,
 )
 from mqlite.engine.admin import inventory
+from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.messages.views import browse
-from mqlite.engine.names import check_nonempty_text, queue_not_found_error
-from mqlite.engine.steps import BlockingCall, TransactionPlan
+from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
+from mqlite.engine.steps import BlockingCall, Operation, OperationSteps, TransactionPlan, operation
 from mqlite.observation.schema import Observation
 from mqlite.requests.activity import ListFailureGroups, ListTaskStats
 from mqlite.requests.bulk import BulkStep
+from mqlite.requests.jobs import FindJobs, ListJobs
 from mqlite.requests.reports import ListRecentStats, ObserveRecent
 from mqlite.types.activity import (
     DEFAULT_STATS_WINDOW_MS,
@@ -35,6 +36,8 @@ from mqlite.types.activity import (
     FailureGroup,
     TaskStats,
 )
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import JOB_STATES, JobList, JobPage
 from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import QueueOverview
 
@@ -122,6 +125,38 @@ def _count_messages() -> TransactionPlan[tuple[inventory.Inventory, int]]:
     return counts, sum(getattr(queue, state) for queue in counts.queues for state in MESSAGE_STATES)
 
 
+@operation(read_only=True)
+def list_jobs(request: ListJobs) -> OperationSteps[JobList]:
+    """Unlike `find_jobs`, this examines as many jobs as it takes to fill the page."""
+    selection = replace(_selection_of(request), without_children=request.without_children)
+    page = yield from job_search.find_jobs(
+        selection, request.before_seq, request.limit, MAX_INT64
+    ).create_steps()
+    return JobList(page.jobs, page.warning)
+
+
+def find_jobs(request: FindJobs) -> Operation[JobPage]:
+    selection = replace(
+        _selection_of(request, request.task, request.error),
+        job_id=request.job,
+        arguments=request.arguments,
+    )
+    return job_search.find_jobs(selection, request.before_seq, request.limit)
+
+
+def _selection_of(
+    request: ListJobs | FindJobs, task: str = "", error: str = ""
+) -> job_selection.JobSelection:
+    if request.state:
+        check_choice("state", request.state, JOB_STATES)
+    return job_selection.JobSelection(
+        states=frozenset([request.state] if request.state else JOB_STATES),
+        queue=request.queue,
+        workflow=request.workflow,
+        criteria=browse.PeekCriteria(subject=task, error=error, properties=request.properties),
+    )
+
+
 def bulk_step(database: OpenDatabase, request: BulkStep) -> TransactionPlan[BulkProgress]:
     """Applies a bulk action to the next chunk of matching messages. The result has a cursor from
     which to continue, unless this was the last chunk."""
@@ -134,16 +169,16 @@ def bulk_step(database: OpenDatabase, request: BulkStep) -> TransactionPlan[Bulk
         error=request.error,
         failure_group=request.group,
     )
-    selection = bulk_selection.BulkFilter(
+    selection = job_selection.JobSelection(
         queue=request.queue,
-        states=request.states,
-        jobs_only=request.jobs_only or bool(request.workflow),
-        workflow_job_id=request.workflow,
-        peek_filter=criteria,
-        restore_dependents=request.restore,
+        job_id=request.job,
+        workflow=request.workflow,
+        criteria=criteria,
+        with_plain_messages=not (request.jobs_only or request.workflow or request.job),
     )
+    selection = bulk_actions.narrow_to_action(request.action, selection, request.states)
     progress = yield from bulk_actions.apply_to_next_page(
-        request.action, selection, request.cursor, request.dry_run
+        request.action, selection, request.cursor, dry_run=request.dry_run, restore=request.restore
     )
     is_finished = not progress.cursor
     if is_finished and not request.dry_run:

@@ -26,7 +26,6 @@ from mqlite.engine.admin import (
 from mqlite.engine.jobs import (
     checkpoint_listing,
     job_retry,
-    job_search,
     job_signals,
     job_tracking,
 )
@@ -105,23 +104,8 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     receiving.Stats: lambda r: queue_stats.stats(r.queue),
     receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
     **settlements.OPERATION_BUILDERS,
-    jobs.ListJobs: lambda r: job_search.list_jobs(
-        job_search.JobFilter(queue=r.queue, state=r.state, workflow=r.workflow),
-        r.before_seq,
-        r.limit,
-    ),
-    jobs.FindJobs: lambda r: job_search.find_jobs(
-        job_search.JobFilter(
-            queue=r.queue,
-            state=r.state,
-            workflow=r.workflow,
-            task=r.task,
-            error=r.error,
-            arguments=r.arguments,
-        ),
-        r.before_seq,
-        r.limit,
-    ),
+    jobs.ListJobs: lambda r: activity_plans.list_jobs(r),
+    jobs.FindJobs: lambda r: activity_plans.find_jobs(r),
     activity.Heartbeat: lambda r: workers.heartbeat(
         r.worker, r.sent_at_ms, r.batch, r.samples, draining=r.draining, stopped=r.stopped
     ),

@@ -10,15 +10,19 @@ back the response.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import TypedDict, Unpack
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypedDict, Unpack
 
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import JobRef, resolve_job_id
+from mqlite.runtime.safe_logging import get_logger
+from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.activity import BulkProgress, FailureGroup
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE
+
+_MAX_NAMED_JOBS: Final = 10
 
 
 class BulkStep(Request[BulkProgress]):
@@ -45,6 +49,7 @@ class BulkStep(Request[BulkProgress]):
     dry_run: bool = False
     cursor: str = ""
     restore: bool = False
+    job: str = ""
 
 
 class BulkOptions(TypedDict, total=False):
@@ -56,6 +61,7 @@ class BulkOptions(TypedDict, total=False):
     error: str
     state: str | Iterable[str]
     jobs_only: bool
+    job: JobRef
     workflow: JobRef
     message_id: str
     group_id: str
@@ -80,8 +86,9 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     - `error`: text that its latest error contains, ignoring case.
     - `state`: its state, or a list of allowed states.
     - `jobs_only`: if true, messages that carry no job never match.
-    - `workflow`: a job. The filter selects the jobs that are linked to this job by dependencies.
-      It implies `jobs_only`.
+    - `job`: one job, or its id. It implies `jobs_only`.
+    - `workflow`: a job. The filter selects the jobs that are linked to this job by dependencies,
+      and the children that they created. It implies `jobs_only`.
     - `message_id`, `group_id` and `properties`: the values that the message was sent with.
       `group_id` is the message's FIFO group, and is unrelated to `group`.
     - `expr`: a filter expression, as in `peek`.
@@ -90,9 +97,10 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
 
     - `restore`: when a job fails, the jobs that depend on it are canceled. If `restore` is true,
       the retry also undoes these cancellations. Otherwise the dependent jobs stay canceled.
-    - `dry_run`: if true, count the matches and change nothing.
+    - `dry_run`: if true, return the number that a run would, and change nothing.
     - `progress`: a function that is called with the totals so far after each transaction. The
-      totals include the ids of the dependent jobs that were restored or are still canceled.
+      totals include the ids of the dependent jobs that were restored or are still canceled, the
+      `spared` jobs and any `warning`. Without `progress`, these two are logged and warned of.
 
     Each transaction processes up to 500 messages, oldest first. Messages that arrive during the
     call are ignored. Raises NotFound.
@@ -108,8 +116,8 @@ def cancel_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
 
 def delete_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted
-    too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. Takes the options
-    of `retry_matching`."""
+    too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. A job that an
+    unselected job needs is spared. Takes the options of `retry_matching`."""
     return (yield from _run_steps("delete", options))
 
 
@@ -126,8 +134,20 @@ def _run_steps(action: str, options: BulkOptions) -> RequestGenerator[int]:
         if progress is not None:
             progress(total)
         if not step_progress.cursor:
-            return total.count
+            break
         request.cursor = step_progress.cursor
+    if progress is None and total.spared:
+        get_logger("mqlite").warning("%s", describe_spared(total.spared))
+    if progress is None and total.warning:
+        warn_at_user_code(total.warning)
+    return total.count
+
+
+def describe_spared(ids: Sequence[str]) -> str:
+    named = ", ".join(map(repr, ids[:_MAX_NAMED_JOBS])) + (
+        ", and more" if ids[_MAX_NAMED_JOBS:] else ""
+    )
+    return f"these jobs are spared, because an unselected job needs them: {named}"
 
 
 def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
@@ -145,10 +165,18 @@ def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
         cursor=step.cursor,
         restored=tuple(dict.fromkeys(total.restored + step.restored))[:MAX_JOBS_PER_PAGE],
         still_canceled=tuple(dict.fromkeys(unrestored))[:MAX_JOBS_PER_PAGE],
+        spared=(total.spared + step.spared)[:MAX_JOBS_PER_PAGE],
+        warning=total.warning or step.warning,
     )
 
 
 def _first_step(action: str, options: BulkOptions) -> BulkStep:
+    if "arguments" in options:
+        raise InvalidArgument(
+            "a search in arguments is too loose for an action; select by properties or job"
+        )
+    if options.get("job") == "":
+        raise InvalidArgument("job must not be empty")
     checks.check_known_keys(options, BulkOptions, "option")
     queue, group, state = options.get("queue", ""), options.get("group", ""), options.get("state")
     if isinstance(group, FailureGroup):
@@ -164,6 +192,7 @@ def _first_step(action: str, options: BulkOptions) -> BulkStep:
         error=checks.validate_text(options.get("error", ""), "error"),
         states=[checks.validate_text(each, "state") for each in states],
         jobs_only=checks.validate_bool(options.get("jobs_only", False), "jobs_only"),
+        job=resolve_job_id(options.get("job", ""), "job"),
         workflow=resolve_job_id(options.get("workflow", ""), "workflow"),
         message_id=checks.validate_text(options.get("message_id", ""), "message_id"),
         group_id=checks.validate_text(options.get("group_id", ""), "group_id"),

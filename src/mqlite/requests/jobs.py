@@ -20,6 +20,7 @@ from mqlite.durations import MAX_MS, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator, WatchRequest
+from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
 from mqlite.types.integers import Int64
@@ -28,6 +29,7 @@ from mqlite.types.jobs import (
     MAX_CONCURRENCY_OR_RATE,
     MAX_JOBS_PER_PAGE,
     Job,
+    JobList,
     JobPage,
     JobState,
     Limit,
@@ -86,12 +88,14 @@ class GetJob(WatchRequest[Job]):
     id: str = ""
 
 
-class ListJobs(Request[list[Job]]):
+class ListJobs(Request[JobList]):
     queue: str = ""
     state: str = ""
     workflow: str = ""
     before_seq: Int64 = 0
     limit: Int64 = 0
+    properties: dict[str, str] = {}
+    without_children: bool = False
 
 
 class FindJobs(Request[JobPage]):
@@ -103,6 +107,8 @@ class FindJobs(Request[JobPage]):
     arguments: str = ""
     before_seq: Int64 = 0
     limit: Int64 = 0
+    properties: dict[str, str] = {}
+    job: str = ""
 
 
 class CancelJob(Request[Job]):
@@ -334,19 +340,26 @@ def list_jobs(
     *,
     state: JobState | None = None,
     workflow: JobRef = "",
+    properties: dict[str, str] | None = None,
     before_seq: int = 0,
     limit: int = DEFAULT_JOBS_PER_PAGE,
-) -> Request[list[Job]]:
-    """List jobs, newest first, without their results. `queue`, `state` and `workflow` narrow the
-    list; a job's `workflow` is all jobs that are connected to it by `after`. For the next page,
-    pass the last `seq_number` as `before_seq`. Raises NotFound for an unknown queue."""
-    return ListJobs(
+) -> RequestGenerator[list[Job]]:
+    """List jobs, newest first, without their results. `queue`, `state`, `workflow` and `properties`
+    narrow the list. A job's `workflow` is all jobs that are connected to it by `after`, and the
+    children that they created. For the next page, pass the last `seq_number` as `before_seq`.
+
+    Warns if the properties of some jobs are unknown. Raises NotFound for an unknown queue."""
+    listed: JobList = yield ListJobs(
+        properties=checks.validate_properties({} if properties is None else properties),
         queue=checks.validate_text(queue, "queue"),
         state=checks.validate_text(state or "", "state"),
         workflow=resolve_job_id(workflow, "workflow"),
         before_seq=checks.validate_non_negative(before_seq, "before_seq"),
         limit=checks.validate_integer(limit, "limit", 1, MAX_JOBS_PER_PAGE),
     )
+    if listed.warning:
+        warn_at_user_code(listed.warning)
+    return [*listed]
 
 
 def find_jobs(
@@ -357,12 +370,14 @@ def find_jobs(
     task: str = "",
     error: str = "",
     arguments: str = "",
+    properties: dict[str, str] | None = None,
+    job: JobRef = "",
     before_seq: int = 0,
     limit: int = DEFAULT_JOBS_PER_PAGE,
 ) -> Request[JobPage]:
-    """Like `list_jobs`, but also filters by `task`, and by text in the `error` or the `arguments`,
-    ignoring case. One call examines about 10,000 jobs or 32 MiB of arguments, so it may find none
-    and still return a `next_before_seq` to continue with."""
+    """Like `list_jobs`, but also filters by `task`, by one `job`, and by text in the `error` or
+    the `arguments`, ignoring case. One call examines about 10,000 jobs or 32 MiB of arguments, so it
+    may find none and still return a `next_before_seq` to continue with. The page has any `warning`."""
     return FindJobs(
         queue=checks.validate_text(queue, "queue"),
         state=checks.validate_text(state or "", "state"),
@@ -370,6 +385,8 @@ def find_jobs(
         task=checks.validate_text(task, "task"),
         error=checks.validate_text(error, "error"),
         arguments=checks.validate_text(arguments, "arguments"),
+        properties=checks.validate_properties({} if properties is None else properties),
+        job=resolve_job_id(job, "job"),
         before_seq=checks.validate_non_negative(before_seq, "before_seq"),
         limit=checks.validate_integer(limit, "limit", 1, MAX_JOBS_PER_PAGE),
     )

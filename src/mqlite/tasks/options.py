@@ -12,30 +12,16 @@ is enqueued so that a worker runs it. Users pass options in three places:
 
 from __future__ import annotations
 
-import os
-import sys
-import warnings
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, Protocol, TypedDict
 
+from mqlite.runtime.user_warnings import warn_at_user_code as warn_at_user_code
 from mqlite.types.jobs import Limit
 from mqlite.types.times import Duration, When
 
 DEFAULT_QUEUE: Final = "default"
 
 RetryOn = type[BaseException] | tuple[type[BaseException], ...] | Callable[[BaseException], bool]
-
-_MQLITE_DIRECTORY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
-
-
-def warn_at_user_code(text: str) -> None:
-    """Issues a warning about an option, attributed to the first caller outside of mqlite."""
-    level = 1
-    frame = sys._getframe()
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(_MQLITE_DIRECTORY):
-        level += 1
-        frame = frame.f_back
-    warnings.warn(text, stacklevel=level)
 
 
 def warn_of_ineffective_options(options: Mapping[str, Any]) -> None:

@@ -26,8 +26,8 @@ def add_properties(
     added = checks.validate_properties(
         {name: value for name, value in returned.items() if value is not None}
     )
-    if may_be_child and (parent := current_task()).id:
+    if may_be_child and (parent := current_task().message) is not None:
         # A worker has no request, so the function may return a default there. That must not replace
         # the tenant that a child inherits.
-        added = {name: parent.message.properties.get(name, value) for name, value in added.items()}
+        added = {name: parent.properties.get(name, value) for name, value in added.items()}
     job.message.properties = added | job.message.properties

@@ -263,6 +263,9 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
 
     A retry also lists the ids of the dependent jobs that it has `restored`, and of those that are
     `still_canceled`, at most 1,000 of each.
+
+    `spared` has the ids of up to 1,000 matching jobs that were left alone, because an unselected job
+    needs them. `warning` is set if the filter cannot be evaluated for some jobs.
     """
 
     examined: int = 0
@@ -270,6 +273,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     cursor: str = ""
     restored: tuple[str, ...] = ()
     still_canceled: tuple[str, ...] = ()
+    spared: tuple[str, ...] = ()
+    warning: str = ""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True):

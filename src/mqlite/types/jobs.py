@@ -186,3 +186,13 @@ class JobPage(msgspec.Struct, kw_only=True):
     jobs: list[Job] = []
     next_before_seq: int = 0
     examined: int = 0
+    warning: str = ""
+    """Set if the filter cannot be evaluated for some jobs."""
+
+
+class JobList(list[Job]):
+    """The result of a `ListJobs` request, with the `warning` of a `JobPage`."""
+
+    def __init__(self, jobs: list[Job], warning: str) -> None:
+        super().__init__(jobs)
+        self.warning = warning

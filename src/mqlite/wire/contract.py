@@ -266,7 +266,7 @@ RPCS: Final = (
         jobs.Enqueue, single_field_response_type("jobs", list[Job]), REPEATABLE, permission="send"
     ),
     _queue_rpc(jobs.GetJob, Job, READ, permission="send or listen"),
-    _queue_rpc(jobs.ListJobs, single_field_response_type("jobs", list[Job]), READ),
+    _queue_rpc(jobs.ListJobs, responses.ListedJobs, READ),
     _queue_rpc(jobs.CancelJob, Job, REPEATABLE, permission="send"),
     _queue_rpc(jobs.CanceledJobs, single_field_response_type("ids", list[str]), READ),
     _settlement_rpc(jobs.ReportProgress),

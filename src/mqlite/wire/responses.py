@@ -13,6 +13,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from mqlite.errors import LockLost, MqliteError, Unavailable, error_from_code
+from mqlite.types.jobs import Job, JobList
 from mqlite.types.messages import (
     MessageData,
     MoveResult,
@@ -66,6 +67,18 @@ class Done(ResponseBody[None]):
 
     def to_result(self, timing: ResponseTiming) -> None:
         return None
+
+
+class ListedJobs(ResponseBody[JobList]):
+    jobs: list[Job]
+    warning: str = ""
+
+    @classmethod
+    def from_result(cls, result: JobList) -> Self:
+        return cls([*result], result.warning)
+
+    def to_result(self, timing: ResponseTiming) -> JobList:
+        return JobList(self.jobs, self.warning)
 
 
 class Deleted(Done, omit_defaults=False):

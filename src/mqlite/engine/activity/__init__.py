@@ -8,7 +8,6 @@ if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
         "bulk_actions",
-        "bulk_selection",
         "failure_groups",
         "task_counts",
         "task_history",

@@ -49,8 +49,6 @@ def apply_to_messages(
     Returns how many it changed, and what became of the dependents of retried jobs."""
     no_dependents = dependents.RestoreOutcome(restored=[], still_canceled=[])
     queue: Queue | None = yield GetQueueById(queue_id)
-    if queue is None:
-        return 0, no_dependents
     dead_letters: list[message_refs.MessageRef] = []
     unfinished: list[message_refs.MessageRef] = []
     for row in (yield Statement(LOCK_MESSAGES, (json.dumps(seqs), queue_id))):
@@ -61,6 +59,11 @@ def apply_to_messages(
                 dead_letters.append(ref)
             else:
                 unfinished.append(ref)
+    if queue is None:  # The queue was deleted, and maintenance has not removed these messages yet.
+        if action == "retry":
+            return 0, no_dependents
+        yield from removal.purge_messages_of_deleted_queue(dead_letters + unfinished)
+        return len(dead_letters) + len(unfinished), no_dependents
     if action == "retry":
         # For a retry, the only unfinished state in `states` is "scheduled".
         return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))

@@ -17,10 +17,11 @@ from typing import Any, Final, NamedTuple
 
 from mqlite.engine.activity.task_history import DistinctTaskLimit, RecentTotals, TaskKey
 from mqlite.engine.catalog import all_queues
+from mqlite.engine.state import job_states
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, TransactionPlan, operation
 from mqlite.types.activity import MAX_TASK_CHARS, TaskSample, TaskStats
-from mqlite.types.jobs import JOB_STATE_BY_MESSAGE_STATE, JOB_STATES
+from mqlite.types.jobs import JOB_STATES
 
 ROWS_PER_CHUNK: Final = 20_000
 """How many jobs or messages one transaction counts."""
@@ -35,22 +36,23 @@ StateCounts = dict[TaskKey, Counter[str]]
 JOB_COUNT_KEY: Final = "jobs"
 """The counter's key for the number of jobs in all states."""
 
-COUNT_JOBS: Final = Sql.no_lock("""
+_STATE_SQL: Final = job_states.state_sql(
+    "(SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq)"
+)
+COUNT_JOBS: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_name, subject, state FROM (
-        SELECT j.seq, j.queue_name, j.subject, CASE WHEN j.phase <> 'open' THEN j.phase ELSE (
-                   SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) END AS state
+        SELECT j.seq, j.queue_name, j.subject, {_STATE_SQL} AS state
           FROM mqlite_jobs AS j WHERE j.seq > ? ORDER BY j.seq LIMIT ?) AS chunk
      GROUP BY queue_name, subject, state
 """)
 """Counts the next chunk of jobs. Each result row has the fields of `_CountRow`.
 
-If a job's `phase` is "open", the job's state is the state of its message. Otherwise the `phase` is
-the job's state. The parameters are the sequence number to start after, and the chunk size.
+The parameters are the sequence number to start after, and the chunk size.
 """
 COUNT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_id, subject, state FROM (
         SELECT m.seq, m.queue_id, substr(m.subject, 1, {MAX_TASK_CHARS}) AS subject,
-               CASE WHEN m.job_id = '' THEN m.state END AS state
+               CASE WHEN m.job_id = '' THEN {job_states.message_state_sql("m.state")} END AS state
           FROM mqlite_messages AS m WHERE m.seq > ? ORDER BY m.seq LIMIT ?) AS chunk
      GROUP BY queue_id, subject, state
 """)
@@ -85,12 +87,10 @@ def count_by_task() -> TransactionPlan[tuple[StateCounts, int]]:
         # Senders can invent any number of subjects. To bound memory, the tasks beyond a limit are
         # counted together under the name "(other)".
         counter = counts[task_limit.assign_key((queue_name, row.task))]
-        # Use the state names of jobs throughout. For example, "active" becomes "queued".
-        job_state = JOB_STATE_BY_MESSAGE_STATE.get(row.state) or row.state
-        counter[job_state] += row.total
+        counter[row.state] += row.total
         if of_jobs:
             counter[JOB_COUNT_KEY] += row.total
-            counter[_jobs_only_key(job_state)] += row.total
+            counter[_jobs_only_key(row.state)] += row.total
 
     examined = 0
     for sql in (COUNT_JOBS, COUNT_MESSAGES):

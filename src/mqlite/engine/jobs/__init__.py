@@ -13,6 +13,7 @@ if not TYPE_CHECKING:
         "job_enqueueing",
         "job_retry",
         "job_search",
+        "job_selection",
         "job_signals",
         "job_tracking",
         "parking",

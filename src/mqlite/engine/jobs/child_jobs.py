@@ -14,9 +14,11 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
-from mqlite.engine.state.jobs import waits
+from mqlite.engine.state.jobs import job_properties, waits
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import (
     ExecuteMany,
@@ -75,6 +77,13 @@ def enqueue_children(
 ) -> OperationSteps[bool]:
     """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
     have to wait for another job. Raises the errors of an ordinary enqueue."""
+    if inherited := (yield from job_properties.read_of_unfinished(parent_id)):
+        requested = [
+            replace(
+                job, message=replace(job.message, properties=inherited | job.message.properties)
+            )
+            for job in requested
+        ]
     # `create_steps` runs the enqueue within the current transaction.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job

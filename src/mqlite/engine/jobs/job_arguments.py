@@ -43,6 +43,77 @@ SELECT_ARGUMENTS: Final = Sql.no_lock(
     f"SELECT j.seq, {STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
 )
 
+JOBS_PER_RANGE: Final = 10_000
+SELECT_RANGE: Final = Sql.no_lock("""
+    SELECT min(seq), count(*) FROM (SELECT seq FROM mqlite_jobs WHERE seq < ? ORDER BY seq DESC LIMIT ?) AS chunk
+""")
+_SEARCHED: Final = """coalesce(j.arguments, (
+    SELECT b.body FROM mqlite_messages AS b WHERE b.seq = j.seq AND b.payload_id IS NULL))"""
+"""This is NULL for a large body, which is left to the caller and its budget of bytes."""
+_SELECT_POSSIBLE: Final = """
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE j.seq >= ?1 AND j.seq < ?2 AND j.keep_arguments = 1 AND coalesce({} AND ({}), 1 = 1)
+     ORDER BY j.seq DESC LIMIT ?3
+"""
+_MARK_COUNT: Final = 4
+SELECT_POSSIBLE_MATCHES: Final = Sql.no_lock(
+    _SELECT_POSSIBLE.format(
+        # SQLite's LIKE ends at a zero byte.
+        f"(CAST({_SEARCHED} AS TEXT) LIKE ?4 OR instr({_SEARCHED}, x'00') > 0)",
+        " OR ".join(
+            ["length(?5) = 0", *(f"instr({_SEARCHED}, ?{5 + n}) > 0" for n in range(_MARK_COUNT))]
+        ),
+    ),
+    postgres=_SELECT_POSSIBLE.format(
+        f"""lower(encode({_SEARCHED}, 'escape') COLLATE "C") LIKE ?4""",
+        " OR ".join(f"position(?{5 + n}::bytea IN {_SEARCHED}) > 0" for n in range(_MARK_COUNT)),
+    ),
+)
+"""Selects the jobs of a range whose arguments fit a LIKE pattern and contain one of four marks."""
+_HAS_OTHER_SPELLINGS: Final = re.compile(
+    r"""(?: \\x?[0-9a-f]{0,2}                  # an escape, or how an invalid byte is shown
+          | \u02bcn | [a-z][\u02be-\u036f]     # a letter that case folding has split
+          | [^ -~] | ["%]
+          | f+[il]? | st? | k                  # the folded form of a ligature or a sharp s, for example
+          | ^[ilnt] | [ahijtwy]$               # half of such a form
+        )+""",
+    re.VERBOSE,
+)
+_MAX_PATTERN_CHARS: Final = 100
+_LAST_CASED_CHARACTER: Final = 0x1FFFF
+
+
+def search_range(
+    text: str, before_seq: int, limit: int
+) -> OperationSteps[tuple[list[int], int, int]]:
+    """Lets the database rule out those of the next jobs whose arguments cannot contain the text.
+
+    Returns up to `limit` jobs for `arguments_contain` to check, the lowest sequence number that was
+    examined (0 at the end), and how many jobs were ruled out, if that is known.
+    """
+    [(lowest_seq, count)] = yield Statement(SELECT_RANGE, (before_seq, JOBS_PER_RANGE))
+    parameters = (lowest_seq or 0, before_seq, limit, *_pattern_and_marks(text.casefold()))
+    seqs = [seq for (seq,) in (yield Statement(SELECT_POSSIBLE_MATCHES, parameters))]
+    if len(seqs) == limit:
+        return seqs, seqs[-1], 0
+    return seqs, lowest_seq if count == JOBS_PER_RANGE else 0, count - len(seqs)
+
+
+@lru_cache(maxsize=8)
+def _pattern_and_marks(folded: str) -> tuple[str | bytes, ...]:
+    """Databases ignore only the case of ASCII letters, so the pattern has wildcards for whatever
+    can be spelled otherwise. The marks are the spellings of one letter that is not ASCII."""
+    pattern = f"%{_HAS_OTHER_SPELLINGS.sub('%', folded)[:_MAX_PATTERN_CHARS]}%"
+    marks = [b""]
+    if letter := next((each for each in folded if not each.isascii()), ""):
+        cases = {
+            letter,
+            *(each for each in map(chr, range(_LAST_CASED_CHARACTER)) if letter in each.casefold()),
+        }
+        if len(cases) < _MARK_COUNT:
+            marks = [b"\\u", *(each.encode() for each in cases)]
+    return pattern, *(marks * _MARK_COUNT)[:_MARK_COUNT]
+
 
 def set_arguments(job: Job, stored: bytes | None) -> None:
     """Decodes a result of `STORED_ARGUMENTS_SQL` into `job.arguments`. Also sets

@@ -25,7 +25,7 @@ from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_unfinished_message
 from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
-from mqlite.engine.state import message_refs, removal, text_truncation
+from mqlite.engine.state import job_states, message_refs, removal, text_truncation
 from mqlite.engine.state.jobs import canceled_dependents, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -41,18 +41,11 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.types.jobs import MAX_NOTE_CHARS, Job
 
-_STATE_SQL: Final = """
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-"""
-"""The job's state as the application sees it. If the job has ended or is blocked from running, its
-`phase` column holds the state. Otherwise `phase` is 'open', and the job's state is derived from the
-state of its message."""
 _FIELD_SQL: Final = {
     "id": "j.job_id",
     "queue": "j.queue_name",
     "seq_number": "j.seq",
-    "state": _STATE_SQL,
+    "state": job_states.state_sql("m.state", if_erased="j.phase"),
     "subject": "j.subject",
     "attempts": "CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END",
     "progress": "CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END",

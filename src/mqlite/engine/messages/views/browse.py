@@ -209,6 +209,22 @@ def peek(
     return page
 
 
+def search_among(
+    queue_name: str, criteria: PeekCriteria, seqs: Sequence[int]
+) -> TransactionPlan[PeekedMessages]:
+    """Returns the matches among these messages, which must be in ascending order. If they are too
+    large or the expression is too slow, `next_from_seq` says where the unexamined ones start."""
+    compiled_filter: Filter = yield BlockingCall(partial(filters.compile_or_raise, criteria.expr))
+    chunk: PeekedMessages = yield read_candidates(
+        queue_name, criteria, 0, len(seqs), max_bytes=_MAX_CHUNK_BYTES, seqs=seqs
+    )
+    page = PeekedMessages()
+    yield BlockingCall(
+        partial(_add_matches_to_page, chunk, criteria, compiled_filter, page, len(seqs))
+    )
+    return page
+
+
 def _add_matches_to_page(
     chunk: PeekedMessages,
     criteria: PeekCriteria,
@@ -263,12 +279,13 @@ def read_candidates(
     limit: int,
     *,
     max_bytes: int = 0,
+    seqs: Sequence[int] = (),
     reserve_memory: ReserveMemory | None = None,
 ) -> OperationSteps[PeekedMessages]:
     """Reads up to `limit` candidates for `peek`, in one transaction.
 
-    The candidates are the messages of `criteria.narrowest_sources`, so a search must still filter
-    them. The page ends at `max_bytes`; 0 means the size limit of a response.
+    The candidates are `seqs`, or else the messages of `criteria.narrowest_sources`, so a search must
+    still filter them. The page ends at `max_bytes`; 0 means the size limit of a response.
     """
     check_nonempty_text(queue_name)
     find_queue = require_queue if criteria.with_diagnostics else resolve_queue
@@ -279,7 +296,9 @@ def read_candidates(
     start_seq = from_seq or (MAX_INT64 if newest_first else 0)
     sources = criteria.narrowest_sources(queue)
     # Ask for one extra sequence number, to learn whether another page follows.
-    seqs = yield from find_seqs(queue, sources, start_seq, limit + 1, newest_first=newest_first)
+    seqs = seqs or (
+        yield from find_seqs(queue, sources, start_seq, limit + 1, newest_first=newest_first)
+    )
     # The size limit may cut the page short. The page covers the first `covered_count` of `seqs`.
     rows, covered_count = yield from read_page(
         SELECT_MESSAGES, seqs[:limit], reserve_memory, max_bytes

@@ -117,6 +117,14 @@ def find_seqs(
 ) -> OperationSteps[list[int]]:
     """Returns up to `limit` sequence numbers from each source, from `start_seq` on, in one sorted
     list. `sources` maps the name of each source to its argument, or to "" if it takes none."""
+    rows = yield select_seqs(queue, sources, start_seq, limit, newest_first=newest_first)
+    return sorted((seq for (seq,) in rows), reverse=newest_first)
+
+
+def select_seqs(
+    queue: Queue, sources: Mapping[str, str], start_seq: int, limit: int, *, newest_first: bool
+) -> Statement:
+    """Returns the statement of `find_seqs`, whose rows are not sorted."""
     if len(sources) == 1:
         [name] = sources
         sql = SELECT_LATEST[name] if newest_first else SELECT_EARLIEST[name]
@@ -133,8 +141,7 @@ def find_seqs(
             parameters.append(sources.get(name, ""))
         parameters.append(start_seq)
         parameters.append(limit if name in sources else 0)
-    rows = yield Statement(sql, tuple(parameters))
-    return sorted((seq for (seq,) in rows), reverse=newest_first)
+    return Statement(sql, tuple(parameters))
 
 
 def read_page(

@@ -15,10 +15,12 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.state import chunks, failure_history
-from mqlite.engine.state.jobs import canceled_dependents
+from mqlite.engine import content
+from mqlite.engine.state import chunks, failure_history, job_states
+from mqlite.engine.state.jobs import canceled_dependents, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
+from mqlite.types.limits import MAX_WAIT_MS
 
 JOBS_PER_TRANSACTION: Final = 500
 _RETENTION_EXTENSION_MS: Final = 3600 * 1000
@@ -54,13 +56,27 @@ A job that was canceled while running is left out until `lease_until`, when its 
 ended. Until then, its worker may still read the job's row to learn of the cancellation. The `+ 0`
 keeps the query planner from using the index on `forget_at`, which would be slower.
 """
+DELETE_CHECKPOINTS: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}")
 DELETE_JOB_ROWS: Final = (
     Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step + awaited"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
-    Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}"),
+    DELETE_CHECKPOINTS,
 )
 """Deletes jobs, their dependencies and their checkpoints (saved progress). The second returned
 column is above 0 for a dependent or a child."""
+ERASE_CANCELED: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET retain_ms = {job_states.ERASED_RETAIN_MS}, forget_at = lease_until + {MAX_WAIT_MS}, keep_arguments = 0,
+           arguments = NULL, result = NULL, last_attempt = NULL, error = 'it was deleted', note = '',
+           former_key = '', debounce_key = ''
+     WHERE {_ID_IN_LIST} AND phase || '' = 'canceled' RETURNING seq, job_id
+""")
+DELETE_FAILURES: Final = Sql.write(
+    "DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?))"
+)
+DELETE_RETAINED: Final = Sql.write(
+    "DELETE FROM mqlite_finished WHERE seq IN (SELECT value FROM json_each(?)) RETURNING payload_id"
+)
 
 
 @operation()
@@ -81,22 +97,37 @@ def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
     return count
 
 
-def delete_finished(
-    job_ids: Sequence[str], *, keep_if_needed_for_retry: bool = False, dry_run: bool = False
-) -> OperationSteps[int]:
-    """Deletes finished jobs before their retention has expired, and returns how many.
+def delete_finished(job_ids: Sequence[str]) -> OperationSteps[None]:
+    """Deletes finished jobs before their retention has expired, with their retained messages.
 
     A job that is still needed is kept; see `_find_needed`. A canceled job is also kept while its
-    worker may not know of the cancellation. With `dry_run`, this only counts.
+    worker may not know of the cancellation.
     """
     now: int = yield GET_TIME
     rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids), now))) if job_ids else []
     finished_ids = {job_id for (job_id,) in rows}
-    needed_ids = yield from _find_needed(finished_ids, keep_if_needed_for_retry)
-    if dry_run:
-        return len(finished_ids - needed_ids)
+    needed_ids = yield from _find_needed(finished_ids, keep_if_needed_for_retry=False)
     yield from _extend_retention(needed_ids, now)
-    return (yield from _delete_jobs(finished_ids - needed_ids))
+    yield from _delete_traces((yield from _delete_jobs(finished_ids - needed_ids)))
+
+
+def erase(job_ids: Sequence[str]) -> OperationSteps[None]:
+    """Like `delete_finished`, but a canceled job that must be kept loses all its data, and is no
+    longer listed. Its worker or parent needs to know only that it was canceled."""
+    yield from delete_finished(job_ids)
+    if job_ids and (erased := dict((yield Statement(ERASE_CANCELED, (json.dumps(job_ids),))))):
+        yield Statement(DELETE_CHECKPOINTS, (json.dumps([*erased.values()]),))
+        yield from job_properties.delete(erased)
+        yield from _delete_traces([*erased])
+
+
+def _delete_traces(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Deletes what a queue with `retain_completed` would keep beyond these jobs."""
+    if seqs:
+        retained, _ = yield tuple(
+            Statement(sql, (json.dumps(seqs),)) for sql in (DELETE_RETAINED, DELETE_FAILURES)
+        )
+        yield from content.delete_unreferenced_payloads(payload_id for (payload_id,) in retained)
 
 
 def _find_needed(job_ids: set[str], keep_if_needed_for_retry: bool) -> OperationSteps[set[str]]:
@@ -121,10 +152,10 @@ def _extend_retention(job_ids: set[str], now: int) -> OperationSteps[None]:
         yield ExecuteMany(SET_FORGET_AT, [(now + _RETENTION_EXTENSION_MS, json.dumps([*job_ids]))])
 
 
-def _delete_jobs(job_ids: set[str]) -> OperationSteps[int]:
-    """Deletes these jobs with their related rows, and returns how many."""
+def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
+    """Deletes these jobs with their related rows, and returns their sequence numbers."""
     if not job_ids:
-        return 0
+        return []
     ids_json = json.dumps([*job_ids])
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
@@ -132,4 +163,5 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[int]:
     # A canceled dependent or child may have a copy of its message, for a retry.
     yield from canceled_dependents.delete_kept_messages(linked_seqs)
     yield from failure_history.delete_history([seq for seq, _ in deleted_jobs])
-    return len(deleted_jobs)
+    yield from job_properties.delete(seq for seq, _ in deleted_jobs)
+    return [seq for seq, _ in deleted_jobs]

@@ -1,0 +1,62 @@
+"""The position of a bulk action, which the client carries from one step to the next."""
+
+from __future__ import annotations
+
+import base64
+import zlib
+from itertools import accumulate, pairwise
+from typing import Final
+
+import msgspec
+
+from mqlite.errors import InvalidArgument
+from mqlite.types.integers import MAX_INT64
+
+_MAX_DECODED_BYTES: Final = 16 * 1024 * 1024
+
+
+class BulkCursor(msgspec.Struct):
+    """Every value is a sequence number."""
+
+    highest_seq: int
+    """The action ignores what was sent after its start."""
+    position: int = 0
+    """The scan continues after this number."""
+    decided: list[int] = []
+    """The jobs beyond `position` that the scan must skip; see `bulk_selection`."""
+    pending: list[int] = []
+    """What was chosen, and is not changed yet."""
+    needed: list[int] = []
+    """The chosen jobs that a delete returns to, once the pending ones no longer need them."""
+
+    @property
+    def has_work(self) -> bool:
+        return bool(self.pending or self.needed)
+
+    def encode(self) -> str:
+        """Returns "" at the end of the action."""
+        if self.position >= self.highest_seq and not self.has_work:
+            return ""
+        lists = [self.highest_seq, self.position], self.decided, self.pending, self.needed
+        # Differences between neighbours repeat, and so compress well.
+        differences = [[b - a for a, b in pairwise([0, *seqs])] for seqs in lists]
+        return base64.urlsafe_b64encode(zlib.compress(msgspec.json.encode(differences))).decode()
+
+    @classmethod
+    def decode(cls, text: str) -> BulkCursor:
+        """Raises InvalidArgument."""
+        try:
+            data = zlib.decompressobj().decompress(
+                base64.urlsafe_b64decode(text), _MAX_DECODED_BYTES
+            )
+            lists = [
+                [*accumulate(each)] for each in msgspec.json.decode(data, type=list[list[int]])
+            ]
+            (highest_seq, position), decided, pending, needed = lists
+            if all(0 <= seq < MAX_INT64 for seqs in lists for seq in seqs):
+                return cls(highest_seq, position, decided, pending, needed)
+        except (ValueError, zlib.error, msgspec.DecodeError):
+            pass
+        raise InvalidArgument(
+            "cursor must be one that an earlier step returned; start the action again"
+        )

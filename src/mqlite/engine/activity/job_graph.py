@@ -1,0 +1,146 @@
+"""Reads the links around selected jobs, to find those that an unselected job still needs."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.jobs import job_selection
+from mqlite.engine.jobs.job_selection import Candidate, JobSelection
+from mqlite.engine.state.jobs import canceled_dependents
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import OperationSteps, operation
+
+SELECT_AWAITED: Final = Sql.no_lock("""
+    SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE j.seq IN (SELECT value FROM json_each(?))
+""")
+"""Selects a job, a job that it waits for, and whether that is its child."""
+SELECT_WAITING: Final = Sql.no_lock("""
+    SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS a
+     CROSS JOIN mqlite_dependencies AS d ON d.after_id = a.job_id
+     CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+     WHERE a.seq IN (SELECT value FROM json_each(?))
+""")
+"""Selects the same columns, given the awaited jobs."""
+SELECT_MEMBERS: Final = Sql.no_lock(
+    "SELECT seq FROM mqlite_jobs WHERE workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0"
+)
+_MAX_LEVELS_READ_SINGLY: Final = 8
+"""After so many levels, whole workflows are read, because a chain has a level for each job."""
+
+
+class JobGraph:
+    """Jobs and their links, by sequence number."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[int, Candidate] = {}
+        self.has_links = False
+        self._parents: dict[int, set[int]] = defaultdict(set)
+        self._children: dict[int, set[int]] = defaultdict(set)
+        self._predecessors: dict[int, set[int]] = defaultdict(set)
+        self._dependents: dict[int, set[int]] = defaultdict(set)
+
+    def extend(
+        self, jobs: Sequence[Candidate], selection: JobSelection, *, only_children: bool = False
+    ) -> OperationSteps[None]:
+        """Adds the jobs and all that are linked to them. No change passes through an unselected
+        job that has completed, so its other links are not followed."""
+        self.jobs.update((job.seq, job) for job in jobs)
+        depth = 0
+        while seqs := [job.seq for job in jobs if job.is_linked]:
+            links = yield from job_selection.read_in_batches(SELECT_AWAITED, seqs)
+            if only_children:
+                links = [link for link in links if link[2]]
+            else:
+                links += yield from job_selection.read_in_batches(SELECT_WAITING, seqs)
+            neighbours = {seq for link in links for seq in link[:2]}
+            depth += 1
+            if depth % _MAX_LEVELS_READ_SINGLY == 0:
+                rows = yield from job_selection.read_in_batches(
+                    SELECT_MEMBERS, {job.workflow for job in jobs}
+                )
+                neighbours.update(seq for (seq,) in rows)
+            found = yield from job_selection.read_candidates(
+                [seq for seq in neighbours if seq not in self.jobs]
+            )
+            self.jobs.update((job.seq, job) for job in found)
+            for waiting, awaited, is_child in links:
+                if waiting in self.jobs and awaited in self.jobs:
+                    self.has_links = True
+                    (self._parents if is_child else self._dependents)[awaited].add(waiting)
+                    (self._children if is_child else self._predecessors)[waiting].add(awaited)
+            completed = [job for job in found if job.state == "completed"]
+            jobs = [job for job in found if job.state != "completed"]
+            jobs += yield from job_selection.keep_matching(selection, completed)
+
+    def find_shared_children(self, selected: set[int], scope: set[int]) -> set[int]:
+        """Returns the selected children of `scope` for which a parent outside it waits too, and
+        their selected descendants."""
+        to_visit = [
+            seq
+            for seq in scope
+            if self._parents[seq] & scope
+            and any(self.jobs[parent].is_unfinished for parent in self._parents[seq] - scope)
+        ]
+        shared = set()
+        while to_visit:
+            seq = to_visit.pop()
+            if seq not in shared:
+                shared.add(seq)
+                if self.jobs[seq].is_unfinished:
+                    to_visit += self._children[seq] | self._predecessors[seq]
+        return shared & selected
+
+    @operation(read_only=True)
+    def find_needed(self, selected: set[int], *, for_retries: bool) -> OperationSteps[set[int]]:
+        """Returns the selected finished jobs that a remaining job waits for, or would after a retry.
+        `for_retries` adds those whose results a canceled dependent needs if it is restored."""
+        gone = selected | self._find_canceled_with(selected)
+        remaining = [job for seq, job in self.jobs.items() if job.has_message and seq not in gone]
+        finished = {seq for seq in selected & self.jobs.keys() if not self.jobs[seq].is_unfinished}
+        needed: set[int] = set()
+        for job in remaining:  # The list grows, because a needed job that failed remains too.
+            for seq in (
+                (self._children[job.seq] | self._predecessors[job.seq]) & finished
+            ) - needed:
+                needed.add(seq)
+                if self.jobs[seq].has_message:
+                    remaining.append(self.jobs[seq])
+        if for_retries:
+            workflows = {job.workflow for job in remaining}
+            seq_by_id = {
+                job.job_id: seq
+                for seq in finished
+                if (job := self.jobs[seq]).workflow in workflows and not job.has_message
+            }
+            ids = yield from canceled_dependents.find_jobs_needed_for_retry(seq_by_id)
+            needed.update(seq_by_id[id_] for id_ in ids)
+        return needed
+
+    def _find_canceled_with(self, selected: set[int]) -> set[int]:
+        """Predicts which jobs `job_propagation` cancels if the selected ones are canceled."""
+        running = {seq for seq, job in self.jobs.items() if job.is_unfinished}
+        canceled: set[int] = set()
+        level = selected & running
+        while level:
+            canceled |= level
+            running -= level
+            children = running & {child for seq in level for child in self._children[seq]}
+            dependents = running & {each for seq in level for each in self._dependents[seq]}
+            level = {
+                seq
+                for seq in children
+                if self.jobs[seq].parent_id and not self._parents[seq] & running
+            }
+            for seq in dependents:
+                may_run = self.jobs[seq].is_failure_handler and any(
+                    each in running or self.jobs[each].state == "failed"
+                    for each in self._predecessors[seq]
+                )
+                if not may_run:
+                    level.add(seq)
+        return canceled

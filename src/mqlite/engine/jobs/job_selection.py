@@ -1,0 +1,240 @@
+"""Defines which jobs and messages a filter selects, for listings and bulk actions alike.
+
+`job_windows` finds candidates through the indexes, and `job_search` pages through them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from mqlite.engine import content
+from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS
+from mqlite.engine.jobs.job_tracking import JOBS_WITH_MESSAGES
+from mqlite.engine.messages.views.browse import PeekCriteria
+from mqlite.engine.names import check_name
+from mqlite.engine.sizes import split_into_read_batches
+from mqlite.engine.state import job_states
+from mqlite.engine.state.jobs import job_properties
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import OperationSteps, Row, Statement
+from mqlite.types.jobs import MAX_NOTE_CHARS
+
+_KEYS_PER_STATEMENT: Final = 2_000
+_IN_LIST: Final = "IN (SELECT value FROM json_each(?))"
+
+SELECT_JOBS: Final = Sql.no_lock(f"""
+    SELECT j.seq, j.queue_id, j.queue_name, j.subject, {job_states.state_sql("m.state")}, m.failure_count,
+           j.job_id, substr(j.error, 1, {MAX_NOTE_CHARS}), j.call_id < 0, j.limit_key, j.workflow, j.if_failed,
+           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0
+      FROM {JOBS_WITH_MESSAGES} WHERE j.seq {_IN_LIST}
+""")
+SELECT_MESSAGES: Final = Sql.no_lock(f"""
+    SELECT m.seq, m.queue_id, (SELECT q.name FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL),
+           substr(m.subject, 1, {MAX_SUBJECT_CHARS}), {job_states.message_state_sql("m.state")}, m.failure_count
+      FROM mqlite_messages AS m WHERE m.seq {_IN_LIST}
+""")
+SELECT_WITH_DIGESTS: Final = Sql.no_lock(
+    f"SELECT seq FROM mqlite_job_properties WHERE digest {_IN_LIST} AND seq {_IN_LIST}",
+)
+SELECT_PROPERTY_SIZES: Final = Sql.no_lock(
+    f"SELECT seq, length({content.PROPERTIES_SQL}) FROM mqlite_messages WHERE seq {_IN_LIST}"
+)
+SELECT_PROPERTIES: Final = Sql.no_lock(
+    f"SELECT seq, {content.PROPERTIES_SQL} FROM mqlite_messages WHERE seq {_IN_LIST}"
+)
+SELECT_NAMED: Final = Sql.no_lock("SELECT seq, workflow FROM mqlite_jobs WHERE job_id = ?")
+SELECT_WORKFLOW: Final = Sql.no_lock(
+    "SELECT seq, parked_in FROM mqlite_jobs WHERE workflow = ? AND followed + step > 0"
+)
+SELECT_CREATED_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT child.seq, child.parked_in FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     WHERE j.seq {_IN_LIST} AND d.place < 0 AND child.parent_id = j.job_id
+""")
+
+
+class Candidate(NamedTuple):
+    """What a selection needs to know about a job, or about a plain message."""
+
+    seq: int
+    queue_id: int
+    queue: str
+    task: str
+    state: str
+    """A job's state, also for a plain message."""
+    failure_count: int | None
+    """None if the job no longer has a message."""
+    job_id: str = ""
+    error: str = ""
+    is_indexed: bool = False
+    limit_key: str = ""
+    workflow: int = 0
+    is_failure_handler: bool = False
+    parent_id: str = ""
+    is_linked: bool = False
+    """Whether it may have a predecessor, dependent, parent or child."""
+
+    @property
+    def has_message(self) -> bool:
+        return self.failure_count is not None
+
+    @property
+    def is_unfinished(self) -> bool:
+        return self.state in job_states.UNFINISHED
+
+
+class JobSelection(msgspec.Struct, frozen=True, kw_only=True):
+    """The conditions that a job must meet. An empty text or dict matches every job."""
+
+    states: frozenset[str] = job_states.ALL
+    queue: str = ""
+    job_id: str = ""
+    workflow: str = ""
+    """The id of any job in the workflow."""
+    without_children: bool = False
+    arguments: str = ""
+    """Only a listing checks this, when it loads the arguments."""
+    criteria: PeekCriteria = PeekCriteria()
+    """The conditions that a search of messages has too. Its `subject` is the task."""
+    with_plain_messages: bool = False
+    needs_dead_letter: bool = False
+    """Leaves out the failed jobs whose dead letter is gone."""
+    needs_failure: bool = False
+    """Leaves out the scheduled jobs that have never failed."""
+    only_unchecked: bool = False
+    """Selects instead the jobs for which `criteria` cannot be evaluated."""
+
+    @property
+    def task(self) -> str:
+        return self.criteria.subject[:MAX_SUBJECT_CHARS]
+
+    @property
+    def has_unindexed_properties(self) -> bool:
+        return job_properties.indexed(self.criteria.properties) != self.criteria.properties
+
+    @property
+    def needs_message(self) -> bool:
+        """Whether a condition concerns a value that is deleted with a job's message."""
+        criteria = self.criteria
+        return (
+            any(
+                (
+                    criteria.message_id,
+                    criteria.group_id,
+                    criteria.expr.strip(),
+                    criteria.failure_group,
+                )
+            )
+            or criteria.subject != self.task
+            or self.has_unindexed_properties
+        )
+
+
+def read_in_batches(sql: Sql, seqs: Collection[int], *leading: str) -> OperationSteps[list[Row]]:
+    """Runs a statement whose last parameter is a list of sequence numbers."""
+    seq_list = [*seqs]
+    rows: list[Row] = []
+    for start in range(0, len(seq_list), _KEYS_PER_STATEMENT):
+        batch = seq_list[start : start + _KEYS_PER_STATEMENT]
+        rows += yield Statement(sql, (*leading, json.dumps(batch)))
+    return rows
+
+
+def read_candidates(
+    seqs: Collection[int], *, with_plain_messages: bool = False
+) -> OperationSteps[list[Candidate]]:
+    """Returns those of `seqs` that exist, in the given order."""
+    rows = yield from read_in_batches(SELECT_JOBS, seqs)
+    if with_plain_messages:
+        rows += yield from read_in_batches(SELECT_MESSAGES, {*seqs} - {row[0] for row in rows})
+    found = {
+        each.seq: each for each in (Candidate(*row) for row in rows) if each.state and each.queue
+    }
+    return [found[seq] for seq in seqs if seq in found]
+
+
+def read_named_jobs(selection: JobSelection) -> OperationSteps[set[int] | None]:
+    """Returns the jobs that `job_id` and `workflow` allow, or None if the selection has neither."""
+    named = None
+    if selection.workflow:
+        named = yield from _read_workflow(selection)
+    if selection.job_id:
+        check_name(selection.job_id, "job")
+        seqs = {seq for seq, _ in (yield Statement(SELECT_NAMED, (selection.job_id,)))}
+        named = seqs if named is None else named & seqs
+    return named
+
+
+def _read_workflow(selection: JobSelection) -> OperationSteps[set[int]]:
+    check_name(selection.workflow, "workflow")
+    rows = yield Statement(SELECT_NAMED, (selection.workflow,))
+    if not rows:
+        return set()
+    [(named_seq, workflow)] = rows
+    # A job that is connected to no other is not in the index of workflows.
+    rows = [(named_seq, True), *(yield Statement(SELECT_WORKFLOW, (workflow,)))]
+    members: set[int] = set()
+    while rows:
+        parents = {seq for seq, has_parked in rows if has_parked} - members
+        members.update(seq for seq, _ in rows)
+        if selection.without_children:
+            break
+        rows = yield from read_in_batches(SELECT_CREATED_CHILDREN, parents)
+    return members
+
+
+def keep_matching(
+    selection: JobSelection, candidates: Sequence[Candidate]
+) -> OperationSteps[list[Candidate]]:
+    """Checks the state, queue and task, and a job's error and properties. Conditions on the rest of
+    a message can be slow, so the caller checks them outside the transaction."""
+    task, error = selection.task, selection.criteria.error.casefold()
+    matches = [
+        each
+        for each in candidates
+        if each.state in selection.states
+        and selection.queue in ("", each.queue)
+        and task in ("", each.task)
+        and (not each.job_id or error in each.error.casefold())
+        and not (selection.needs_dead_letter and each.state == "failed" and not each.has_message)
+        and not (selection.needs_failure and each.state == "scheduled" and not each.failure_count)
+    ]
+    needs_message = selection.needs_message
+    if selection.only_unchecked:
+        return [
+            each
+            for each in matches
+            if not each.has_message and (needs_message or not each.is_indexed)
+        ]
+    if needs_message:
+        matches = [each for each in matches if each.has_message]
+    if selection.criteria.properties:
+        seqs = yield from _select_with_properties(
+            selection, [each for each in matches if each.job_id]
+        )
+        matches = [each for each in matches if each.seq in seqs or not each.job_id]
+    return matches
+
+
+def _select_with_properties(
+    selection: JobSelection, jobs: list[Candidate]
+) -> OperationSteps[set[int]]:
+    wanted = selection.criteria.properties
+    indexed = (
+        set() if selection.has_unindexed_properties else {job.seq for job in jobs if job.is_indexed}
+    )
+    digests = json.dumps(job_properties.digests(wanted))
+    counts = Counter((yield from read_in_batches(SELECT_WITH_DIGESTS, indexed, digests)))
+    matches = {seq for (seq,), count in counts.items() if count == len(wanted)}
+    sizes = yield from read_in_batches(SELECT_PROPERTY_SIZES, {job.seq for job in jobs} - indexed)
+    for batch in split_into_read_batches((seq, size) for seq, size in sizes if size):
+        for seq, stored in (yield Statement(SELECT_PROPERTIES, (json.dumps(batch),))):
+            if wanted.items() <= content.decode_properties(stored).items():
+                matches.add(seq)
+    return matches

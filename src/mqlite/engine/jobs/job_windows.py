@@ -1,0 +1,173 @@
+"""Finds the next candidates of a selection through the best index.
+
+Each index covers one condition, and the best one is not known in advance. So this module reads the
+next few sequence numbers, a *window*, from each usable index. No window misses a match, so it keeps
+the one that reaches furthest: [90, 50, 10] gets further than [99, 98, 97] for the same work.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from heapq import nlargest, nsmallest
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from mqlite.engine.catalog import all_queues, resolve_queue
+from mqlite.engine.jobs import job_arguments
+from mqlite.engine.jobs.job_selection import JobSelection
+from mqlite.engine.messages.views import paging
+from mqlite.engine.state import job_states
+from mqlite.engine.state.jobs import job_properties
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import OperationSteps, Statement
+
+_MAX_PROPERTY_WINDOWS: Final = 8
+_DIRECTIONS: Final = {"newest": ("<", ">=", "DESC"), "oldest": (">", "<=", "ASC")}
+
+SELECT_BY_VALUE: Final = {
+    f"{name} {first}": Sql.no_lock(
+        f"SELECT seq FROM {rows} {column} = ?1 AND seq {beyond} ?2 ORDER BY seq {order} LIMIT ?3",
+        # If most jobs share one value, PostgreSQL would walk the primary key even for a rare value.
+        # Only the right index provides this order.
+        postgres=f"""SELECT seq FROM {rows} {column} {within} ?1 AND ({column}, seq) {beyond} (?1, ?2)
+         ORDER BY {column} {order}, seq {order} LIMIT ?3""",
+    )
+    for name, (rows, column) in {
+        "queue": ("mqlite_jobs WHERE", "queue_name"),
+        "task": ("mqlite_jobs WHERE", "subject"),
+        "phase": ("mqlite_jobs WHERE phase <> 'open' AND", "phase"),
+        "unindexed": ("mqlite_jobs WHERE call_id >= 0 AND", "phase"),
+        "property": ("mqlite_job_properties WHERE", "digest"),
+    }.items()
+    for first, (beyond, within, order) in _DIRECTIONS.items()
+}
+SELECT_ALL: Final = {
+    f"{name} {first}": Sql.no_lock(
+        f"SELECT seq FROM {rows} {seq} {beyond} ? ORDER BY {seq} {order} LIMIT ?"
+    )
+    for name, (rows, seq) in {
+        "jobs": ("mqlite_jobs WHERE", "seq"),
+        "messages": ("mqlite_messages WHERE", "seq"),
+        # Few messages are locked, so sorting them is faster than walking the primary key.
+        "locked": ("mqlite_messages WHERE state = 'locked' AND", "+seq"),
+    }.items()
+    for first, (beyond, _, order) in _DIRECTIONS.items()
+}
+
+_WindowQuery = tuple[Statement, ...]
+"""Statements whose combined rows form one window."""
+
+
+class CandidateWindow(NamedTuple):
+    seqs: list[int]
+    end: int
+    """The next window starts beyond this sequence number. It is 0 if no candidates remain."""
+    skipped_count: int = 0
+    """How many other jobs the database has examined and ruled out."""
+
+
+class WindowRange(NamedTuple):
+    """Up to `size` sequence numbers beyond `start`."""
+
+    start: int
+    size: int
+    newest_first: bool
+
+    def window_of(self, seqs: Iterable[int]) -> CandidateWindow:
+        if self.newest_first:
+            taken = nlargest(self.size, {seq for seq in seqs if seq < self.start})
+        else:
+            taken = nsmallest(self.size, {seq for seq in seqs if seq > self.start})
+        return CandidateWindow(taken, taken[-1] if len(taken) == self.size else 0)
+
+    def select(self, index: str, *value: str) -> Statement:
+        statements = SELECT_BY_VALUE if value else SELECT_ALL
+        sql = statements[f"{index} {'newest' if self.newest_first else 'oldest'}"]
+        return Statement(sql, (*value, self.start, self.size))
+
+
+def read_best_window(
+    selection: JobSelection, span: WindowRange, *, is_first: bool
+) -> OperationSteps[CandidateWindow]:
+    states = selection.states
+    if selection.needs_message and not selection.only_unchecked:
+        states -= job_states.WITHOUT_MESSAGE
+    if not states:
+        return CandidateWindow([], 0)
+    queries = []
+    if not selection.with_plain_messages or states <= job_states.WITHOUT_MESSAGE | job_states.HELD:
+        queries = _job_queries(selection, span)
+    if states != job_states.ALL or not queries:
+        queries.append((yield from _state_query(selection, states, span, is_first)))
+    windows = []
+    for query in queries:
+        row_lists = (yield query) if query else []
+        windows.append(span.window_of(seq for rows in row_lists for (seq,) in rows))
+        if not windows[-1].end:
+            return windows[-1]
+    if selection.arguments:
+        found = yield from job_arguments.search_range(selection.arguments, span.start, span.size)
+        windows.append(CandidateWindow(*found))
+    return (min if span.newest_first else max)(windows, key=lambda window: window.end)
+
+
+def _job_queries(selection: JobSelection, span: WindowRange) -> list[_WindowQuery]:
+    queries: list[_WindowQuery] = []
+    if not selection.only_unchecked:
+        # An unindexed job can match for as long as it has a message.
+        unindexed = [
+            span.select("unindexed", phase) for phase in ("blocked", "limited", "open", "failed")
+        ]
+        digests = job_properties.digests(job_properties.indexed(selection.criteria.properties))
+        queries += [
+            (span.select("property", each), *unindexed) for each in digests[:_MAX_PROPERTY_WINDOWS]
+        ]
+    elif not selection.needs_message:
+        queries.append(tuple(span.select("unindexed", phase) for phase in sorted(selection.states)))
+    if selection.task:
+        queries.append((span.select("task", selection.task),))
+    if selection.queue:
+        queries.append((span.select("queue", selection.queue),))
+    return queries or [(span.select("jobs"),)]
+
+
+def _state_query(
+    selection: JobSelection, states: frozenset[str], span: WindowRange, is_first: bool
+) -> OperationSteps[_WindowQuery]:
+    phases = states & (
+        job_states.WITHOUT_MESSAGE if selection.needs_dead_letter else job_states.FINISHED
+    )
+    if states - phases <= job_states.HELD:
+        return tuple(span.select("phase", phase) for phase in sorted(states))
+    # The messages are read first, so that a job which finishes in between is not missed.
+    of_messages = yield from _message_query(selection, states - phases, span, is_first)
+    return (*of_messages, *(span.select("phase", phase) for phase in sorted(phases)))
+
+
+def _message_query(
+    selection: JobSelection, states: frozenset[str], span: WindowRange, is_first: bool
+) -> OperationSteps[_WindowQuery]:
+    criteria = replace(selection.criteria, states=job_states.message_states(states))
+    has_own_index = criteria.message_id or criteria.group_id or criteria.matches_only_failed
+    if selection.queue:
+        queue = yield from resolve_queue(selection.queue)
+        queues = [queue] if queue else []
+    elif states == {"running"}:
+        return (span.select("locked"),)
+    elif has_own_index or not (is_first or states >= job_states.UNFINISHED):
+        # This takes a statement for each queue, so it is used only where it can rule out much.
+        queues = yield from all_queues().create_steps()
+    else:
+        return (span.select("messages"),)
+    first_seq = span.start + (-1 if span.newest_first else 1)
+    return tuple(
+        paging.select_seqs(
+            each,
+            criteria.narrowest_sources(each),
+            first_seq,
+            span.size,
+            newest_first=span.newest_first,
+        )
+        for each in queues
+    )
