@@ -207,10 +207,11 @@ def test_unknown_expired_and_revoked_keys_get_the_same_response(gate: Gate) -> N
 def test_reading_arguments_needs_listen(permission: Any, shown: str) -> None:
     with mqlite.open(":memory:") as mq, serving(mq, tokens=["admin-token"]) as url:
         mq.create_queue("q")
-        job = mq.enqueue("q", "secret", unique="k")
+        job = mq.enqueue("q", "secret", unique="k", properties={"tenant": "secret"})
         permissions = sorted({"send", permission})
         key = mq.create_key(mqlite.generate_key_id(), name="key", permissions=permissions)
         with mqlite.connect(url, token=key.token) as client:
             assert client.enqueue("q", unique="k").arguments == ""
             found = [client.get_job(job), client.cancel_job(job), client.get_job(job, wait="1s")]
             assert {each.arguments for each in found} == {shown}
+            assert {each.properties.get("tenant", "") for each in found} == {shown}

@@ -135,3 +135,19 @@ def test_a_monitor_sees_tasks_and_workers_but_no_errors(guarded: Tab, mq: Embedd
     guarded.see("1 / 8")
     for name in ("Drain", "Failures"):
         expect(guarded.page.get_by_text(name, exact=True)).to_have_count(0)
+
+
+def test_a_tenants_jobs_are_found_from_one_of_them_and_deleted(tab: Tab, mq: Embedded):
+    mq.create_queue("tenants")
+    jobs = [mq.enqueue("tenants", properties={"tenant": each}) for each in ("a=1", "a=1", "b")]
+    mq.receive("tenants")[0].complete()
+    tab.go(f"#/jobs/{jobs[0].id}")
+    tab.see("tenant=a=1")
+    tab.check_looks()
+    tab.click("tenant=a=1")
+    tab.click("Delete matching")
+    tab.see("2 jobs will be deleted")
+    tab.page.locator("[name=typed]").fill("delete")
+    tab.answer("Delete 2")
+    tab.see("2 deleted")
+    assert mq.list_jobs("tenants") == jobs[2:]

@@ -249,7 +249,7 @@ def test_a_bulk_retry_restores_a_step_after_failures_in_two_queues(mq: MQ) -> No
 
 @pytest.mark.parametrize(
     ("state", "deleted"),
-    [("completed", "z"), ("canceled", "c"), (["completed", "canceled"], "bcz")],
+    [("completed", "z"), ("canceled", "cr"), (["completed", "canceled"], "bcrz")],
 )
 def test_a_dry_run_does_not_count_jobs_that_a_delete_keeps(mq: MQ, state, deleted: str) -> None:
     mq.enqueue_batch(chain([step("a"), step("b")], step("c")))  # A retry of a needs b's result.
@@ -257,7 +257,7 @@ def test_a_dry_run_does_not_count_jobs_that_a_delete_keeps(mq: MQ, state, delete
     mq.enqueue_batch([step("z")])
     run(mq, failing="a")
     mq.enqueue_batch([step("r")])
-    mq.cancel_job(one(mq, "q").job_id)  # Its worker has yet to learn of this.
+    mq.cancel_job(one(mq, "q").job_id)  # An empty row stays for its worker.
     before = mq.list_jobs()
     assert mq.delete_matching(state=state, dry_run=True) == len(deleted)
     assert mq.list_jobs() == before

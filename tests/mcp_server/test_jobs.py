@@ -88,3 +88,15 @@ def test_an_agent_sees_what_a_job_waits_for_and_signals_it(agent: Agent, mq: Emb
     assert "duplicate" not in agent.ok("signal_job", id="a", name="go", value='{"ok": true}')
     assert agent.ok("signal_job", id="a", name="go")["duplicate"]
     assert agent.ok("list_steps", id="a")["steps"][-1]["value"] == {"ok": True}
+
+
+def test_jobs_are_listed_and_deleted_by_property(agent: Agent, mq: Embedded) -> None:
+    mq.create_queue("q")
+    for tenant in "abc":
+        mq.enqueue("q", id=tenant, properties={"tenant": tenant})
+    for tool in ("list_jobs", "find_jobs"):
+        [found] = agent.ok(tool, properties={"tenant": "a"})["jobs"]
+        assert found["properties"] == {"tenant": "a"}
+    assert agent.ok("bulk_step", action="delete", properties={"tenant": "a"})["count"] == 1
+    assert agent.ok("bulk_step", action="delete", job="b")["count"] == 1
+    assert [job.id for job in mq.list_jobs()] == ["c"]

@@ -22,36 +22,27 @@
            dead_lettered_at
       FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- bulk_actions.SELECT_EXISTING_MESSAGES (no_lock)
-    SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
-
--- bulk_actions.SELECT_FAILED_JOBS (no_lock, uses_jobs_table)
-    SELECT job_id FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'failed';
-
 -- bulk_actions.SELECT_HIGHEST_SEQS (no_lock, uses_jobs_table)
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0);
-
--- bulk_actions.SELECT_QUEUES_FROM (no_lock)
-SELECT id, name FROM mqlite_queues WHERE id >= $1 AND +deleted_at IS NULL ORDER BY id LIMIT nullif($2::bigint, -1);
-
--- bulk_actions.SELECT_WORKFLOW_NUMBER (no_lock, uses_jobs_table)
-SELECT workflow FROM mqlite_jobs WHERE job_id = $1;
 
 -- bulk_changes.LOCK_MESSAGES (for_update, may_wait_for_row_lock)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
  FOR UPDATE;
 
+-- bulk_selection.SELECT_LIMITED (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited';
+
 -- canceled_dependents.DELETE_KEPT_MESSAGES (write, may_wait_for_row_lock)
-DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 = 0 RETURNING payload_id;
+DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 <= 0 RETURNING payload_id;
 
 -- canceled_dependents.KEEP_MESSAGES (write, may_wait_for_row_lock)
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         ttl_ms, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
-    SELECT seq, 0, 'canceled', $1, 0, 0, enqueued_at, visible_at, ttl_ms, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
-      FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));
+    SELECT seq, $1, 'canceled', $2, 0, 0, enqueued_at, visible_at, ttl_ms, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
+      FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
 
 -- canceled_dependents.SELECT_KEPT_OR_PREDECESSOR (no_lock, uses_jobs_table)
     SELECT job_id, workflow FROM mqlite_jobs AS j
@@ -63,9 +54,19 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
     (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = n.seq AND f.queue_id + 0 = 0) IS NOT NULL
  LIMIT 1) IS NOT NULL);
 
+-- canceled_dependents.SELECT_NEEDED_CHILDREN (no_lock, uses_jobs_table)
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND j.awaited > 0 AND j.keep_arguments = $2
+       AND (j.forget_at + 0 = 0 OR j.error = 'its parent was canceled')
+       AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
+       AND (SELECT a.seq FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.job_id
+             WHERE d.after_id = j.job_id AND d.place + 0 < 0
+               AND (a.phase || '' NOT IN ('completed', 'canceled') OR (a.phase || '' = 'canceled' AND a.awaited > 0
+    AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq) IS NOT NULL)) LIMIT 1) IS NOT NULL;
+
 -- canceled_dependents.SELECT_ORPHANS (no_lock, uses_jobs_table)
     SELECT seq FROM mqlite_finished AS f
-     WHERE queue_id = 0 AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT nullif($1::bigint, -1);
+     WHERE queue_id IN (0, -1) AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = f.seq) IS NULL LIMIT nullif($1::bigint, -1);
 
 -- canceled_dependents.SELECT_RETRYABLE (no_lock, uses_jobs_table)
     SELECT j.seq FROM mqlite_jobs AS j
@@ -75,7 +76,8 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
 -- canceled_dependents.SELECT_UNSUCCESSFUL_PREDECESSORS (no_lock, uses_jobs_table)
     SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR
     (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq AND f.queue_id + 0 = 0) IS NOT NULL
- THEN 1 ELSE 0 END
+ OR (a.phase || '' = 'canceled' AND a.awaited > 0
+    AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq) IS NOT NULL) THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
      JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -106,10 +108,8 @@ SELECT name, queue_id, expr FROM mqlite_subscriptions WHERE topic = $1 ORDER BY 
 SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
 
 -- checkpoint_listing.SELECT_CHILDREN (no_lock, uses_jobs_table)
-    SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq,
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+    SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
@@ -124,6 +124,21 @@ SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND 
 -- checkpoint_listing.SELECT_NAMED_SIZES (no_lock)
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = $1 AND name = $2 AND id + 0 > $3 ORDER BY id + 0 LIMIT nullif($4::bigint, -1);
+
+-- checkpoint_listing.SELECT_REPAIRED_GATHER (no_lock, uses_jobs_table)
+    SELECT c.id, c.kind, c.name, CASE WHEN CASE c.kind
+    WHEN 'wait' THEN (
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
+    WHEN 'gather' THEN (
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
+    ELSE 1 = 0 END THEN 'completed' ELSE 'waiting' END,
+           c.saved_at, c.due_at, c.children, 0, NULL
+      FROM mqlite_checkpoints AS c
+     WHERE c.id = $1 AND (SELECT j.phase FROM mqlite_jobs AS j WHERE j.job_id = $2) NOT IN ('failed', 'canceled');
 
 -- checkpoint_listing.SELECT_SIZES (no_lock)
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
@@ -179,14 +194,73 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
      WHERE excluded.kind <> 'step'
     RETURNING id;
 
+-- child_jobs.LOCK_CYCLE_SEARCH (advisory, may_wait_for_row_lock, locks engine)
+SELECT length(CAST($1 AS TEXT));
+
 -- child_jobs.MARK_CHILDREN_AWAITED (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs
        SET awaited = greatest(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN $1 ELSE parent_id END
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
 
--- child_jobs.SELECT_ANCESTOR (no_lock, uses_jobs_table)
-    SELECT j.parent_id, m.queue_id, m.line
-      FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.job_id = $1;
+-- child_jobs.SELECT_AWAITED[0] (no_lock, uses_jobs_table)
+    SELECT j.job_id, a.job_id, a.subject, m.queue_id, CASE WHEN m.head = 0 THEN m.line END, m.seq
+      FROM mqlite_jobs AS j
+     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     JOIN mqlite_messages AS m ON m.seq = a.seq
+     WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND a.forget_at + 0 = 0 AND j.waiting_for > 0 AND d.place >= 0;
+
+-- child_jobs.SELECT_AWAITED[1] (no_lock, uses_jobs_table)
+    SELECT j.job_id, a.job_id, a.subject, m.queue_id, CASE WHEN m.head = 0 THEN m.line END, m.seq
+      FROM mqlite_jobs AS j
+     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     JOIN mqlite_messages AS m ON m.seq = a.seq
+     WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND a.forget_at + 0 = 0 AND j.phase || '' = 'blocked' AND j.parked_in > 0
+       AND d.place >= j.parked_in * -10000 AND d.place < (j.parked_in - 1) * -10000;
+
+-- child_jobs.SELECT_WAITING_AHEAD (no_lock)
+    SELECT job_id, subject FROM (
+        SELECT job_id, subject, state FROM mqlite_messages
+         WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended($2, 0) AND line = $2) AND seq < $3 ORDER BY seq LIMIT 1000) AS ahead
+     WHERE job_id <> '' AND state IN ('deferred', 'scheduled');
+
+-- child_reviving.END_INTERRUPTION (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET lease_until = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- child_reviving.INSERT_DEAD_LETTERS (write, may_wait_for_row_lock, uses_jobs_table)
+    INSERT INTO mqlite_messages (
+        seq, queue_id, state, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
+        group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
+    SELECT seq, $1, 'dead_lettered', 1, 0, 0, $2, 0, 0,
+           (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = kept.seq), group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body
+      FROM mqlite_finished AS kept WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
+
+-- child_reviving.KEEP_AS_DEPENDENTS (write, may_wait_for_row_lock)
+UPDATE mqlite_finished SET queue_id = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- child_reviving.LOCK_CANCELED_CHILDREN (for_update, may_wait_for_row_lock, uses_jobs_table)
+    SELECT job_id, seq, queue_id,
+           (SELECT f.queue_id FROM mqlite_finished AS f WHERE f.seq = j.seq),
+           (SELECT d.after_id FROM mqlite_dependencies AS d
+             WHERE d.job_id = j.job_id AND (SELECT a.phase FROM mqlite_jobs AS a WHERE a.job_id = d.after_id) IS NULL LIMIT 1),
+           (SELECT d.after_id FROM mqlite_dependencies AS d
+             WHERE d.job_id = j.job_id AND d.place >= 0
+               AND (j.if_failed = 1 OR (SELECT a.phase FROM mqlite_jobs AS a WHERE a.job_id = d.after_id) <> 'completed') LIMIT 1),
+           (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL)
+      FROM mqlite_jobs AS j
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND phase || '' = 'canceled' AND (
+        SELECT m.seq FROM mqlite_dependencies AS d
+         JOIN mqlite_jobs AS parent ON parent.job_id = d.job_id
+         JOIN mqlite_messages AS m ON m.seq = parent.seq
+         WHERE d.after_id = j.job_id AND d.place + 0 < 0 LIMIT 1) IS NOT NULL
+ FOR UPDATE;
+
+-- child_reviving.SELECT_CANCELED_WITH_PARENT (no_lock, uses_jobs_table)
+    SELECT child.job_id FROM mqlite_dependencies AS d
+     JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     WHERE d.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND d.place < 0
+       AND child.error = 'its parent was canceled';
 
 -- chunks.SELECT_IF_TOO_LARGE (no_lock, uses_jobs_table)
 SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432;
@@ -696,6 +770,12 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
             SELECT link.job_id FROM mqlite_dependencies AS link
              WHERE link.after_id = job.job_id LIMIT 1) IS NOT NULL);
 
+-- doctor.ADVANCE_SEQUENCE[0] (write, may_wait_for_row_lock)
+SELECT $1::text, $2::bigint;
+
+-- doctor.ADVANCE_SEQUENCE[1] (write, may_wait_for_row_lock)
+SELECT $1::text, $2::bigint;
+
 -- doctor.CHECKS[a FIFO group has no head, or more than one] (no_lock)
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
          GROUP BY queue_id, line HAVING sum(head) <> 1 LIMIT 6;
@@ -741,6 +821,20 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
 -- doctor.CHECKS[a job waits for a slot, and none is taken] (no_lock, uses_jobs_table)
         SELECT job_id FROM mqlite_jobs AS j WHERE phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key) LIMIT 6;
+
+-- doctor.CHECKS[a job waits for its timeout, although its wait is over] (no_lock, uses_jobs_table)
+        SELECT j.job_id FROM mqlite_messages AS m JOIN mqlite_jobs AS j ON j.seq = m.seq
+          JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE m.state = 'scheduled' AND m.visible_at = c.due_at AND CASE c.kind
+    WHEN 'wait' THEN (
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
+    WHEN 'gather' THEN (
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
+    ELSE 1 = 0 END LIMIT 6;
 
 -- doctor.CHECKS[a job's pending dependencies do not match its predecessors] (no_lock, uses_jobs_table)
         SELECT job_id FROM mqlite_jobs AS j
@@ -840,6 +934,22 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key) LIMIT 6) AS found
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
 
+-- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a job waits for its timeout, although its wait is over] (no_lock, uses_jobs_table)
+        SELECT * FROM (
+        SELECT j.job_id FROM mqlite_messages AS m JOIN mqlite_jobs AS j ON j.seq = m.seq
+          JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+         WHERE m.state = 'scheduled' AND m.visible_at = c.due_at AND CASE c.kind
+    WHEN 'wait' THEN (
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
+    WHEN 'gather' THEN (
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
+    ELSE 1 = 0 END LIMIT 6) AS found
+         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a job's pending dependencies do not match its predecessors] (no_lock, uses_jobs_table)
         SELECT * FROM (
         SELECT job_id FROM mqlite_jobs AS j
@@ -859,6 +969,10 @@ DELETE FROM mqlite_subscriptions AS s WHERE NOT EXISTS (
 -- doctor.REPAIRS[11] (exclusive, is_exclusive, may_wait_for_row_lock)
 DELETE FROM mqlite_topics WHERE lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name);
+
+-- doctor.REPAIRS[12] (exclusive, is_exclusive, may_wait_for_row_lock, uses_jobs_table)
+DELETE FROM mqlite_checkpoints AS c
+         WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id);
 
 -- doctor.REPAIRS[1] (exclusive, is_exclusive, may_wait_for_row_lock)
 UPDATE mqlite_messages AS m SET line = (CASE WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE m.group_id END), head = 0 FROM mqlite_queues AS q
@@ -896,6 +1010,22 @@ DELETE FROM mqlite_failures WHERE
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq);
+
+-- doctor.SELECT_JOBS_WITH_ENDED_WAIT (no_lock, uses_jobs_table)
+    SELECT j.job_id FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+     WHERE j.forget_at = 0 AND CASE c.kind
+    WHEN 'wait' THEN (
+        SELECT signal.id FROM mqlite_checkpoints AS signal
+         WHERE signal.job_id = c.job_id AND signal.name = c.name AND signal.kind = 'signal') IS NOT NULL
+    WHEN 'gather' THEN (
+        SELECT child.seq FROM
+    mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    WHERE link.job_id = c.job_id
+      AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
+    ELSE 1 = 0 END;
+
+-- doctor.SELECT_LAGGING_SEQUENCES (no_lock)
+SELECT WHERE false;
 
 -- doctor.SELECT_MISSING_TOPICS (no_lock)
     SELECT DISTINCT topic FROM mqlite_subscriptions AS s WHERE NOT EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.name = s.topic);
@@ -983,16 +1113,26 @@ SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ((SEL
 -- fatal_waits.DELETE_FATAL_TIMEOUTS (write, may_wait_for_row_lock)
 DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'wait' RETURNING job_id, name, saved_at, value;
 
+-- fatal_waits.LOCK_AWAITING_ATTEMPT (for_update, may_wait_for_row_lock, uses_jobs_table)
+    SELECT job_id, seq, queue_id FROM mqlite_messages AS m
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' NOT IN ('locked', 'dead_lettered')
+       AND (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id AND c.fatal = 1 LIMIT 1) IS NOT NULL
+       AND (SELECT j.seq FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+             WHERE j.seq = m.seq
+               AND (j.phase || '' = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at))) IS NULL
+     ORDER BY seq
+ FOR UPDATE;
+
 -- fatal_waits.RESTART_FATAL_GATHERS (write, may_wait_for_row_lock)
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'gather' RETURNING job_id, id, children;
 
--- fatal_waits.SELECT_FAILED_CHILDREN (no_lock, uses_jobs_table)
+-- fatal_waits.SELECT_UNSUCCESSFUL_CHILDREN (no_lock, uses_jobs_table)
     SELECT child.queue_id, child.job_id, child.seq
       FROM mqlite_dependencies AS link
      JOIN mqlite_jobs AS child ON child.job_id = link.after_id
      WHERE link.job_id = $1 AND link.place >= $2 AND link.place < $3
-       AND child.phase || '' = 'failed';
+       AND child.phase || '' NOT IN ('completed', 'canceled');
 
 -- fifo.ASSIGN_SENDERS_GROUPS[0] (exclusive, is_exclusive, may_wait_for_row_lock)
 UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
@@ -1293,6 +1433,19 @@ SELECT j.seq,
 , CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
     SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- job_arguments.SELECT_POSSIBLE_MATCHES (no_lock, uses_jobs_table)
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE j.seq >= $1 AND j.seq < $2 AND j.keep_arguments = 1 AND coalesce(lower(encode(coalesce(j.arguments, (
+    SELECT b.body FROM mqlite_messages AS b WHERE b.seq = j.seq AND b.payload_id IS NULL)), 'escape') COLLATE "C") LIKE $4 AND (position($5::bytea IN coalesce(j.arguments, (
+    SELECT b.body FROM mqlite_messages AS b WHERE b.seq = j.seq AND b.payload_id IS NULL))) > 0 OR position($6::bytea IN coalesce(j.arguments, (
+    SELECT b.body FROM mqlite_messages AS b WHERE b.seq = j.seq AND b.payload_id IS NULL))) > 0 OR position($7::bytea IN coalesce(j.arguments, (
+    SELECT b.body FROM mqlite_messages AS b WHERE b.seq = j.seq AND b.payload_id IS NULL))) > 0 OR position($8::bytea IN coalesce(j.arguments, (
+    SELECT b.body FROM mqlite_messages AS b WHERE b.seq = j.seq AND b.payload_id IS NULL))) > 0), 1 = 1)
+     ORDER BY j.seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_arguments.SELECT_RANGE (no_lock, uses_jobs_table)
+    SELECT min(seq), count(*) FROM (SELECT seq FROM mqlite_jobs WHERE seq < $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1)) AS chunk;
+
 -- job_dependents.LOCK_MESSAGES (skip_locked)
 SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
 
@@ -1361,6 +1514,21 @@ UPDATE mqlite_jobs SET error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elem
 
 -- job_enqueueing.SELECT_CALL_IDS (no_lock, uses_jobs_table)
 SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- job_graph.SELECT_AWAITED (no_lock, uses_jobs_table)
+    SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS j
+     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- job_graph.SELECT_MEMBERS (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND followed + step > 0;
+
+-- job_graph.SELECT_WAITING (no_lock, uses_jobs_table)
+    SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS a
+     JOIN mqlite_dependencies AS d ON d.after_id = a.job_id
+     JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+     WHERE a.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_insertion.INSERT_JOB (write, may_wait_for_row_lock, uses_jobs_table)
     INSERT INTO mqlite_jobs (
@@ -1454,13 +1622,9 @@ DELETE FROM mqlite_job_properties WHERE seq = ANY (ARRAY(SELECT jsonb_array_elem
 -- job_properties.INSERT (write, may_wait_for_row_lock)
 INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, $2, $3, $4);
 
--- job_properties.LOCK_WITHOUT_ROWS (try_update, uses_jobs_table)
-    SELECT seq FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
-        SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
- FOR NO KEY UPDATE SKIP LOCKED;
-
 -- job_properties.MARK_UNINDEXED (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET call_id = 0 WHERE seq = $1;
+    UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
+        SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL;
 
 -- job_properties.MOVE (write, may_wait_for_row_lock)
 UPDATE mqlite_job_properties SET seq = $1 WHERE seq = $2;
@@ -1479,14 +1643,30 @@ SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.prope
 -- job_results.STORE_RESULT (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
 
+-- job_retention.DELETE_CHECKPOINTS (write, may_wait_for_row_lock)
+DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- job_retention.DELETE_FAILURES (write, may_wait_for_row_lock)
+DELETE FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
 -- job_retention.DELETE_JOB_ROWS[0] (write, may_wait_for_row_lock, uses_jobs_table)
-DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step;
+DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step + awaited;
 
 -- job_retention.DELETE_JOB_ROWS[1] (write, may_wait_for_row_lock)
 DELETE FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- job_retention.DELETE_JOB_ROWS[2] (write, may_wait_for_row_lock)
 DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- job_retention.DELETE_RETAINED (write, may_wait_for_row_lock)
+DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING payload_id;
+
+-- job_retention.ERASE_CANCELED (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs
+       SET retain_ms = -1, forget_at = lease_until + 20000, keep_arguments = 0,
+           arguments = NULL, result = NULL, last_attempt = NULL, error = 'it was deleted', note = '',
+           former_key = '', debounce_key = ''
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND phase || '' = 'canceled' RETURNING seq, job_id;
 
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
     SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0 AND lease_until <= $2
@@ -1511,39 +1691,50 @@ UPDATE mqlite_jobs SET forget_at = $1 WHERE job_id = ANY (ARRAY(SELECT jsonb_arr
 -- job_retry.SELECT_JOB (no_lock, uses_jobs_table)
 SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
 
--- job_search.SELECT_CANDIDATES (no_lock, uses_jobs_table)
+-- job_search.SELECT_LISTED (no_lock, uses_jobs_table)
     SELECT
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
     + coalesce(length(CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
     SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END), 0)
-, j.job_id, j.queue_name, j.seq,
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
-     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND $2 IN ('', j.queue_name) AND $3 IN ('', j.subject);
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_search.SELECT_IN_WORKFLOW (no_lock, uses_jobs_table)
-    SELECT seq FROM mqlite_jobs
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND workflow + 0 = coalesce($2, (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $3));
+-- job_selection.SELECT_CREATED_CHILDREN (no_lock, uses_jobs_table)
+    SELECT child.seq, child.parked_in FROM mqlite_jobs AS j
+     JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND d.place < 0 AND child.parent_id = j.job_id;
 
--- job_search.SELECT_LOCKED (no_lock)
-    SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < $1 ORDER BY +seq DESC LIMIT nullif($2::bigint, -1);
+-- job_selection.SELECT_JOBS (no_lock, uses_jobs_table)
+    SELECT j.seq, j.queue_id, j.queue_name, j.subject, CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, m.failure_count,
+           j.job_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.call_id < 0, j.limit_key, j.workflow, j.if_failed,
+           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0
+      FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_search.SELECT_NEWEST_JOBS_BY_INDEX[id] (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE job_id = $1 AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
+-- job_selection.SELECT_MESSAGES (no_lock)
+    SELECT m.seq, m.queue_id, (SELECT q.name FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL),
+           CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(m.subject) > 255
+    THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END, CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END, m.failure_count
+      FROM mqlite_messages AS m WHERE m.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_search.SELECT_NEWEST_JOBS_BY_INDEX[number] (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE seq > $1 AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
+-- job_selection.SELECT_NAMED (no_lock, uses_jobs_table)
+SELECT seq, workflow FROM mqlite_jobs WHERE job_id = $1;
 
--- job_search.SELECT_NEWEST_JOBS_BY_INDEX[phase] (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE phase = $1 AND phase <> 'open' AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
+-- job_selection.SELECT_PROPERTIES (no_lock)
+SELECT seq, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_search.SELECT_NEWEST_JOBS_BY_INDEX[queue] (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE queue_name = $1 AND seq < $2 ORDER BY seq DESC LIMIT nullif($3::bigint, -1);
+-- job_selection.SELECT_PROPERTY_SIZES (no_lock)
+SELECT seq, length(CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
--- job_search.SELECT_NEWEST_JOBS_BY_INDEX[workflow] (no_lock, uses_jobs_table)
-SELECT seq FROM mqlite_jobs WHERE followed + step > 0 AND workflow = coalesce($1, (SELECT w.workflow FROM mqlite_jobs AS w WHERE w.job_id = $2)) AND seq < $3 ORDER BY seq DESC LIMIT nullif($4::bigint, -1);
+-- job_selection.SELECT_WITH_DIGESTS (no_lock)
+SELECT seq FROM mqlite_job_properties WHERE digest = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));
+
+-- job_selection.SELECT_WORKFLOW (no_lock, uses_jobs_table)
+SELECT seq, parked_in FROM mqlite_jobs WHERE workflow = $1 AND followed + step > 0;
 
 -- job_signals.COUNT_SIGNALS (no_lock)
 SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';
@@ -1587,17 +1778,13 @@ SELECT j.error, j.result,
     SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
 , CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
-    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END, j.job_id, j.queue_name, j.seq,
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
 
 -- job_tracking.SELECT_JOBS (no_lock, uses_jobs_table)
-    SELECT j.job_id, j.queue_name, j.seq,
-    CASE WHEN j.phase <> 'open' THEN j.phase WHEN m.state = 'active' THEN 'queued'
-         WHEN m.state = 'locked' THEN 'running' ELSE m.state END
-, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
+    SELECT j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- job_tracking.SELECT_PREDECESSORS (no_lock)
@@ -1605,6 +1792,64 @@ SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER 
 
 -- job_tracking.SET_PROGRESS (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0;
+
+-- job_windows.SELECT_ALL[jobs newest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE seq < $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- job_windows.SELECT_ALL[jobs oldest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE seq > $1 ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- job_windows.SELECT_ALL[locked newest] (no_lock)
+SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq < $1 ORDER BY +seq DESC LIMIT nullif($2::bigint, -1);
+
+-- job_windows.SELECT_ALL[locked oldest] (no_lock)
+SELECT seq FROM mqlite_messages WHERE state = 'locked' AND +seq > $1 ORDER BY +seq ASC LIMIT nullif($2::bigint, -1);
+
+-- job_windows.SELECT_ALL[messages newest] (no_lock)
+SELECT seq FROM mqlite_messages WHERE seq < $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- job_windows.SELECT_ALL[messages oldest] (no_lock)
+SELECT seq FROM mqlite_messages WHERE seq > $1 ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[phase newest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE phase <> 'open' AND phase >= $1 AND (phase, seq) < ($1, $2)
+         ORDER BY phase DESC, seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[phase oldest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE phase <> 'open' AND phase <= $1 AND (phase, seq) > ($1, $2)
+         ORDER BY phase ASC, seq ASC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[property newest] (no_lock)
+SELECT seq FROM mqlite_job_properties WHERE digest >= $1 AND (digest, seq) < ($1, $2)
+         ORDER BY digest DESC, seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[property oldest] (no_lock)
+SELECT seq FROM mqlite_job_properties WHERE digest <= $1 AND (digest, seq) > ($1, $2)
+         ORDER BY digest ASC, seq ASC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[queue newest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE queue_name >= $1 AND (queue_name, seq) < ($1, $2)
+         ORDER BY queue_name DESC, seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[queue oldest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE queue_name <= $1 AND (queue_name, seq) > ($1, $2)
+         ORDER BY queue_name ASC, seq ASC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[task newest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE subject >= $1 AND (subject, seq) < ($1, $2)
+         ORDER BY subject DESC, seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[task oldest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE subject <= $1 AND (subject, seq) > ($1, $2)
+         ORDER BY subject ASC, seq ASC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[unindexed newest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE call_id >= 0 AND phase >= $1 AND (phase, seq) < ($1, $2)
+         ORDER BY phase DESC, seq DESC LIMIT nullif($3::bigint, -1);
+
+-- job_windows.SELECT_BY_VALUE[unindexed oldest] (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE call_id >= 0 AND phase <= $1 AND (phase, seq) > ($1, $2)
+         ORDER BY phase ASC, seq ASC LIMIT nullif($3::bigint, -1);
 
 -- key_holders.LOCK_UNSTARTED (for_update, may_wait_for_row_lock)
     SELECT seq, payload_id FROM mqlite_messages
@@ -1865,6 +2110,13 @@ UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, 
        SET state = $1, visible_at = $2, sort_at = $2, enqueued_at = $2, ttl_ms = 0, expires_at = 0,
            lock_token = NULL, locked_until = 0, delivery_count = greatest(delivery_count - 1, 0)
      WHERE seq = $3;
+
+-- parking.RESTART_FATAL_GATHER (write, may_wait_for_row_lock)
+    UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
+     WHERE job_id = $1 AND name = $2 AND kind = 'gather' AND fatal = 1;
+
+-- parking.SELECT_RATE_KEY (no_lock, uses_jobs_table)
+SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
 
 -- parking.SELECT_WAIT (no_lock, uses_jobs_table)
     SELECT c.id, c.due_at, CASE WHEN c.state <> 'waiting' OR CASE c.kind
@@ -2477,8 +2729,8 @@ SELECT key, version, data, items, expires_at FROM mqlite_values WHERE key = ANY 
 
 -- task_counts.COUNT_JOBS (no_lock, uses_jobs_table)
     SELECT max(seq), count(*), queue_name, subject, state FROM (
-        SELECT j.seq, j.queue_name, j.subject, CASE WHEN j.phase <> 'open' THEN j.phase ELSE (
-                   SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) END AS state
+        SELECT j.seq, j.queue_name, j.subject, CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END AS state
           FROM mqlite_jobs AS j WHERE j.seq > $1 ORDER BY j.seq LIMIT nullif($2::bigint, -1)) AS chunk
      GROUP BY queue_name, subject, state;
 
@@ -2486,7 +2738,7 @@ SELECT key, version, data, items, expires_at FROM mqlite_values WHERE key = ANY 
     SELECT max(seq), count(*), queue_id, subject, state FROM (
         SELECT m.seq, m.queue_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(m.subject) > 255
     THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END AS subject,
-               CASE WHEN m.job_id = '' THEN m.state END AS state
+               CASE WHEN m.job_id = '' THEN CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END AS state
           FROM mqlite_messages AS m WHERE m.seq > $1 ORDER BY m.seq LIMIT nullif($2::bigint, -1)) AS chunk
      GROUP BY queue_id, subject, state;
 

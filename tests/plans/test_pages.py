@@ -27,7 +27,12 @@ PAGES: dict[str, Callable[[mqlite.Embedded], Any]] = {
     },
     "all running jobs": lambda mq: mq.list_jobs(state="running"),
     "all scheduled jobs": lambda mq: mq.list_jobs(state="scheduled"),
-    "jobs of a task": lambda mq: mq.find_jobs(task="rare"),
+    "jobs of a task": lambda mq: mq.find_jobs(task="rare").jobs[0],
+    "jobs of a tenant": lambda mq: mq.list_jobs(properties={"tenant": "a"})[0],
+    "dry run by task": lambda mq: mq.delete_matching(task="rare", jobs_only=True, dry_run=True),
+    "dry run by tenant": lambda mq: mq.delete_matching(
+        properties={"tenant": "a"}, jobs_only=True, dry_run=True
+    ),
     "messages with an error": lambda mq: mq.peek("q", error="rare"),
     "attempts": lambda mq: mq.attempts("running"),
     "workers": lambda mq: mq.list_workers(),
@@ -43,10 +48,10 @@ def filled(path, size: int) -> mqlite.Embedded:
     with mqlite.open(path, clock=mqlite.ManualClock()) as mq:
         for queue in ("q", "rare"):
             mq.create_queue(queue)
-        mq.enqueue("rare", id="running", subject="rare")
+        mq.enqueue("rare", id="running", subject="rare", properties={"tenant": "a"})
         mq.receive("rare")
         mq.enqueue("rare", delay="1h")
-        mq.enqueue_batch([mqlite.job("q") for _ in range(3)])
+        mq.enqueue_batch([mqlite.job("q", "x") for _ in range(3)])
         done, dead = mq.receive("q", max_messages=2)
         done.complete()
         dead.reject()
@@ -102,6 +107,14 @@ def test_a_page_costs_the_same(page: str, queues, monkeypatch: pytest.MonkeyPatc
             PAGES[page](mq)
     assert steps[1] <= 1.2 * steps[0] + 5
     assert steps[0] > 0 or page != "all running jobs"
+
+
+@pytest.mark.slow
+def test_the_database_filters_a_search_in_arguments(queues, monkeypatch):
+    monkeypatch.setattr(job_search, "job_from_row", None)  # Reading any job would fail.
+    for text in ("order-7", "Ж"):
+        page = queues[1].find_jobs("q", arguments=text)
+        assert (page.jobs, page.examined) == ([], 10_000)
 
 
 def test_a_kept_count_is_refreshed_and_expires(monkeypatch: pytest.MonkeyPatch):

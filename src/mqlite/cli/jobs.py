@@ -22,10 +22,11 @@ from mqlite.cli.activity.steps import SavedSteps, get_awaited_signal_name
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.deadletters import print_still_canceled_note
-from mqlite.cli.output import format_fields, format_value
+from mqlite.cli.output import ProgressLine, format_fields, format_value
 from mqlite.cli.parsing.message_options import (
     message_fields_from_options,
     message_options,
+    parse_properties,
     read_body,
 )
 from mqlite.cli.parsing.parameter_types import DURATION, POSITIVE_INTEGER, Integer, OneOf
@@ -164,6 +165,8 @@ def _print_outcome(session: CommandSession, action: str, job: Job) -> None:
 @option("--task", default="", help="only this task (the subject)")
 @option("--error", default="", metavar="text", help="only if the error contains this")
 @option("--arguments", default="", metavar="text", help="only if the arguments contain this")
+@option("--prop", multiple=True, metavar="k=v", help="only with these properties")
+@option("--job", default="", metavar="id", help="only this job")
 @option(
     "--before",
     type=POSITIVE_INTEGER,
@@ -179,13 +182,16 @@ def list_jobs(
     task: str,
     error: str,
     arguments: str,
+    prop: tuple[str, ...],
+    job: str,
     before: int | None,
     limit: int,
 ) -> None:
     with session.connect() as mq:
         filters: Any = {"state": state, "workflow": workflow}
-        search: Any = {"task": task, "error": error, "arguments": arguments}
-        if any(search.values()):  # `mq.list_jobs` cannot filter by task, error or arguments.
+        search: Any = {"task": task, "error": error, "arguments": arguments, "job": job}
+        search["properties"] = parse_properties(prop)
+        if any(search.values()):  # An older broker may know only `list_jobs`.
             jobs = _search_jobs(mq, queue, search | filters, before_seq=before or 0, limit=limit)
         else:
             jobs = mq.list_jobs(queue, **filters, before_seq=before or 0, limit=limit)
@@ -204,12 +210,18 @@ def _search_jobs(
     """Returns up to `limit` matching jobs. One page of `find_jobs` may have fewer matches than
     requested, so this reads pages until it has enough or no jobs are left."""
     jobs: list[Job] = []
-    while len(jobs) < limit:
-        page = mq.find_jobs(queue, **criteria, before_seq=before_seq, limit=limit - len(jobs))
-        jobs += page.jobs
-        if not page.next_before_seq:
-            break
-        before_seq = page.next_before_seq
+    examined, warning = 0, ""
+    with ProgressLine() as progress_line:
+        while len(jobs) < limit:
+            page = mq.find_jobs(queue, **criteria, before_seq=before_seq, limit=limit - len(jobs))
+            jobs += page.jobs
+            examined += page.examined
+            warning = warning or page.warning
+            if not (before_seq := page.next_before_seq):
+                break
+            progress_line.show(f"{len(jobs):,} of {examined:,} examined")
+    if warning:
+        streams.print_note(warning)
     return jobs
 
 
@@ -278,14 +290,17 @@ def show(session: CommandSession, job_id: str) -> None:
 
 
 def _list_workflow(mq: MQ, job: Job) -> list[Job]:
-    """Returns all jobs of a job's workflow, sorted by stage and then by age."""
+    """Returns all jobs of a job's workflow, sorted by stage and age. Children are shown apart."""
     jobs: list[Job] = []
     while True:
         before = jobs[-1].seq_number if jobs else 0
         page = mq.list_jobs(workflow=job, before_seq=before, limit=MAX_JOBS_PER_PAGE)
         jobs += page
         if len(page) < MAX_JOBS_PER_PAGE:
-            return sorted(jobs, key=lambda each: (each.step, each.seq_number))
+            break
+    ids = {each.id for each in jobs}
+    members = [each for each in jobs if each.parent_id not in ids or each.id == job.id]
+    return sorted(members, key=lambda each: (each.step, each.seq_number))
 
 
 def _detail_fields(job: Job) -> dict[str, str]:
@@ -299,6 +314,10 @@ def _detail_fields(job: Job) -> dict[str, str]:
         "seq": str(job.seq_number),
         "subject": job.subject,
         "arguments": _format_arguments(job),
+        "properties": "\n".join(
+            f"{format_value(name)}={format_value(value)}" for name, value in job.properties.items()
+        ),
+        "parent": job.parent_id,
         "enqueued": format_time(job.enqueued_at_ms),
         "finished": format_time(job.finished_at_ms) if job.finished else "",
         "after": "\n".join(after),

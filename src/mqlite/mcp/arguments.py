@@ -29,14 +29,16 @@ class JsonType(NamedTuple):
     error_phrase: str
     """How an error message names the type, as in "max must be an integer"."""
     item_type: JsonType | None = None
-    """Set only for an array."""
+    """The type of an array's items, or of an object's values."""
     enum_values: Sequence[str] = ()
     """If not empty, the only values that are allowed."""
 
     def to_schema(self) -> dict[str, Any]:
         schema: dict[str, Any] = {"type": self.type}
         if self.item_type:
-            schema["items"] = self.item_type.to_schema()
+            schema["items" if self.type == "array" else "additionalProperties"] = (
+                self.item_type.to_schema()
+            )
         if self.enum_values:
             schema["enum"] = list(self.enum_values)
         return schema
@@ -56,13 +58,15 @@ def array_of(item_type: JsonType) -> JsonType:
 
 
 def json_type_of_field(field: inspect.Type) -> JsonType:
-    """Returns the JSON type of a request's field. Types other than integers and lists are treated
-    as strings."""
+    """Returns the JSON type of a request's field. Types other than integers, lists and dicts are
+    treated as strings."""
     match field:
         case inspect.IntType():
             return INTEGER
         case inspect.ListType():
             return array_of(json_type_of_field(field.item_type))
+        case inspect.DictType():
+            return JsonType("object", "an object of strings", item_type=STRING)
         case _:
             return STRING
 
@@ -137,6 +141,10 @@ def _check_json_type(name: str, expected: JsonType, value: object) -> None:
     if expected.item_type and isinstance(value, list):
         for position, item in enumerate(value):
             _check_json_type(f"{name}[{position}]", expected.item_type, item)
+    if expected.item_type and isinstance(value, dict):
+        for key, item in value.items():
+            _check_json_type(f"a key of {name}", STRING, key)
+            _check_json_type(f"a value of {name}", expected.item_type, item)
 
 
 def _describe_value_type(value: object) -> str:

@@ -30,8 +30,9 @@ _JOB_FILTERS: Final = {
     "queue": "Only jobs of this queue.",
     "state": "Only jobs in this state.",
     "workflow": (
-        "A job's id. Only that job, and the jobs that are connected to it by dependencies."
+        "A job's id. Only that job, the jobs connected to it by dependencies, and their children."
     ),
+    "properties": 'Only jobs with these properties, such as {"tenant": "a"}.',
     "before_seq": "Only jobs with a lower seq_number.",
     "limit": "At most this many: 100 by default, up to 1000.",
 }

@@ -324,6 +324,10 @@ TOOLS: Final = (
             "task": "Only this task (the subject).",
             "error": "Only if the latest error contains this text.",
             "states": "Only in these states.",
+            "properties": 'Only with these properties, such as {"tenant": "a"}.',
+            "job": "Only the job with this id.",
+            "workflow": "A job's id. Only its workflow, with the children of its jobs.",
+            "jobs_only": "true: no plain messages; delete then includes finished jobs.",
             "dry_run": "true: only count.",
             "restore": "true, for retry: also restore the dependent jobs that the failures have"
             " canceled. Otherwise the response lists them as still_canceled.",
@@ -335,6 +339,7 @@ TOOLS: Final = (
             "states": array_of(one_of(JOB_STATES)),
             "dry_run": BOOLEAN,
             "restore": BOOLEAN,
+            "jobs_only": BOOLEAN,
         },
     ),
     define_tool(

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from mqlite.cli import streams
 from mqlite.cli.command import Command, session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.deadletters import dependent_job_fields, print_still_canceled_note
@@ -20,6 +21,7 @@ from mqlite.cli.parsing.parameters import (
     positional,
 )
 from mqlite.cli.times import format_time
+from mqlite.requests.bulk import describe_spared
 from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
 from mqlite.types.messages import MESSAGE_STATES
@@ -98,6 +100,7 @@ _filter_options: Final = combine_parameters(
         help="only in this state of a job or message; may be repeated",
     ),
     flag("--jobs-only", help="leave out messages that are not jobs"),
+    option("--job", metavar="id", help="only this job"),
     option("--workflow", default="", metavar="id", help="only the workflow of this job"),
     option("--message-id", default="", metavar="id", help="only with this message id"),
     option("--group-id", default="", metavar="key", help="only with this ordering key"),
@@ -117,6 +120,8 @@ def _bulk_command(
     @combine_parameters(_filter_options, *extra_options)
     def bulk(session: CommandSession, prop: tuple[str, ...], **option_values: Any) -> None:
         given_options = {name: value for name, value in option_values.items() if value}
+        if option_values["job"] == "":
+            raise streams.CommandError("--job must not be empty")
         with session.connect_existing() as mq:
             method = getattr(mq, f"{action}_matching")
             count, totals = _call_with_progress(
@@ -124,12 +129,27 @@ def _bulk_command(
             )
         count_name = f"would_{action}" if option_values["dry_run"] else count_label
         dependent_fields = dependent_job_fields(
-            session, restored=totals.restored, still_canceled=totals.still_canceled
+            session,
+            restored=totals.restored,
+            still_canceled=totals.still_canceled,
+            spared=totals.spared,
         )
+        if totals.warning and session.out.is_json:
+            dependent_fields["warning"] = totals.warning
         session.out.print_confirmation(
             action=f"bulk-{action}", **{count_name: count}, **dependent_fields
         )
         print_still_canceled_note(totals.still_canceled)
+        if totals.spared:
+            streams.print_note(describe_spared(totals.spared))
+        if totals.warning:
+            streams.print_note(totals.warning)
+        if (
+            action == "delete"
+            and prop
+            and not given_options.keys() & {"jobs_only", "job", "workflow", "state"}
+        ):
+            streams.print_note("completed and canceled jobs are deleted only with --jobs-only")
 
     return bulk
 

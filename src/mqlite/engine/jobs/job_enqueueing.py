@@ -41,6 +41,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import GroupRequired, NotFound, Unavailable
 from mqlite.runtime.uuids import new_uuid
+from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import (
     DEFAULT_RETAIN_MS,
     Job,
@@ -68,7 +69,9 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
     estimated_bytes = send.estimate_bytes([job.message for job in jobs])
     try_fast_path = len(jobs) == 1 and _fits_fast_path(jobs[0])
     # The negative sign records that the job's properties are indexed; see `job_properties`.
-    create_steps = partial(_enqueue, jobs, max_bytes, -abs(call_id or new_call_id()))
+    create_steps = partial(
+        _enqueue, jobs, max_bytes, -min(abs(call_id or new_call_id()), MAX_INT64)
+    )
     return Operation(
         "enqueue",
         create_steps,
@@ -79,11 +82,7 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
 
 def _fits_fast_path(job: OutJob) -> bool:
     """Whether the job uses only the options that `_insert_in_one_statement` can write."""
-    return (
-        job.expire_running
-        and job.keep_arguments
-        and not (job.unique or job.limit or job.after or job.message.properties)
-    )
+    return job.expire_running and job.keep_arguments and not (job.unique or job.limit or job.after)
 
 
 def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationSteps[list[Job]]:

@@ -375,7 +375,9 @@ class PostgresRunner(Driver):
         if step.fifo_group is not None or queue is None or self.in_transaction:
             raise NeedsTransaction
         sql = autocommit_send.build_sql(
-            self._insert_guard_query, separate_payload=step.has_separate_payload
+            self._insert_guard_query,
+            separate_payload=step.has_separate_payload,
+            with_properties=bool(step.job_properties),
         )
         parameters = autocommit_send.build_parameters(step, self.catalog.cached_version, queue.name)
         rows = self._query_autocommit(qualify_tables(self._schema, sql), parameters)

@@ -31,12 +31,13 @@ export const bulkButtons = (actions, filter, noun, suffix = " matching") =>
 /** Repeats a BulkStep request until it is finished or `shouldContinue` returns false, and returns whether it
  * finished. After each response it calls `report` with the totals of changed items, restored workflow steps,
  * and steps that stay canceled. */
-async function run({ method, body }, shouldContinue, report) {
+async function run({ method, body }, shouldContinue, report, onStep) {
   let cursor, total = 0, restored = 0;
   const canceled = new Set();
   do {
     const step = await call({ method, body: { ...body, cursor } });
     cursor = step.cursor;
+    onStep?.(step);
     for (const id of step.still_canceled ?? []) canceled.add(id);
     for (const id of step.restored ?? []) canceled.delete(id);
     report((total += step.count), (restored += step.restored?.length ?? 0), canceled.size);
@@ -53,7 +54,8 @@ async function confirm(action, filter, noun) {
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
   // Only a dry run without `restore` lists the canceled steps.
-  run(buildRequest({ dry_run: true, restore: undefined }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped })).then((ended) => update({ counted: ended }), fail);
+  const noteOmissions = ({ warning, spared = [] }) => update({ warning: state.warning || warning, spared: (state.spared ?? 0) + spared.length });
+  run(buildRequest({ dry_run: true, restore: undefined }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped }), noteOmissions).then((ended) => update({ counted: ended }), fail);
 
   const submit = (close) => async (event) => {
     event.preventDefault();
@@ -78,6 +80,8 @@ async function confirm(action, filter, noun) {
       "form",
       { onsubmit: submit(close) },
       h("p", summary()),
+      state.spared > 0 && notice("info", `${counted(state.spared, "job")} will be spared, because of other jobs that need them.`),
+      state.warning && notice("warn", state.warning),
       state.stopped > 0 &&
         h(
           "div.field.check",

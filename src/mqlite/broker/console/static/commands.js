@@ -175,8 +175,8 @@ const COMMANDS = {
   Subscribe: ({ topic, name, filter }) => ["subscribe", [topic, name], { expr: filter?.expr }],
   Unsubscribe: ({ topic, name, discard_messages }) =>
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
-  FindJobs: ({ queue, state, workflow, task, error, arguments: text, before_seq, limit }) =>
-    ["jobs list", [], { queue, state, workflow, task, error, arguments: text, before: before_seq, limit }],
+  FindJobs: ({ queue, state, workflow, task, error, arguments: text, properties, before_seq, limit }) =>
+    ["jobs list", [], { queue, state, workflow, task, error, arguments: text, prop: pairs(properties), before: before_seq, limit }],
   BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore }) => [
     `bulk ${action}`,
     [],

@@ -52,11 +52,11 @@ SELECT_WITH_OWNERS: Final = Sql.no_lock("""
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > ? ORDER BY own.seq LIMIT ?
 """)
-LOCK_WITHOUT_ROWS: Final = Sql.skip_locked_no_delete("""
-    SELECT seq FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?)) AND (
+MARK_UNINDEXED: Final = Sql.write("""
+    UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
 """)
-MARK_UNINDEXED: Final = Sql.write("UPDATE mqlite_jobs SET call_id = 0 WHERE seq = ?")
+"""Marks those of the given jobs that have no rows."""
 
 
 def indexed(properties: Mapping[str, str]) -> dict[str, str]:
@@ -93,6 +93,8 @@ def store(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
         for digest, text in text_by_digest(job).items()
     ]:
         yield ExecuteMany(INSERT, rows)
+        # The store drops the rows if the database has not been migrated yet.
+        yield ExecuteMany(MARK_UNINDEXED, [(json.dumps([*{row[2] for row in rows}]),)])
 
 
 def delete(seqs: Iterable[int]) -> OperationSteps[None]:
@@ -112,7 +114,6 @@ def delete_orphaned_properties(after_seq: int) -> OperationSteps[int]:
     rows = yield Statement(SELECT_WITH_OWNERS, (after_seq, _ROWS_PER_SWEEP))
     if orphans := {seq: job_id for seq, job_id, owner in rows if owner is None}:
         # A job may still exist under a new number, because 0.3 has redriven it to another queue.
-        if moved := (yield Statement(LOCK_WITHOUT_ROWS, (json.dumps([*orphans.values()]),))):
-            yield ExecuteMany(MARK_UNINDEXED, moved)
+        yield ExecuteMany(MARK_UNINDEXED, [(json.dumps([*orphans.values()]),)])
         yield from delete(orphans)
     return rows[-1][0] if len(rows) == _ROWS_PER_SWEEP else 0

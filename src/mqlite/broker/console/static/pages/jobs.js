@@ -1,4 +1,4 @@
-// The list of jobs, newest first. It can be filtered by queue, state, task, error, arguments or workflow.
+// The list of jobs, newest first. It can be filtered by queue, state, task, property, error, arguments or workflow.
 
 import { request } from "../api.js";
 import { actionsFor, bulkButtons } from "../bulk.js";
@@ -13,8 +13,11 @@ import { table } from "../table.js";
 const PAGE = 50;
 const OTHER = "(other)";
 
-const wanted = ({ query: { queue, state, workflow, task, error, arguments: text, before } }) =>
-  request("QueueService/FindJobs", { ...filled({ queue, state, workflow, task, error, arguments: text, before_seq: Number(before) }), limit: PAGE });
+/** Parses "name=value". */
+const propertiesOf = (text) => text && { [text.split("=")[0]]: text.split("=").slice(1).join("=") };
+
+const wanted = ({ query: { property, queue, state, workflow, task, error, arguments: text, before } }) =>
+  request("QueueService/FindJobs", { ...filled({ queue, state, workflow, task, error, arguments: text, properties: propertiesOf(property), before_seq: Number(before) }), limit: PAGE });
 
 export const jobs = {
   name: "Jobs",
@@ -24,19 +27,19 @@ export const jobs = {
     const { method, body } = wanted(page);
     try {
       const counting = page.call("AdminService/ListTaskStats", { window_ms: 1 });
-      const [{ jobs, next_before_seq }, { tasks }] = await Promise.all([page.call(method, body), counting]);
-      return { found: jobs, next: next_before_seq > 0 && next_before_seq, tasks };
+      const [{ jobs, next_before_seq, warning }, { tasks }] = await Promise.all([page.call(method, body), counting]);
+      return { found: jobs, next: next_before_seq > 0 && next_before_seq, tasks, warning };
     } catch (problem) {
       if (problem.status !== 400) throw problem;
       return { problem: problem.message };
     }
   },
   view(page) {
-    const { state = "", queue, workflow, task, error, arguments: text, before } = page.query;
-    const { found, next, problem, tasks } = page.data;
+    const { state = "", queue, workflow, task, error, arguments: text, property, before } = page.query;
+    const { found, next, problem, tasks, warning } = page.data;
     const counts = countsOf(tasks, page.query);
     const other = (changes) => page.href({ before: undefined, ...changes });
-    const filter = filled({ queue, workflow, task, error });
+    const filter = filled({ queue, workflow, task, error, properties: propertiesOf(property) });
     const narrowed = Object.keys(filter).length > 0 || Boolean(text);
     // Bulk actions cannot filter by arguments, so they would change more jobs than are listed.
     const tools = !text && (state || narrowed) && (found?.length || next) && bulkButtons(actionsFor(state), { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
@@ -52,10 +55,11 @@ export const jobs = {
         h(
           "div.tools",
           search(page.query, other),
-          Object.entries(filled({ queue, task, error, arguments: text })).map(([name, value]) => h("p.filter", { key: name }, `${SEARCHES[name]}: `, h("b", value))),
+          Object.entries(filled({ queue, task, property, error, arguments: text })).map(([name, value]) => h("p.filter", { key: name }, `${SEARCHES[name]}: `, h("b", value))),
           workflow && h("p", "In the workflow of ", jobLink(workflow)),
-          narrowed && h("a", { href: other({ queue: "", workflow: "", task: "", error: "", arguments: "" }) }, "Clear"),
+          narrowed && h("a", { href: other({ queue: "", workflow: "", task: "", property: "", error: "", arguments: "" }) }, "Clear"),
         ),
+        warning && notice("warn", warning),
         problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(found, other), tools: tools || undefined, empty: nothing, label: "Jobs" }),
         h(
           "div.actions",
@@ -71,8 +75,8 @@ export const jobs = {
 
 /** Returns the number of jobs by state, with the total under "". Returns null if the task statistics cannot
  * give the counts for this filter. */
-function countsOf(tasks, { queue, task, workflow, error, arguments: text }) {
-  if (!tasks || workflow || error || text || tasks.some(({ job_counts }) => !job_counts)) return null;
+function countsOf(tasks, { queue, task, workflow, property, error, arguments: text }) {
+  if (!tasks || workflow || property || error || text || tasks.some(({ job_counts }) => !job_counts)) return null;
   const matching = tasks.filter((each) => (!queue || each.queue === queue) && (!task || each.task === task));
   // With very many tasks or queues, the broker groups the rest as "(other)", so their counts are unknown.
   if (tasks.some((each) => (queue && each.queue === OTHER) || (task && !matching.length && each.task === OTHER))) return null;
@@ -85,7 +89,7 @@ function countsOf(tasks, { queue, task, workflow, error, arguments: text }) {
 }
 
 // Each search adds to the filter.
-const SEARCHES = { queue: "Queue", task: "Task", arguments: "Arguments", error: "Error", id: "Job id" };
+const SEARCHES = { queue: "Queue", task: "Task", property: "Property", arguments: "Arguments", error: "Error", id: "Job id" };
 
 function search({ queue }, other) {
   const submit = (event) => {
@@ -97,7 +101,7 @@ function search({ queue }, other) {
     "form.search",
     { onsubmit: submit },
     h("select", { name: "by", "aria-label": "Search by" }, Object.entries(SEARCHES).map(([value, text]) => h("option", { value }, text))),
-    h("input", { name: "sought", type: "search", "aria-label": "Search for", value: queue }),
+    h("input", { name: "sought", type: "search", "aria-label": "Search for", title: "Write a property as name=value", value: queue }),
     h("button", "Search"),
   );
 }

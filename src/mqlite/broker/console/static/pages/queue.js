@@ -153,7 +153,9 @@ function all({ queue, state, subject, failure_group, group_id, message_id, prope
       h("button", { type: "button", onclick: () => purge(queue) }, "Purge all"),
     ];
   }
-  return (searched || state) && bulkButtons(actionsFor(state), { queue, ...search, states: state ? [state] : [] }, "message");
+  // The list of deferred messages includes those of blocked and limited jobs.
+  const states = state === "deferred" ? [state, "blocked", "limited"] : state ? [state] : [];
+  return (searched || state) && bulkButtons(actionsFor(state), { queue, ...search, states }, "message");
 }
 
 const nothing = (sought, next) =>
