@@ -142,7 +142,7 @@ def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
     eventually(lambda: f"ship {fleet.orders[0]}" in lines(fleet.folder / "journal"))
     pids = set()
     while len(pids) < 2:
-        pids.add(mq.get_job(mq.enqueue("default", {}, subject="pid").id, wait=PATIENCE_S).result)
+        pids.add(mq.get_job(mq.enqueue("default", b"{}", subject="pid").id, wait=PATIENCE_S).result)
         assert None not in pids
 
     # In each round, both versions run together, and then one finishes jobs that the other parked.

@@ -16,7 +16,8 @@ from mqlite.stores.sqlite.connection_state import has_configured_connection
 WAL_RESET_WARNING: Final = (
     f"another connection writes to this file, and SQLite {sqlite3.sqlite_version} has "
     "the WAL-reset bug (fixed in 3.51.3, 3.50.7 and 3.44.6): prepare every other "
-    "connection with mqlite.configure(); ignore this if all are prepared"
+    "connection with mqlite.configure(); ignore this if all are prepared. For Litestream, which "
+    "cannot be prepared, see docs/operations.md"
 )
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import sqlite3
+import time
 from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Final
@@ -49,6 +50,8 @@ INSERT_VERSION: Final = (
 SELECT_DIGEST: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_digest'"
 _INSERT_DIGEST: Final = "INSERT OR REPLACE INTO mqlite_meta VALUES ('schema_digest', ?)"
 _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
+_PAUSE_FOR_WRITERS_S: Final = 0.5
+"""Long enough for a writer that polls for the lock to get it."""
 _SHARED_FILE_WAIT_S: Final = 30.0
 """How long an upgrade waits for the write lock. Another new process may hold it to build an index."""
 
@@ -74,15 +77,29 @@ def upgrade_on_open(
                 f"an older version of mqlite has {location} open, and it must be upgraded: stop "
                 "all of that version's processes first"
             )
-        applied = retry_while_busy(
-            lambda: apply_missing_migrations(connection, clock.now()),
-            None if is_only_process else _SHARED_FILE_WAIT_S,
-        )
+        if ledger.lacks_base_migrations:
+            applied = retry_while_busy(lambda: apply_missing_migrations(connection, clock.now()))
+        else:
+            applied = _apply_additions(connection, clock)
     except sqlite3.Error as error:
         raise_if_database_failure(error, str(location))
         raise
     warn_if_upgraded(applied, location, logger)
     return applied
+
+
+def _apply_additions(connection: sqlite3.Connection, clock: Clock) -> tuple[Migration, ...]:
+    """Commits each addition separately, so that other writers wait for only one at a time."""
+    applied: tuple[Migration, ...] = ()
+    while True:
+        started = time.monotonic()
+        addition = retry_while_busy(
+            lambda: apply_missing_migrations(connection, clock.now(), limit=1), _SHARED_FILE_WAIT_S
+        )
+        if not addition:
+            return applied
+        applied += addition
+        time.sleep(min(time.monotonic() - started, _PAUSE_FOR_WRITERS_S))
 
 
 def read_file_ledger(connection: sqlite3.Connection, name: object = "the database") -> Ledger:
@@ -92,13 +109,15 @@ def read_file_ledger(connection: sqlite3.Connection, name: object = "the databas
     )
 
 
-def apply_missing_migrations(connection: sqlite3.Connection, now: int) -> tuple[Migration, ...]:
+def apply_missing_migrations(
+    connection: sqlite3.Connection, now: int, limit: int | None = None
+) -> tuple[Migration, ...]:
     """Applies the missing migrations and returns them. They share one transaction, so that after a
     failure the earlier version can still open the file. Raises sqlite3.Error."""
     try:
         connection.execute("BEGIN IMMEDIATE")
         # Read the ledger under the write lock, because another process may have migrated first.
-        missing = read_file_ledger(connection).pending
+        missing = read_file_ledger(connection).pending[:limit]
         if missing:
             apply_in_transaction(connection.cursor(), missing, now)
             digest = schema_digest(read_schema(connection), missing[-1].version)
