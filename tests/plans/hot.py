@@ -614,8 +614,12 @@ HOT: Final[dict[str, list[str]]] = {
     "job_windows.SELECT_BY_VALUE[phase oldest]": ["mqlite_jobs_phase (phase=? AND seq>?)"],
     "job_windows.SELECT_BY_VALUE[unindexed newest]": ["mqlite_jobs_unindexed (phase=? AND seq<?)"],
     "job_windows.SELECT_BY_VALUE[unindexed oldest]": ["mqlite_jobs_unindexed (phase=? AND seq>?)"],
-    "job_windows.SELECT_BY_VALUE[property newest]": ["mqlite_job_properties_digest (digest=? AND seq<?)"],
-    "job_windows.SELECT_BY_VALUE[property oldest]": ["mqlite_job_properties_digest (digest=? AND seq>?)"],
+    "job_windows.SELECT_BY_VALUE[property newest]": [
+        "mqlite_job_properties_digest (digest=? AND seq<?)"
+    ],
+    "job_windows.SELECT_BY_VALUE[property oldest]": [
+        "mqlite_job_properties_digest (digest=? AND seq>?)"
+    ],
     "job_windows.SELECT_ALL[jobs newest]": ["rowid (rowid<?)"],
     "job_windows.SELECT_ALL[jobs oldest]": ["rowid (rowid>?)"],
     "job_windows.SELECT_ALL[messages newest]": ["rowid (rowid<?)"],
