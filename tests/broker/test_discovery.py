@@ -63,6 +63,7 @@ ENDPOINTS = [
             "ResumeTopic",
             "ListTopics",
             "CreateSchedule",
+            "GetSchedule",
             "UpdateSchedule",
             "DeleteSchedule",
             "PauseSchedule",

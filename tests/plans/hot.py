@@ -482,6 +482,16 @@ HOT: Final[dict[str, list[str]]] = {
     },
     # Schedules
     "runs.SELECT_NEXT_DUE_SCHEDULES": ["mqlite_schedules_due (next_run_at>?)"],
+    "schedules.SELECT_SIZES_OF_DECLARED": ["mqlite_schedules_declared ((target,name)>(?,?))"],
+    "job_retention.COPY_OUTCOMES_TO_RUNS": ["mqlite_runs_job (message_id=?)", _JOB],
+    "entry_positions.SELECT_AT_POSITION": [
+        "mqlite_messages_ready (queue_id=? AND priority=? AND sort_at=?)"
+    ],
+    "runs.SELECT_AHEAD_OF_CLOCK": [
+        "mqlite_schedules_updated (updated_at>?)",
+        "mqlite_runs_started (started_at>?)",
+        ROWID,
+    ],
     "runs.SET_NEXT_RUN": [ROWID],
     "run_history.SELECT_RUN": [f"{_RUN} (schedule_id=? AND scheduled_for=?)"],
     "run_history.SELECT_RUNS": [f"{_RUN} (schedule_id=? AND scheduled_for<?)"],
@@ -643,7 +653,6 @@ COLD: Final[dict[str, str]] = {
     "traffic.SELECT_JOBS": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_MESSAGES": "once a minute, a bounded number of the newest rows",
     "completion_counts.SELECT_RECEIPTS": "once a minute, a bounded number of the newest rows",
-    "runs.SELECT_AHEAD_OF_CLOCK": "once a minute, one row of each schedule and its latest run",
     "queue_stats.COUNT_QUEUES": _ONCE,
     "queue_stats.COUNT_SUBSCRIPTIONS": _ONCE,
     "catalog.SELECT_QUEUES": _ONCE,

@@ -1046,6 +1046,11 @@ SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE phase = 'limited'
 -- entry_positions.MOVE_AHEAD (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- entry_positions.SELECT_AT_POSITION (no_lock)
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = $2 AND sort_at = $3
+     ORDER BY seq LIMIT 10000;
+
 -- entry_positions.SELECT_QUEUE_FRONT (no_lock, uses_jobs_table)
     SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
       FROM mqlite_messages AS m
@@ -1642,6 +1647,14 @@ SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.prope
 
 -- job_results.STORE_RESULT (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
+
+-- job_retention.COPY_OUTCOMES_TO_RUNS (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_runs
+       SET status = (SELECT CASE j.phase WHEN 'completed' THEN 'completed' ELSE 'failed' END FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id),
+           error = (SELECT CASE j.phase WHEN 'completed' THEN '' WHEN 'failed' THEN 'its job failed'
+                                        ELSE 'its job was canceled' END FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id),
+           finished_at = (SELECT j.finished_at FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id)
+     WHERE left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND 0 < (SELECT j.forget_at FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id);
 
 -- job_retention.DELETE_CHECKPOINTS (write, may_wait_for_row_lock)
 DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
@@ -2383,7 +2396,8 @@ DELETE FROM mqlite_messages WHERE seq = $1;
 
 -- retention.SELECT_DEAD_UP_TO (skip_locked)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
-     WHERE queue_id = $1 AND state = 'dead_lettered' AND seq <= $2 ORDER BY seq LIMIT nullif($3::bigint, -1)
+     WHERE queue_id = $1 AND state = 'dead_lettered' AND seq <= $2 AND (job_id = '' OR dead_lettered_at < $3)
+     ORDER BY seq LIMIT nullif($4::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
 -- retention.SELECT_FIRST_WITHIN_MAX_AGE (no_lock)
@@ -2393,6 +2407,7 @@ DELETE FROM mqlite_messages WHERE seq = $1;
 -- retention.SELECT_LAST_TOO_OLD (no_lock)
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' AND seq < $2 AND enqueued_at < $3
+       AND (job_id = '' OR dead_lettered_at < $4)
      ORDER BY seq DESC LIMIT 1;
 
 -- retention.SELECT_NEWEST_OVER_BYTES (no_lock)
@@ -2425,11 +2440,12 @@ DELETE FROM mqlite_messages WHERE seq = $1;
         UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
          WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> '') AS ends)
 , 0), $1)
-     WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND NOT
+     WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND status || '' = 'running' AND NOT
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> ''
                AND m.state <> 'dead_lettered' AND EXISTS (
-        SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL));
+        SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL))
+    RETURNING message_id;
 
 -- run_history.DELETE_OLD_RUNS (write, may_wait_for_row_lock)
     DELETE FROM mqlite_runs WHERE id IN (
@@ -2470,9 +2486,9 @@ SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
     RETURNING id, scheduled_for, status, message_id, started_at, finished_at, error;
 
 -- runs.SELECT_AHEAD_OF_CLOCK (no_lock)
-    SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND ($1 < updated_at OR $1 < (
-        SELECT started_at FROM mqlite_runs AS r
-         WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1));
+    SELECT id FROM mqlite_schedules WHERE updated_at > $1
+    UNION ALL SELECT s.id FROM mqlite_runs AS r JOIN mqlite_schedules AS s ON s.id = r.schedule_id
+     WHERE r.started_at > $1;
 
 -- runs.SELECT_FIRST_QUEUED_PER_SCHEDULE (no_lock)
     SELECT schedule_id, min(scheduled_for) FROM mqlite_runs WHERE status = 'queued'
@@ -2540,6 +2556,11 @@ SELECT id, target, version, paused, created_at,
 -- schedules.SELECT_SIZES (no_lock)
     SELECT id, length(message) FROM mqlite_schedules
      WHERE (target, name) > ($1, $2) ORDER BY target, name LIMIT nullif($3::bigint, -1);
+
+-- schedules.SELECT_SIZES_OF_DECLARED (no_lock)
+    SELECT id, length(message) FROM mqlite_schedules
+     WHERE (position(decode('6d716c6974652e706572696f646963', 'hex') IN message) > 0 OR substr(target, 1, 5) = 'cron.')
+       AND (target, name) > ($1, $2) ORDER BY target, name LIMIT nullif($3::bigint, -1);
 
 -- schedules.SELECT_SIZES_OF_TARGET (no_lock)
     SELECT id, length(message) FROM mqlite_schedules

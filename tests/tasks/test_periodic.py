@@ -61,3 +61,43 @@ def test_schedules_follow_the_code(caplog):
         assert deploy(mqlite.App(queues=["night"])) == [("night", "@daily", 1)]
         assert "this worker has no such task" in caplog.text
         assert deploy(declared(queue="night")[0]) == []
+
+
+def test_schedules_made_at_run_time_follow_their_task(app, caplog):
+    fetched = []
+
+    @app.task(name="report", limit=1, retries=1)
+    def report(tenant: int):
+        task = mqlite.current_task()
+        task.step("fetch", fetched.append, tenant)
+        assert task.attempt == 2
+
+    for tenant in 1, 2:
+        call = report.using(properties={"tenant": str(tenant)}).job(tenant)
+        app.mq.create_schedule(f"report {tenant}", cron="@daily", job=call)
+    app.prepare()
+    testing.later(app, "1d")
+    assert [job.state for job in app.mq.list_jobs()] == ["limited", "queued"]
+    [second] = app.mq.find_jobs(properties={"tenant": "2"}).jobs
+    app.get_job(second.id).result()
+    assert (fetched, app.mq.schedule_runs("report 2")[0].status) == ([1, 2], "completed")
+    assert "schedule" not in caplog.text.replace("test_schedules", "")
+
+
+def test_a_plain_message_that_skips_a_limit_gets_one_warning(app, caplog):
+    app.task(name="limited", limit=1)(lambda: None)
+    app.task(name="free")(lambda: None)
+    app.prepare()
+    for subject in "limited", "limited", "free":
+        app.mq.send("default", json={}, subject=subject)
+    testing.work(app)
+    assert caplog.text.count("runs without its limit") == 1
+
+
+def test_a_start_restores_a_periodic_schedule_that_was_overwritten(app):
+    app.task(name="cleanup", cron="@daily")(lambda: None)
+    app.prepare()
+    app.mq.update_schedule("cleanup", cron="@hourly")
+    app.prepare()
+    [schedule] = app.mq.list_schedules()
+    assert (schedule.cron, schedule.message.subject) == ("@daily", "cleanup")

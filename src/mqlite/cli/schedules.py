@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
+from contextlib import redirect_stdout
 from datetime import datetime
 from typing import Any, Final, get_args
 
+import click
+from msgspec.structs import asdict, replace
+
+import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
@@ -17,20 +23,24 @@ from mqlite.cli.parsing.message_options import (
 )
 from mqlite.cli.parsing.parameter_types import DURATION, Integer, OneOf
 from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
+from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time
 from mqlite.errors import MqliteError
 from mqlite.queue import MQ
-from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE
+from mqlite.requests.base import run_requests
+from mqlite.requests.schedules import MAX_SCHEDULES_PER_PAGE, find_schedule
 from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import OutJob
+from mqlite.types.messages import MessageFields
 from mqlite.types.schedules import (
     DEFAULT_NEXT_RUNS,
     MAX_LISTED_RUNS,
     MAX_NEXT_RUNS,
     MisfirePolicy,
     OverlapPolicy,
+    RunJob,
     Schedule,
     ScheduleRun,
-    ScheduleSettings,
 )
 
 _name_argument: Final = positional("name", "<name>")
@@ -55,33 +65,74 @@ _setting_options: Final = combine_parameters(
         type=OneOf(*get_args(OverlapPolicy)),
         help="overlapping runs: skip (default), allow or queue",
     ),
+    option(
+        "--task",
+        metavar="name",
+        help="""with --app: run this task; the body has its arguments, as {"args": [7]}""",
+    ),
     message_options,
 )
 
 
 def _settings_from_options(
-    body_words: tuple[str, ...], option_values: dict[str, Any]
-) -> ScheduleSettings:
-    has_body = bool(body_words) or option_values["file"] is not None
-    body = read_body(body_words, option_values) if has_body else b""
-    return {
+    body_words: tuple[str, ...], queue: str, option_values: dict[str, Any]
+) -> dict[str, Any]:
+    """Returns the given options, as keyword arguments for `create_schedule`."""
+    content = message_fields_from_options(option_values)
+    if body_words or option_values["file"] is not None:
+        content["body"] = read_body(body_words, option_values)
+    if option_values["task"] is not None:
+        content = {"job": _job_of_task(option_values["task"], queue, content)}
+    timing = {
         "timezone": option_values["timezone"],
-        "body": body,
-        "misfire_policy": option_values["misfire"] or "fire_once",
-        "misfire_grace": option_values["misfire_grace"] or 0,
-        "overlap_policy": option_values["overlap"] or "skip",
-        **message_fields_from_options(option_values),  # type: ignore[typeddict-item]
+        "misfire_policy": option_values["misfire"],
+        "misfire_grace": option_values["misfire_grace"],
+        "overlap_policy": option_values["overlap"],
     }
+    return content | {name: value for name, value in timing.items() if value is not None}
+
+
+def _job_of_task(name: str, queue: str, content: dict[str, Any]) -> OutJob:
+    """Returns a call of a task. Only the application knows the task's queue, limit and other
+    options, so this needs `--app`."""
+    from mqlite.cli.application.importing import import_application
+    from mqlite.tasks.arguments import UnknownParameter
+
+    app_spec = click.get_current_context().params["app"]
+    app = app_spec and import_application(app_spec)
+    if not isinstance(app, mqlite.App):
+        raise CommandError("--task needs --app with the task's mqlite.App, such as tasks:app")
+    with redirect_stdout(sys.stderr):  # The modules' own output must not mix with JSON output.
+        app._import_tasks()
+    if (task := app.tasks.get(name)) is None:
+        raise CommandError(
+            f"{app_spec} has no task {name!r}; it has {', '.join(sorted(app.tasks))}"
+        )
+    try:
+        args, kwargs = task._arguments.decode(content.pop("body", b"{}"), {})
+    except (UnknownParameter, mqlite.Reject) as error:
+        raise CommandError(f"the body does not fit task {name}: {error.args[-1]}") from None
+    return task.using(queue=queue or task.queue, **content).job(*args, **kwargs)
+
+
+def _keep_job(stored: Schedule, options: RunJob, settings: dict[str, Any]) -> None:
+    """Adds a schedule's job to the settings. Any message fields among them move into the job."""
+    fields = {name: settings.pop(name) for name in settings.keys() & MessageFields.__annotations__}
+    fields["properties"] = stored.message.properties | fields.get("properties", {})
+    settings["job"] = OutJob(
+        queue=stored.queue, message=replace(stored.message, **fields), **asdict(options)
+    )
+    settings["clock_change"] = stored.clock_change
 
 
 @session_command(
     "schedules create",
-    help="Send a message to a queue or topic at the times of a cron expression, such as"
-    " '0 3 * * *'. Without a body the message is empty.",
+    help="Send a message to a queue or topic, or run a task, at the times of a cron expression,"
+    " such as '0 3 * * *'. Without a body the message is empty.",
 )
 @_name_argument
 @_body_argument
-@option("--queue", required=True, help="the queue or topic")
+@option("--queue", default="", help="the queue or topic; required without --task")
 @_setting_options
 def create(
     session: CommandSession,
@@ -91,12 +142,17 @@ def create(
     cron: str,
     **option_values: Any,
 ) -> None:
-    settings = _settings_from_options(body_words, option_values)
+    if not queue and option_values["task"] is None:
+        context = click.get_current_context()
+        raise click.MissingParameter(
+            ctx=context, param=next(each for each in context.command.params if each.name == "queue")
+        )
+    settings = _settings_from_options(body_words, queue, option_values)
     with session.connect() as mq:
         schedule = mq.create_schedule(name, queue=queue, cron=cron, **settings)
     session.out.print_confirmation(
         action="schedules-create",
-        queue=queue,
+        queue=schedule.queue,
         schedule=name,
         next=format_time(schedule.next_run_at_ms),
     )
@@ -104,7 +160,8 @@ def create(
 
 @session_command(
     "schedules update",
-    help="Replace a schedule's settings; omitted ones return to their defaults.",
+    help="Replace a schedule's settings; omitted ones return to their defaults. Without a body,"
+    " --subject or --task, a schedule keeps its job.",
 )
 @_name_argument
 @_body_argument
@@ -120,8 +177,15 @@ def update(
     cron: str,
     **option_values: Any,
 ) -> None:
-    settings = _settings_from_options(body_words, option_values)
+    settings = _settings_from_options(body_words, queue, option_values)
     with session.connect() as mq:
+        if not settings.keys() & {"body", "subject", "job"}:
+            stored = run_requests(mq, find_schedule(name, queue))
+            if stored and stored.job:
+                _keep_job(stored, stored.job, settings)
+                version = (
+                    version or stored.version
+                )  # a concurrent change of the job must not be lost
         schedule = mq.update_schedule(name, queue=queue, cron=cron, version=version, **settings)
     session.out.print_confirmation(
         action="schedules-update",

@@ -85,7 +85,9 @@ def _page_schedules(request: schedules.PageSchedules) -> Operation[Any]:
         if request.limit > 0
         else schedules.MAX_SCHEDULES_PER_PAGE
     )
-    return engine_schedules.list_after(request.after_queue, request.after_name, limit)
+    return engine_schedules.list_after(
+        request.after_queue, request.after_name, limit, declared_only=request.declared_only
+    )
 
 
 def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
@@ -147,6 +149,7 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     schedules.PauseSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=True),
     schedules.ResumeSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=False),
     schedules.DeleteSchedule: lambda r: engine_schedules.delete(_schedule_ref(r)),
+    schedules.GetSchedule: lambda r: engine_schedules.get(_schedule_ref(r)),
     schedules.ListSchedules: lambda r: engine_schedules.list_all(),
     schedules.PageSchedules: _page_schedules,
     schedules.ScheduleRuns: _schedule_runs,

@@ -10,9 +10,17 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
 
-from mqlite.errors import NameConflict, NotFound, VersionConflict
+from mqlite.errors import NameConflict, NotFound, Unsupported, VersionConflict
 from mqlite.requests.base import RequestGenerator
-from mqlite.requests.schedules import CreateSchedule, DeleteSchedule, UpdateSchedule, list_schedules
+from mqlite.requests.schedules import (
+    CreateSchedule,
+    DeleteSchedule,
+    PageSchedules,
+    UpdateSchedule,
+    find_schedule,
+    list_schedules,
+    matches_config,
+)
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
 Schedules = Mapping[tuple[str, str], ScheduleConfig]
@@ -32,6 +40,10 @@ def set_suspended(suspended: bool) -> None:
     """
     global _suspended
     _suspended = suspended
+
+
+def is_suspended() -> bool:
+    return _suspended
 
 
 class DeclaredSchedules(ABC):
@@ -67,7 +79,7 @@ def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
     so concurrently."""
     if _suspended:
         return
-    stored = yield from list_schedules()
+    stored = yield from _list_declared(declared.configs)
     existing_schedules = {(schedule.queue, schedule.name): schedule for schedule in stored}
     yield from declared.prepare(existing_schedules)
     for (queue, name), config in declared.configs.items():
@@ -87,8 +99,19 @@ def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
                 yield DeleteSchedule(queue=queue, name=name)
 
 
-def matches_config(schedule: Schedule, config: ScheduleConfig) -> bool:
-    """Returns whether a stored schedule has exactly these settings."""
-    return all(
-        getattr(schedule, field) == getattr(config, field) for field in config.__struct_fields__
-    )
+def _list_declared(configs: Schedules) -> RequestGenerator[list[Schedule]]:
+    """Returns the stored schedules that any code may have declared. It avoids reading those that
+    were created at run time, of which there may be one for each tenant."""
+    stored: list[Schedule] = []
+    queue = name = ""
+    try:
+        while page := (yield PageSchedules(after_queue=queue, after_name=name, declared_only=True)):
+            stored += page
+            queue, name = page[-1].queue, page[-1].name
+    except Unsupported:
+        return (yield from list_schedules())
+    # An update by hand may have removed the mark of a declared schedule.
+    for queue, name in sorted(configs.keys() - {(each.queue, each.name) for each in stored}):
+        if unmarked := (yield from find_schedule(name, queue)):
+            stored.append(unmarked)
+    return stored

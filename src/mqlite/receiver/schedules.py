@@ -25,7 +25,7 @@ from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.execution.payloads import check_message_handler, check_takes_message
 from mqlite.receiver.outcomes import Handler
-from mqlite.receiver.reconciler import DeclaredSchedules, matches_config, reconcile
+from mqlite.receiver.reconciler import DeclaredSchedules, reconcile
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,
     is_async,
@@ -36,6 +36,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.requests.base import READ_CLOCK, RequestGenerator
 from mqlite.requests.queues import ListQueues, create_queue
+from mqlite.requests.schedules import matches_config
 from mqlite.types.schedules import Schedule, ScheduleConfig
 
 CRON_QUEUE_PREFIX: Final = "cron."
@@ -164,7 +165,7 @@ class _CronFunctions(DeclaredSchedules):
         existing_queues = {queue.name for queue in (yield ListQueues())}
         for queue, _ in self.configs:
             if queue not in existing_queues:
-                yield create_queue(queue)
+                yield from create_queue(queue)
 
     def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
         return _needs_update(existing, self._functions[existing.queue, existing.name])

@@ -403,6 +403,9 @@ def retry_job(job: JobRef) -> Request[Job]:
     The method `redrive` also retries a failed job, but leaves its dependents canceled. To restore
     such a dependent afterwards, pass the dependent to `retry_job`.
 
+    The call also repairs a job that a wait has failed, and that waits for its next attempt. It
+    revives a canceled child of a job that can still run.
+
     Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
     message or queue was deleted.
     """

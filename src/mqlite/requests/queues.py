@@ -15,10 +15,13 @@ from mqlite.errors import NotFound
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.settings import ConfigFields, to_stored_settings
+from mqlite.runtime.safe_logging import get_logger
 from mqlite.types.queues import QueueInfo, QueueKind, QueueSettings
 
 
-class CreateQueue(Request[None]):
+class CreateQueue(Request[str | None]):
+    """Its result is a warning about the new settings, if there is one."""
+
     name: str = ""
     config: ConfigFields | None = None
 
@@ -43,13 +46,22 @@ class ListQueues(Request[list[QueueInfo]]):
 
 def create_queue(
     name: str, *, kind: QueueKind = "queue", **settings: Unpack[QueueSettings]
-) -> Request[None]:
+) -> RequestGenerator[None]:
     """Create a queue, or update the settings of an existing one of the same kind.
 
     In an update, an omitted setting is reset to its default, as in the original Go version of
     mqlite. The exceptions are the `retry_` settings, `max_counts`, `retain_completed`,
-    `keep_leases` and `claim_order`, which keep their values. Raises NameConflict.
+    `keep_leases` and `claim_order`, which keep their values. An update that can cut tasks short
+    logs a warning. Raises NameConflict.
     """
+    if warning := (yield build_create_request(name, kind=kind, **settings)):
+        get_logger("mqlite").warning("%s", warning)
+
+
+def build_create_request(
+    name: str, *, kind: QueueKind = "queue", **settings: Unpack[QueueSettings]
+) -> CreateQueue:
+    """Validates the arguments of `create_queue`, and returns its request."""
     config = ConfigFields(kind=checks.validate_text(kind, "kind"), **to_stored_settings(settings))
     return CreateQueue(name=name, config=config)
 

@@ -12,20 +12,25 @@ from __future__ import annotations
 
 from datetime import datetime
 from typing import Final, TypeVar, Unpack
+from uuid import UUID
 
 import msgspec
 
 from mqlite.durations import to_ms
-from mqlite.errors import Unsupported
-from mqlite.requests import checks
+from mqlite.errors import InvalidArgument, NameConflict, NotFound, Unsupported
+from mqlite.requests import checks, queues
 from mqlite.requests.base import Request, RequestGenerator
+from mqlite.runtime.safe_logging import get_logger
 from mqlite.types.integers import MAX_INT64, Int64
+from mqlite.types.jobs import OutJob
 from mqlite.types.messages import SendFields
+from mqlite.types.queues import TASK_QUEUE_SETTINGS
 from mqlite.types.schedules import (
     DEFAULT_LISTED_RUNS,
     DEFAULT_NEXT_RUNS,
     MAX_LISTED_RUNS,
     MAX_NEXT_RUNS,
+    RunJob,
     Schedule,
     ScheduleConfig,
     ScheduleRun,
@@ -50,6 +55,10 @@ class OfSchedule(Request[T]):
 
     queue: str = ""
     name: str = ""
+
+
+class GetSchedule(OfSchedule[Schedule]):
+    pass
 
 
 class UpdateSchedule(OfSchedule[Schedule]):
@@ -99,15 +108,25 @@ class PageSchedules(Request[list[Schedule]]):
     after_queue: str = ""
     after_name: str = ""
     limit: Int64 = 0
+    declared_only: bool = False
+    """Leaves out the schedules that cannot belong to a periodic task or a cron function."""
 
 
 def create_schedule(
-    name: str, *, queue: str, cron: str, **settings: Unpack[ScheduleSettings]
-) -> Request[Schedule]:
+    name: str,
+    *,
+    queue: str = "",
+    cron: str,
+    job: OutJob | None = None,
+    **settings: Unpack[ScheduleSettings],
+) -> RequestGenerator[Schedule]:
     """Create a schedule, which sends a message to a queue or topic at the times that `cron` gives.
 
-    `settings` has the message's `body` and its other fields, as for `send`. It can also have these
-    options, which `ScheduleConfig` explains in full:
+    With a `job`, such as `task.job(...)`, each run enqueues a copy of that job in the job's queue.
+    Creating an equal schedule of a job again returns the existing one.
+
+    Otherwise `settings` has the message's `body` and its other fields, as for `send`. In both cases
+    it can have these options, which `ScheduleConfig` explains in full:
 
     - `timezone`: the time zone of `cron`, by default "UTC".
     - `misfire_policy` and `misfire_grace`: whether to make up for missed runs.
@@ -119,7 +138,23 @@ def create_schedule(
     Raises NameConflict if the queue already has a schedule with this name. Also raises NotFound,
     GroupRequired or MessageTooLarge.
     """
-    return CreateSchedule(queue=queue, schedule=build_schedule_config(name, cron, settings))
+    config = build_schedule_config(name, cron, settings, job)
+    request = CreateSchedule(queue=_target_of(queue, job), schedule=config)
+    schedule: Schedule
+    try:
+        try:
+            schedule = yield request
+        except NotFound:
+            if job is None or not job._is_task_call:
+                raise
+            yield from queues.create_queue(job.queue, **TASK_QUEUE_SETTINGS)
+            schedule = yield request
+    except NameConflict:
+        existing = (yield from find_schedule(name, request.queue)) if job else None
+        if existing is None or not matches_config(existing, config):
+            raise
+        return existing
+    return schedule
 
 
 def update_schedule(
@@ -128,10 +163,11 @@ def update_schedule(
     cron: str,
     queue: str = "",
     version: int | None = None,
+    job: OutJob | None = None,
     **settings: Unpack[ScheduleSettings],
-) -> Request[Schedule]:
+) -> RequestGenerator[Schedule]:
     """Replace a schedule. Omitted settings return to their defaults, and the next run is computed
-    from the current time.
+    from the current time. If that replaces a `job` with a plain message, the call logs a warning.
 
     To detect concurrent changes, pass the `version` of the schedule that you last read. The call
     then raises VersionConflict if the schedule has changed since. It can also raise the errors of
@@ -139,8 +175,47 @@ def update_schedule(
     """
     if version is not None:
         checks.validate_integer(version, "version", 1, MAX_INT64)
-    config = build_schedule_config(name, cron, settings)
-    return UpdateSchedule(queue=queue, name=name, schedule=config, version=version)
+    config = build_schedule_config(name, cron, settings, job)
+    replaced = None if job else (yield from find_schedule(name, queue))
+    schedule: Schedule = yield UpdateSchedule(
+        queue=_target_of(queue, job), name=name, schedule=config, version=version
+    )
+    if replaced and replaced.job:
+        get_logger("mqlite").warning(
+            "schedule %r no longer enqueues its job (%s), and sends a plain message instead; to run"
+            " the job, update it with job= (on the command line, --task)",
+            name,
+            replaced.message.subject,
+        )
+    return schedule
+
+
+def find_schedule(name: str, queue: str) -> RequestGenerator[Schedule | None]:
+    """Returns a schedule, or None. Raises InvalidArgument if the name is ambiguous."""
+    found: list[Schedule]
+    try:
+        found = [(yield GetSchedule(queue=queue, name=name))]
+    except Unsupported:  # an older broker can only list them all
+        stored = yield from list_schedules()
+        found = [each for each in stored if each.name == name and queue in ("", each.queue)]
+    except NotFound:
+        return None
+    if len(found) > 1:
+        raise InvalidArgument(f"queue must be given: several queues have a schedule {name!r}")
+    return found[0] if found else None
+
+
+def matches_config(schedule: Schedule, config: ScheduleConfig) -> bool:
+    """Returns whether a stored schedule has exactly these settings."""
+    return all(
+        getattr(schedule, field) == getattr(config, field) for field in config.__struct_fields__
+    )
+
+
+def _target_of(queue: str, job: OutJob | None) -> str:
+    if job and queue not in ("", job.queue):
+        raise InvalidArgument(f"queue is {queue!r}, but the job is for queue {job.queue!r}")
+    return job.queue if job else queue
 
 
 def pause_schedule(name: str, *, queue: str = "") -> Request[None]:
@@ -232,18 +307,29 @@ def list_schedules(
         after = page[-1]
 
 
-def build_schedule_config(name: str, cron: str, settings: ScheduleSettings) -> ScheduleConfig:
+def build_schedule_config(
+    name: str, cron: str, settings: ScheduleSettings, job: OutJob | None = None
+) -> ScheduleConfig:
     """Builds a schedule's configuration from the application's arguments. Raises
     InvalidArgument."""
     checks.check_known_keys(settings, ScheduleSettings, "setting")
     fields: SendFields = {  # type: ignore[assignment]
         field: value for field, value in settings.items() if field in SendFields.__annotations__
     }
+    run_job = None
+    if job is not None:
+        _check_repeatable(job, settings)
+        run_job = RunJob(**{field: getattr(job, field) for field in RunJob.__struct_fields__})
+        # A job runs once, even if daylight saving time skips or repeats its time.
+        settings = {"clock_change": "once", **settings}
+        if job.ttl_ms and not settings.keys() & {"misfire_policy", "misfire_grace"}:
+            settings |= {"misfire_policy": "within", "misfire_grace": f"{job.ttl_ms}ms"}
     return ScheduleConfig(
+        job=run_job,
         name=checks.validate_text(name, "name"),
         cron=checks.validate_text(cron, "cron"),
         timezone=checks.validate_text(settings.get("timezone", "UTC"), "timezone"),
-        message=checks.build_out_message(settings.get("body", b""), fields),
+        message=job.message if job else checks.build_out_message(settings.get("body", b""), fields),
         misfire_policy=checks.validate_text(
             settings.get("misfire_policy", "fire_once"), "misfire_policy"
         ),
@@ -253,3 +339,22 @@ def build_schedule_config(name: str, cron: str, settings: ScheduleSettings) -> S
         ),
         clock_change=checks.validate_text(settings.get("clock_change", "literal"), "clock_change"),
     )
+
+
+def _check_repeatable(job: object, settings: ScheduleSettings) -> None:
+    """Raises InvalidArgument unless each run can enqueue a copy of the job."""
+    if not isinstance(job, OutJob):
+        raise InvalidArgument(
+            f"job must be one job from task.job(...) or mqlite.job(...), got {type(job).__name__}"
+        )
+    if content := sorted(settings.keys() & {"body", *SendFields.__annotations__}):
+        raise InvalidArgument(f"{content[0]} cannot be combined with job; set it on the job")
+    if job.scheduled_at_ms or job.delay_ms or job.after:
+        raise InvalidArgument("the job of a schedule cannot have at, delay or after")
+    if job.id:
+        try:
+            UUID(job.id)  # every job is made with a random id
+        except ValueError:
+            raise InvalidArgument(
+                "the job of a schedule cannot have an id; each run gets its own"
+            ) from None

@@ -20,10 +20,9 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.signatures import is_async
 from mqlite.requests import checks, jobs
 from mqlite.requests.base import RequestGenerator
-from mqlite.requests.queues import list_queues
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks import periodic, unattended
-from mqlite.tasks.connection import AppConnection, create_missing_queues
+from mqlite.tasks import periodic, queue_setup, unattended
+from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.location import AppLocation
 from mqlite.tasks.options import (
     AppOptions,
@@ -77,6 +76,8 @@ class App:
     - `strict_order`: empty the queues in the order given, instead of sharing by weight.
     - `include`: modules with further tasks, which workers import.
     - `unknown_wait`: how long a job waits for a worker that knows its task.
+    - `lock_duration`: the lease of a running job, which its worker renews. `prepare` and workers
+      set it on the app's queues. By default, a queue keeps its own, at first 30 seconds.
     - `schema`: the PostgreSQL schema of the tables. With a broker, it is used only for enqueueing
       in a transaction.
     - `max_result_bytes`: the size limit for results, from 64 KiB (the default) up to the size limit
@@ -97,6 +98,7 @@ class App:
         strict_order: bool = False,
         include: Iterable[str] = (),
         unknown_wait: Duration = DEFAULT_UNKNOWN_WAIT,
+        lock_duration: Duration | None = None,
         schema: str = "public",
         max_result_bytes: int | None = None,
         properties: PropertiesFunction | None = None,
@@ -108,6 +110,7 @@ class App:
             raise InvalidArgument("properties must be a sync function that returns a dict")
         self._properties = properties
         self._connection = AppConnection(location, token, schema, max_result_bytes)
+        self._lock_duration_ms = checks.to_positive_ms(lock_duration, "lock_duration")
         self._defaults = defaults
         self._included_modules = checks.validate_collection(include, "include")
         self._registry = TaskRegistry(UnknownTasks(unknown_wait, "unknown_wait"))
@@ -331,30 +334,19 @@ class App:
         for module in self._included_modules:
             import_module(module)
 
-    def _warn_of_low_delivery_limits(self) -> RequestGenerator[None]:
-        """Warns if a task cannot use all its attempts. Each attempt is one delivery of the job's
-        message, and a queue that the app did not create may allow too few deliveries."""
-        try:
-            stored_queues = yield list_queues()
-        except PermissionDenied:
-            return
-        max_deliveries = {queue.name: queue.config.max_delivery_count for queue in stored_queues}
-        for task in self.tasks.values():
-            max_attempts = task._rules.retry_policy.max_attempts
-            if task.queue in max_deliveries and max_attempts > max_deliveries[task.queue]:
-                log.warning(
-                    "task %s has %d attempts, but queue %r allows only %d; raise its"
-                    " max_delivery_count",
-                    task.name,
-                    max_attempts,
-                    task.queue,
-                    max_deliveries[task.queue],
-                )
-
     def _create_queues_and_schedules(self) -> RequestGenerator[None]:
         """Yields the requests that create the app's queues and schedules."""
-        yield from create_missing_queues(self.queues)
-        yield from self._warn_of_low_delivery_limits()
+        yield from queue_setup.create_missing_queues(self.queues)
+        yield from queue_setup.set_lock_duration(self.queues, self._lock_duration_ms)
+        tasks = self.tasks.values()
+        # A queue that no task names gets its jobs from `using(queue=...)`, which any task may call.
+        yield from queue_setup.warn_of_cutoffs(
+            {
+                queue: [task._rules for task in tasks if task.queue == queue]
+                or [task._rules for task in tasks]
+                for queue in self.queues
+            }
+        )
         schedules = {
             (task.queue, task.name): task._rules.build_schedule(task.priority)
             for task in self.tasks.values()

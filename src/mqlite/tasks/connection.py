@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import threading
 from collections.abc import AsyncGenerator, Collection
-from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
 
 import mqlite
-from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
+from mqlite.errors import InvalidArgument, NotFound
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.body_limit import max_body_bytes
-from mqlite.requests import jobs, queues
+from mqlite.requests import jobs
 from mqlite.requests.base import (
     Request,
     RequestGenerator,
@@ -33,13 +32,13 @@ from mqlite.runtime.locks import new_lock
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_server_url
 from mqlite.tasks import unattended
-from mqlite.tasks.execution import QUEUE_SETTINGS
 from mqlite.tasks.location import (
     DEFAULT_SCHEMA,
     AppLocation,
     HandleFactory,
     max_message_bytes_from_env,
 )
+from mqlite.tasks.queue_setup import create_missing_queues
 from mqlite.tasks.transactions import is_async_connection, is_mqlite_handle
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
@@ -262,14 +261,6 @@ async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
 def refuse_async_connection(transaction: Any) -> None:
     if transaction is not None and is_async_connection(transaction):
         raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
-
-
-def create_missing_queues(names: Collection[str]) -> RequestGenerator[None]:
-    """Creates the named queues that do not exist yet. Ignores a lack of permission."""
-    with suppress(PermissionDenied):
-        existing_queues = yield queues.list_queues()
-        for name in sorted(set(names) - {queue.name for queue in existing_queues}):
-            yield queues.create_queue(name, **QUEUE_SETTINGS)
 
 
 def _create_queues_for_jobs(

@@ -55,6 +55,10 @@ class TaskKeys:
         self._check_unique_option(self._unique)
         self._check_limit_option(limit)
 
+    @property
+    def has_limit(self) -> bool:
+        return self._limit is not None
+
     def _check_unique_option(self, unique: object) -> None:
         if isinstance(unique, str):
             self._check_template(unique, "unique")

@@ -21,13 +21,13 @@ from mqlite.cron import Cron
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.signatures import effective_signature
-from mqlite.requests import checks, jobs
+from mqlite.requests import checks, jobs, schedules
 from mqlite.runtime.uuids import new_uuid
 from mqlite.tasks.keys import TaskKeys
 from mqlite.tasks.options import TaskBehavior, TaskDefaults
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.types.jobs import OutJob
-from mqlite.types.schedules import RunJob, ScheduleConfig
+from mqlite.types.schedules import ScheduleConfig
 
 _JSON_CONTENT_TYPE: Final = "application/json"
 _OPTIONS_STORED_IN_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")
@@ -136,15 +136,8 @@ class TaskRules:
         run that is late by more than the `ttl`."""
         template = self.build_job_template({"queue": "", "priority": priority, "debounce": None})
         job = template.build_job(body, args=(), kwargs={})
-        return ScheduleConfig(
-            name=self.name,
-            cron=self.cron,
-            timezone=self._timezone,
-            message=job.message,
-            misfire_policy="within" if job.ttl_ms else "fire_once",
-            misfire_grace_ms=job.ttl_ms,
-            clock_change="once",  # run once, even if daylight saving time skips or repeats the time
-            job=RunJob(**{field: getattr(job, field) for field in RunJob.__struct_fields__}),
+        return schedules.build_schedule_config(
+            self.name, self.cron, {"timezone": self._timezone}, job
         )
 
 

@@ -55,6 +55,8 @@ class TaskOwner(Protocol):
 class PreparedJob(OutJob, Generic[V_co]):
     """A call of a task that is not enqueued yet, for `App.enqueue_batch` and `mqlite.chain`."""
 
+    _is_task_call = True
+
 
 class TaskJob(Generic[V_co]):
     """An enqueued call of a task. If `duplicate` is true, this is an earlier job that had the same

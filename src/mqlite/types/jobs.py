@@ -7,7 +7,7 @@ concurrency or rate limit. Times and durations are in milliseconds.
 from __future__ import annotations
 
 import os
-from typing import Any, Final, Literal, get_args
+from typing import Any, ClassVar, Final, Literal, get_args
 
 import msgspec
 
@@ -95,6 +95,8 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     if_failed: bool = False
     expire_running: bool = True
     keep_arguments: bool = True
+    _is_task_call: ClassVar[bool] = False
+    """Whether an app's task made the job. Its queue is then created on first use."""
 
 
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):

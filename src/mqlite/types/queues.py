@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Annotated, Any, Final, Literal, TypedDict, get_type_hints
 
 import msgspec
@@ -90,6 +91,41 @@ class QueueSettings(TypedDict, total=False):
     retain_completed: Duration
     keep_leases: bool
     claim_order: ClaimOrder
+
+
+UNLIMITED_DELIVERIES: Final = 1_000_000
+"""A `max_delivery_count` so high that, in practice, no message reaches it."""
+TASK_QUEUE_SETTINGS: Final[QueueSettings] = {
+    "max_delivery_count": UNLIMITED_DELIVERIES,
+    "max_counts": "failures",
+    "claim_order": "due_time",
+}
+"""The settings of task queues. Each task enforces its own limit on attempts, so the queue's limit
+is set so high that the task's limit always applies first."""
+
+
+def describe_task_cutoffs(
+    name: str, config: QueueConfig, attempts: int, task: str = ""
+) -> str | None:
+    """Returns a warning if the queue can end a job before the job has used these attempts."""
+    effects, flags = [], []
+    limit = config.max_delivery_count
+    if config.max_counts == "deliveries" and limit < UNLIMITED_DELIVERIES:
+        effects.append(f"allows only {limit} attempts and snoozes together (max_delivery_count)")
+    elif limit < min(attempts, UNLIMITED_DELIVERIES):
+        effects.append(f"allows only {limit} attempts (max_delivery_count)")
+    if effects:
+        flags.append(f"--max-delivery {UNLIMITED_DELIVERIES} --max-counts failures")
+    if config.default_ttl_ms:
+        effects.append(f"ends a job after {config.default_ttl_ms / 1000:.15g} s (default_ttl)")
+        flags.append("--ttl 0")
+    if not effects:
+        return None
+    rule = f"task {task} has {attempts} attempts" if task else "tasks set their own retries"
+    return (
+        f"{rule}, but queue {name!r} {', and '.join(effects)}; to leave that to"
+        f" the tasks, run: mqlite create-queue {shlex.quote(name)} {' '.join(flags)}"
+    )
 
 
 class QueueInfo(msgspec.Struct, kw_only=True, frozen=True):

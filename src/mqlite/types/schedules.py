@@ -96,8 +96,9 @@ class Schedule(ScheduleConfig, kw_only=True, omit_defaults=True, forbid_unknown_
 
 
 class ScheduleRun(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """One run of a schedule. It is `completed` once its message is completed, canceled or
-    dead-lettered. `error` says why a run was skipped or failed."""
+    """One run of a schedule. A run of a job is `failed` if that job failed or was canceled. A run of
+    a plain message is `completed` once the message is completed, canceled or dead-lettered. `error`
+    says why a run was skipped or failed."""
 
     id: str
     schedule_id: str

@@ -181,7 +181,7 @@ RPCS: Final = (
     _queue_rpc(sending.Cancel, responses.Settled, UNSAFE, permission="send"),
     _queue_rpc(receiving.Peek, responses.Peeked, READ),
     _queue_rpc(receiving.Stats, QueueStats, READ),
-    _admin_rpc(queues.CreateQueue, responses.Done, REPEATABLE),
+    _admin_rpc(queues.CreateQueue, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.Subscribe, responses.Done, REPEATABLE),
     _admin_rpc(queues.ListQueues, responses.Queues, READ),
     _admin_rpc(
@@ -248,6 +248,7 @@ RPCS: Final = (
     _admin_rpc(topics.ResumeTopic, responses.Done, REPEATABLE),
     _admin_rpc(topics.ListTopics, single_field_response_type("topics", list[TopicInfo]), READ),
     _admin_rpc(schedules.CreateSchedule, Schedule, UNSAFE),
+    _admin_rpc(schedules.GetSchedule, Schedule, READ),
     _admin_rpc(schedules.UpdateSchedule, Schedule, UNSAFE),
     _admin_rpc(schedules.DeleteSchedule, responses.Done, UNSAFE),
     _admin_rpc(schedules.PauseSchedule, responses.Done, REPEATABLE),

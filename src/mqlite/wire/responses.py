@@ -59,7 +59,7 @@ def single_field_response_type(field: str, result_type: type) -> type[msgspec.St
 
 
 class Done(ResponseBody[None]):
-    """The empty response of a request without a result, such as creating or pausing a queue."""
+    """The empty response of a request without a result, such as pausing a queue."""
 
     @classmethod
     def from_result(cls, result: None) -> Self:
@@ -79,6 +79,12 @@ class ListedJobs(ResponseBody[JobList]):
 
     def to_result(self, timing: ResponseTiming) -> JobList:
         return JobList(self.jobs, self.warning)
+
+
+class QueueSaved(ResponseBody[str | None]):
+    """The response of CreateQueue, which is empty unless the new settings cut tasks short."""
+
+    warning: str | None = None
 
 
 class Deleted(Done, omit_defaults=False):

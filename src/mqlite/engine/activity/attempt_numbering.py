@@ -8,8 +8,8 @@ stays what it was for the previous attempt.
 from __future__ import annotations
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.messages.claiming.last_deliveries import UNLIMITED_DELIVERIES
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
+from mqlite.types.queues import UNLIMITED_DELIVERIES
 
 
 class AttemptTimeline:

@@ -40,7 +40,14 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, QueueChanged, QueueNotEmpty
-from mqlite.types.queues import PYTHON_ONLY_SETTINGS, SETTING_TYPES, QueueConfig, QueueInfo
+from mqlite.types.queues import (
+    PYTHON_ONLY_SETTINGS,
+    SETTING_TYPES,
+    UNLIMITED_DELIVERIES,
+    QueueConfig,
+    QueueInfo,
+    describe_task_cutoffs,
+)
 
 MAX_DURATION_MS: Final = 2**62
 """The longest duration that can be added to a time without overflowing 64 bits."""
@@ -137,10 +144,11 @@ def _check_config(config: QueueConfig) -> None:
 
 
 @operation()
-def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> OperationSteps[None]:
+def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> OperationSteps[str | None]:
     """Creates a queue, or updates the settings of an existing one of the same kind.
 
-    `settings` are fields of `QueueConfig`. Raises InvalidArgument, NameConflict.
+    `settings` are fields of `QueueConfig`. Returns a warning if an update cuts tasks short. Raises
+    InvalidArgument, NameConflict.
     """
     check_name(name)
     kind = kind or "queue"
@@ -158,7 +166,23 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Operation
             f"{queue.kind}"
         )
     else:
-        yield from update_settings(queue, merge_settings(settings, queue.config))
+        config = merge_settings(settings, queue.config)
+        yield from update_settings(queue, config)
+        return _describe_new_cutoffs(queue, config)
+    return None
+
+
+def _describe_new_cutoffs(queue: Queue, config: QueueConfig) -> str | None:
+    """Returns a warning if a task queue's new settings end jobs sooner than its current ones. Only
+    workers know the tasks, so such a queue is recognized by its settings."""
+    old = queue.config
+    is_for_tasks = old.max_counts == "failures" and (
+        old.claim_order == "due_time" or old.max_delivery_count == UNLIMITED_DELIVERIES
+    )
+    before, after = (
+        describe_task_cutoffs(queue.name, each, old.max_delivery_count) for each in (old, config)
+    )
+    return after if queue.kind == "queue" and is_for_tasks and after != before else None
 
 
 def insert_queue(name: str, kind: str, config: QueueConfig) -> OperationSteps[None]:

@@ -1,7 +1,8 @@
 """Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
 A dead letter is a message that has failed permanently. Messages are ordered by their sequence
-number, `seq`: an older message has a lower number.
+number, `seq`: an older message has a lower number. A message's age counts from its send, and a job's
+from its failure.
 
 For each queue, `find_excess` finds the newest dead letter that exceeds a limit. That dead letter
 and all older dead letters are the queue's *excess*. The excess is deleted in small chunks, with one
@@ -28,14 +29,16 @@ CHUNK_ROWS: Final = 1000
 MAX_DELETIONS_PER_QUEUE: Final = 100 * CHUNK_ROWS
 """After this many deletions, the rest of a queue's excess waits for the next maintenance run."""
 
+_IS_NO_RECENTLY_FAILED_JOB: Final = "(job_id = '' OR dead_lettered_at < ?)"
 SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
 """)
 """Selects the first dead letter that was enqueued at or after the cutoff time."""
-SELECT_LAST_TOO_OLD: Final = Sql.no_lock("""
+SELECT_LAST_TOO_OLD: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
+       AND {_IS_NO_RECENTLY_FAILED_JOB}
      ORDER BY seq DESC LIMIT 1
 """)
 """Selects the last dead letter that has a lower sequence number than the given one, and was
@@ -55,7 +58,8 @@ SELECT_NEWEST_OVER_BYTES: Final = Sql.no_lock("""
 exceeds the limit."""
 SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
     SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? ORDER BY seq LIMIT ?
+     WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? AND {_IS_NO_RECENTLY_FAILED_JOB}
+     ORDER BY seq LIMIT ?
 """)
 
 
@@ -86,15 +90,17 @@ def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[No
             max_count=effective_limit(config.dlq_max_count, defaults.max_count),
             max_bytes=effective_limit(config.dlq_max_bytes, defaults.max_bytes),
         )
-        if any(limits):
-            yield from _delete_excess_of_queue(queue, limits)
+        # The limit on age spares recently failed jobs, which the other limits do not.
+        for part in limits._replace(max_age_ms=0), DeadLetterLimits(max_age_ms=limits.max_age_ms):
+            if any(part):
+                yield from _delete_excess_of_queue(queue, part)
 
 
 def _delete_excess_of_queue(queue: Queue, limits: DeadLetterLimits) -> TransactionPlan[None]:
     last_excess_seq: int = yield find_excess(queue, limits)
     if not last_excess_seq:
         return
-    delete_chunk = partial(delete_up_to, queue.id, last_excess_seq)
+    delete_chunk = partial(delete_up_to, queue.id, last_excess_seq, max_age_ms=limits.max_age_ms)
     chunk_rows = CHUNK_ROWS
     total_deleted = 0
     while total_deleted < MAX_DELETIONS_PER_QUEUE:
@@ -122,7 +128,7 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
         # Then find the dead letter before it. Simply using `first_young_seq - 1` would be unsafe.
         # Suppose that 10 is an old dead letter, 11 is a young live message, and 12 is a young dead
         # letter. If 11 fails just before the deletion runs, deleting up to 11 would remove it too.
-        rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff))
+        rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff, cutoff))
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_count:
         rows = yield Statement(SELECT_NEWEST_OVER_COUNT, (queue.id, limits.max_count))
@@ -135,11 +141,12 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
 
 @operation()
 def delete_up_to(
-    queue_id: int, last_seq: int, limit: int = CHUNK_ROWS
+    queue_id: int, last_seq: int, limit: int = CHUNK_ROWS, max_age_ms: int = 0
 ) -> OperationSteps[tuple[int, bool]]:
     """Deletes a chunk of the oldest dead letters, up to and including `last_seq`. Returns how many
-    it deleted, and whether more may be left."""
-    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, limit))
+    it deleted, and whether more may be left. It spares jobs that failed within `max_age_ms`."""
+    failed_before = (yield GET_TIME) - max_age_ms if max_age_ms else MAX_INT64
+    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, failed_before, limit))
     dead_letters = [MessageRef(*row) for row in rows]
     # Large messages can make the chunk too big for one transaction.
     count = yield from chunks.count_fitting_in_chunk([letter.seq for letter in dead_letters])

@@ -20,7 +20,6 @@ from mqlite.engine.messages.claim_sql import ANY_READY
 from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages
 from mqlite.engine.messages.claiming.claim_obstacles import remove_obstacles
 from mqlite.engine.messages.claiming.last_deliveries import (
-    UNLIMITED_DELIVERIES,
     release_excess_last_deliveries,
 )
 from mqlite.engine.messages.claiming.leasing import lease_batch, lease_one
@@ -43,6 +42,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import ReceiveMode
+from mqlite.types.queues import UNLIMITED_DELIVERIES
 
 _MAX_TRIES: Final = 100
 """The most times that one claim tries to take messages, so that it cannot hold its transaction open

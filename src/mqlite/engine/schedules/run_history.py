@@ -2,7 +2,8 @@
 
 A run is one firing of a schedule, identified by the schedule and the time that it was scheduled
 for. Finishing a run's message does not update the run. The run keeps the status "running" until a
-listing or maintenance notices that the message has finished or become a dead letter.
+listing or maintenance notices that the message has finished or become a dead letter. A run that
+enqueued a job has the outcome of that job.
 
 The generators here yield SQL to the store, which runs it and sends back the rows; see
 `engine/steps.py`.
@@ -14,12 +15,16 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from mqlite.durations import MAX_MS
 from mqlite.engine import catalog
 from mqlite.engine.ids import encode_row_uuid
+from mqlite.engine.jobs import job_tracking
 from mqlite.engine.schedules import schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.state import text_truncation
+from mqlite.engine.state.jobs import job_retention
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -30,6 +35,7 @@ from mqlite.engine.steps import (
     TransactionPlan,
     operation,
 )
+from mqlite.types.jobs import Job
 from mqlite.types.schedules import RunStatus, Schedule, ScheduleRun
 
 RUNS_PER_TRANSACTION: Final = 1000
@@ -84,7 +90,8 @@ SELECT_RUNNING: Final = Sql.no_lock("""
 COMPLETE_ENDED_RUNS: Final = Sql.write(f"""
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif({_MESSAGE_FINISHED_AT}, 0), ?)
-     WHERE id IN (SELECT value FROM json_each(?)) AND NOT {_MESSAGE_IS_UNFINISHED}
+     WHERE id IN (SELECT value FROM json_each(?)) AND status || '' = 'running' AND NOT {_MESSAGE_IS_UNFINISHED}
+    RETURNING message_id
 """)
 """Marks each given run as completed if its message has finished. Parameters: the time to record if
 the message's finish time is unknown, and the ids of the runs."""
@@ -156,12 +163,30 @@ def list_runs(ref: ScheduleRef, before_ms: int, limit: int) -> OperationSteps[li
     if running_ids := [run_id for run_id, _, status, *_ in rows if status == "running"]:
         yield from _complete_finished_runs(running_ids)
         rows = yield select_page
-    return [_run_from_row(schedule, row) for row in rows]
+    runs = [_run_from_row(schedule, row) for row in rows]
+    job_by_id = yield from job_tracking.find_jobs([run.message_id for run in runs])
+    return [_with_job_outcome(run, job_by_id.get(run.message_id)) for run in runs]
+
+
+def _with_job_outcome(run: ScheduleRun, job: Job | None) -> ScheduleRun:
+    """Applies the current state of a run's job, which may have been retried since the run ended."""
+    if job is None:
+        return run
+    status: RunStatus = "completed" if job.finished else "running"
+    error = ""
+    if job.state == "failed":
+        status, error = "failed", job.error
+    elif job.state == "canceled":
+        status, error = "failed", ": ".join(filter(None, ("its job was canceled", job.error)))
+    return replace(run, status=status, error=error, finished_at_ms=job.finished_at_ms)
 
 
 def _complete_finished_runs(run_ids: Sequence[int]) -> OperationSteps[None]:
     now: int = yield GET_TIME
-    yield Statement(COMPLETE_ENDED_RUNS, (now, json.dumps(run_ids)))
+    if rows := (yield Statement(COMPLETE_ENDED_RUNS, (now, json.dumps(run_ids)))):
+        yield Statement(
+            job_retention.COPY_OUTCOMES_TO_RUNS, (json.dumps([id_ for (id_,) in rows]),)
+        )
 
 
 def clean_up_history(retention_ms: int) -> TransactionPlan[None]:

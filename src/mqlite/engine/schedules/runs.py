@@ -96,11 +96,11 @@ SELECT_FIRST_QUEUED_PER_SCHEDULE: Final = Sql.no_lock("""
      GROUP BY schedule_id
 """)
 SELECT_AHEAD_OF_CLOCK: Final = Sql.no_lock("""
-    SELECT id FROM mqlite_schedules AS s WHERE next_run_at > 0 AND (?1 < updated_at OR ?1 < (
-        SELECT started_at FROM mqlite_runs AS r
-         WHERE r.schedule_id = s.id ORDER BY scheduled_for DESC LIMIT 1))
+    SELECT id FROM mqlite_schedules WHERE updated_at > ?1
+    UNION ALL SELECT s.id FROM mqlite_runs AS r CROSS JOIN mqlite_schedules AS s ON s.id = r.schedule_id
+     WHERE r.started_at > ?1
 """)
-"""Finds the schedules whose last change or last run is in the future, which means that the clock
+"""Finds the schedules with a change or a run in the future, which means that the clock
 was set back."""
 
 
@@ -377,9 +377,6 @@ def _record_and_send(
     # The id is random. A producer that could predict it could send a message with that id first,
     # and the run's message would then be dropped as a duplicate.
     message_id = str(uuid4())
-    started_run = yield from run_history.record_run(
-        schedule, scheduled_for, now, "running", message_id=message_id
-    )
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
     # The message was checked when the schedule was stored, so no size limit applies here.
     if isinstance(target, Topic):
@@ -390,10 +387,21 @@ def _record_and_send(
         ).create_steps()
     elif schedule.job is not None:
         job = schedules.build_job_for_run(schedule.job, schedule.queue, OutMessage(**fields))
-        yield from job_enqueueing.enqueue([job], max_bytes=MAX_INT64).create_steps()
+        [enqueued] = yield from job_enqueueing.enqueue([job], max_bytes=MAX_INT64).create_steps()
+        if enqueued.duplicate:
+            reason = f"job {enqueued.id} has its unique key, and is not finished"
+            return (
+                yield from run_history.record_run(
+                    schedule, scheduled_for, now, "skipped", error=reason
+                )
+            )
     else:
         yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).create_steps()
-    return started_run
+    return (
+        yield from run_history.record_run(
+            schedule, scheduled_for, now, "running", message_id=message_id
+        )
+    )
 
 
 def maintain_runs(retention_ms: int) -> TransactionPlan[None]:
@@ -412,7 +420,7 @@ def reschedule_if_clock_went_back() -> OperationSteps[None]:
     recomputed time already has a run, `_start_run` does not repeat that run.
     """
     now: int = yield GET_TIME
-    for (row_id,) in (yield Statement(SELECT_AHEAD_OF_CLOCK, (now + MINUTE_MS,))):
+    for (row_id,) in sorted({*(yield Statement(SELECT_AHEAD_OF_CLOCK, (now + MINUTE_MS,)))}):
         schedule = yield from _require_schedule_by_row_id(row_id)
         try:
             next_run_at = schedules.next_run_after(schedule, now)

@@ -65,6 +65,12 @@ SELECT_SIZES: Final = Sql.no_lock("""
      WHERE (target, name) > (?, ?) ORDER BY target, name LIMIT ?
 """)
 """Selects the ids and message sizes of the schedules that sort after the given target and name."""
+SELECT_SIZES_OF_DECLARED: Final = Sql.no_lock("""
+    SELECT id, length(message) FROM mqlite_schedules
+     WHERE (instr(message, X'6d716c6974652e706572696f646963') > 0 OR substr(target, 1, 5) = 'cron.')
+       AND (target, name) > (?, ?) ORDER BY target, name LIMIT ?
+""")
+"""Like `SELECT_SIZES`, with the condition of the index `mqlite_schedules_declared`."""
 SELECT_SIZES_OF_TARGET: Final = Sql.no_lock("""
     SELECT id, length(message) FROM mqlite_schedules
      WHERE target = ? AND name > ? ORDER BY name LIMIT ?
@@ -186,10 +192,13 @@ def list_all() -> OperationSteps[list[Schedule]]:
 
 
 @operation(read_only=True)
-def list_after(after_target: str, after_name: str, limit: int) -> OperationSteps[list[Schedule]]:
+def list_after(
+    after_target: str, after_name: str, limit: int, *, declared_only: bool = False
+) -> OperationSteps[list[Schedule]]:
     """Returns up to `limit` schedules that sort after the given target and name. The page ends
     early once the schedules' messages total 32 MiB."""
-    schedules, _ = yield from _read_page(SELECT_SIZES, after_target, after_name, limit)
+    select_sizes = SELECT_SIZES_OF_DECLARED if declared_only else SELECT_SIZES
+    schedules, _ = yield from _read_page(select_sizes, after_target, after_name, limit)
     return schedules
 
 

@@ -118,6 +118,11 @@ def retry_or_dead_letter(
     # Dead-letter only after requeuing. Dead-lettering a message unblocks the next message of its
     # FIFO group. If that next message has failed too, it must already be back in the queue.
     if to_dead_letter:
+        if snooze and not error and all(ref.job_id for ref in to_dead_letter):
+            error = (
+                f"{removal.REASON_MAX_DELIVERIES}: queue {queue.name!r} counts snoozes toward its"
+                " max_delivery_count; set its max_counts to 'failures'"
+            )
         yield from removal.dead_letter(
             queue.id,
             to_dead_letter,

@@ -21,7 +21,7 @@ from mqlite.integrations.celery.heartbeats import (
 )
 from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.requests.base import run_requests
-from mqlite.requests.queues import CreateQueue, create_queue
+from mqlite.requests.queues import CreateQueue, build_create_request
 from mqlite.requests.settings import ConfigFields
 from mqlite.types.limits import MAX_PEEK_MESSAGES, MAX_RECEIVE_BATCH
 from mqlite.types.messages import MessageData
@@ -43,7 +43,7 @@ class QueueAdmin:
         if queue.ttl_ms:
             settings["default_ttl"] = f"{queue.ttl_ms}ms"
         settings["dead_letter_on_expire"] = not queue.is_temporary
-        request = create_queue(queue.name, **settings)
+        request = build_create_request(queue.name, **settings)
         # The request joins the application's transaction, if there is one.
         run_requests(self._database.outbox_or_handle(), request)
 

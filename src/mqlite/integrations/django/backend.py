@@ -40,12 +40,13 @@ from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settings import to_stored_settings
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks import periodic
-from mqlite.tasks.execution import QUEUE_SETTINGS, build_task_route
+from mqlite.tasks.execution import build_task_route
 from mqlite.tasks.location import size_limits
+from mqlite.tasks.queue_setup import warn_of_cutoffs
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.unknown_tasks import UnknownTasks
-from mqlite.types.queues import QueueInfo
+from mqlite.types.queues import TASK_QUEUE_SETTINGS, QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
 _log: Final = get_logger("mqlite.receiver")
@@ -65,7 +66,7 @@ class MqliteBackend(BaseTaskBackend):
         self.config = parse_backend_options(alias, self.options)
         """The validated OPTIONS of this backend."""
         self._validate_queues(params)
-        self._queue_settings: Any = QUEUE_SETTINGS | self.config.queue
+        self._queue_settings: Any = TASK_QUEUE_SETTINGS | self.config.queue
         self._unknown_tasks = UnknownTasks(self.config.unknown_wait, "UNKNOWN_WAIT")
         self._rules_by_function: dict[Any, TaskRules] = {}
         self._routes_by_path: dict[str, Route] = {}
@@ -230,7 +231,7 @@ class MqliteBackend(BaseTaskBackend):
 
     def _sync_periodic_schedules(self, _: object) -> RequestGenerator[None]:
         """Yields the requests that make the stored schedules match this backend's periodic
-        tasks."""
+        tasks, and that check the settings of its queues."""
         _import_task_modules()
         tasks = [results.import_task(path) for path in [*options.periodic_task_paths]]
         schedules = {
@@ -240,6 +241,7 @@ class MqliteBackend(BaseTaskBackend):
             for task in tasks
             if task.backend == self.alias
         }
+        yield from warn_of_cutoffs(dict.fromkeys(self.queues, ()))
         yield from periodic.sync_schedules(schedules, self.queues, self._has_imported_task)
 
     def _has_imported_task(self, path: str) -> bool:

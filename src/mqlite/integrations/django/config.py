@@ -17,7 +17,7 @@ from mqlite.integrations.django.compat import (
 from mqlite.integrations.django.options import options_of, without_context_parameter
 from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
 from mqlite.requests.checks import to_positive_ms
-from mqlite.requests.queues import create_queue
+from mqlite.requests.queues import build_create_request
 from mqlite.stores.sqlite.transactions.django_write_lock import AtomicLock
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
@@ -62,7 +62,7 @@ def parse_backend_options(alias: str, raw_options: dict[str, Any]) -> BackendOpt
         # These calls only validate. For example, `create_queue` builds a request that is not sent.
         to_positive_ms(config.retain, "RETAIN")
         UnknownTasks(config.unknown_wait, "UNKNOWN_WAIT")
-        create_queue(alias, **config.queue)
+        build_create_request(alias, **config.queue)
         validate_receiver_options(alias, cast(ReceiverOptions, config.worker))
     except mqlite.InvalidArgument as error:
         raise ImproperlyConfigured(f"OPTIONS of {setting_name}: {error}") from None

@@ -26,6 +26,8 @@ def _apply_rules(rules: Sequence[RewriteRule], text: str) -> str:
     return text
 
 
+_BYTES_SEARCH_RULE: Final = (r"\binstr\((\w+), X'(\w+)'\)", r"position(decode('\2', 'hex') IN \1)")
+
 # Migration scripts.
 
 _TYPE_RULES: Final = (
@@ -53,6 +55,7 @@ SCHEMA_RULES: Final[Sequence[RewriteRule]] = (
     (r"--.*", ""),  # removes comments
     *_TYPE_RULES,
     *_INDEX_RULES,
+    _BYTES_SEARCH_RULE,
     (_NEW_UUID, "gen_random_uuid()::text"),
 )
 
@@ -180,6 +183,7 @@ _INDEXED_COMPARISON_RULES: Final = (
 STATEMENT_RULES: Final[Sequence[RewriteRule]] = (
     _STATE_CONDITION_RULE,
     _SUBSTR_RULE,
+    _BYTES_SEARCH_RULE,
     *_JSON_OBJECT_RULES,
     _JOB_MESSAGE_JOIN_RULE,
     *_JSON_LIST_RULES,

@@ -9,15 +9,10 @@ The generators here yield SQL for the store to run; see `engine/steps.py`.
 
 from __future__ import annotations
 
-from typing import Final
-
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.state import lease_release, retries
 from mqlite.engine.steps import OperationSteps
-
-UNLIMITED_DELIVERIES: Final = 1_000_000
-"""A `max_delivery_count` so high that, in practice, no message reaches it."""
 
 
 def release_excess_last_deliveries(

@@ -57,6 +57,17 @@ ended. Until then, its worker may still read the job's row to learn of the cance
 keeps the query planner from using the index on `forget_at`, which would be slower.
 """
 DELETE_CHECKPOINTS: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}")
+_JOB_OF_RUN: Final = "FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id"
+COPY_OUTCOMES_TO_RUNS: Final = Sql.write(f"""
+    UPDATE mqlite_runs
+       SET status = (SELECT CASE j.phase WHEN 'completed' THEN 'completed' ELSE 'failed' END {_JOB_OF_RUN}),
+           error = (SELECT CASE j.phase WHEN 'completed' THEN '' WHEN 'failed' THEN 'its job failed'
+                                        ELSE 'its job was canceled' END {_JOB_OF_RUN}),
+           finished_at = (SELECT j.finished_at {_JOB_OF_RUN})
+     WHERE message_id IN (SELECT value FROM json_each(?)) AND 0 < (SELECT j.forget_at {_JOB_OF_RUN})
+""")
+"""Stores the outcomes of finished jobs in the schedule runs that enqueued them, which last longer.
+A job's error is not copied, because deleting the job must erase it."""
 DELETE_JOB_ROWS: Final = (
     Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step + awaited"),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
@@ -157,6 +168,7 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
     if not job_ids:
         return []
     ids_json = json.dumps([*job_ids])
+    yield ExecuteMany(COPY_OUTCOMES_TO_RUNS, [(ids_json,)])
     # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
     linked_seqs = [seq for seq, is_linked in deleted_jobs if is_linked]

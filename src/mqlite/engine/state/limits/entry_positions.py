@@ -52,6 +52,11 @@ the job's limit, if the job has a limit.
 `head = 1` excludes messages that must wait for an earlier message of their FIFO group.
 `sort_at > 0` excludes messages that are ordered by `seq` alone, whose `sort_at` is always 0.
 """
+SELECT_AT_POSITION: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_messages
+     WHERE queue_id = ? AND state = 'active' AND head = 1 AND priority = ? AND sort_at = ?
+     ORDER BY seq LIMIT 10000
+""")
 MOVE_AHEAD: Final = Sql.write(
     "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
 )
@@ -78,7 +83,9 @@ def choose_entry_positions(
     seqs_by_min_sort_at: defaultdict[int, list[int]] = defaultdict(list)
     seqs_to_move_ahead: list[int] = []
     queue_fronts = yield from select_each(SELECT_QUEUE_FRONT, [*entering_jobs])
-    for sort_at_by_seq, front in zip(entering_jobs.values(), queue_fronts, strict=True):
+    for (queue_and_priority, sort_at_by_seq), front in zip(
+        entering_jobs.items(), queue_fronts, strict=True
+    ):
         unlimited_indexes = [
             index for index, (_, _, limit_key) in enumerate(front) if not limit_key
         ]
@@ -96,6 +103,15 @@ def choose_entry_positions(
                 seqs_to_move_ahead += [
                     seq for seq, sort_at, _ in front[:entry_index] if sort_at == entry_sort_at
                 ]
+        elif (
+            front
+            and front[0][1] == now
+            and (front[-1][0] > min(sort_at_by_seq) or len(front) == _SEARCH_DEPTH)
+        ):
+            # No time has passed since the whole queue entered, as under a test's clock. An older
+            # job would win every tie, so its key would keep the other keys from their turns.
+            rows = yield Statement(SELECT_AT_POSITION, (*queue_and_priority, now))
+            seqs_to_move_ahead += [seq for (seq,) in rows]
         seqs_by_min_sort_at[entry_sort_at] += sort_at_by_seq.keys()
     if seqs_to_move_ahead:
         # Lock the messages before moving them. The statement skips any message that another

@@ -96,14 +96,14 @@ const drawn = ({ job, workflow }) =>
     h("div.actions", h("a.button", { href: href("jobs", { workflow: job.id }) }, "List its jobs")),
   );
 
-/** Whether the job can be retried. That includes a step that another job's failure has canceled, once that
- * job was retried. */
+/** Whether the job can be retried. That includes a canceled child, a job that a wait keeps failing, and a step
+ * that another job's failure has canceled, once that job was retried. */
 function canRetry({ job, workflow, message, saved }) {
   const failedInWait = saved.steps?.some(({ fatal }) => fatal) || (saved.next_after && /^(JobFailed|TimeoutError)/.test(job.error));
   if (["scheduled", "queued", "limited"].includes(job.state)) return Boolean(failedInWait) && !saved.waiting;
   if (job.state === "failed") return Boolean(message);
   const before = workflow.filter(({ id }) => job.after?.includes(id));
-  return job.state === "canceled" && isCanceledStep(job) && before.every(({ state }) => state !== "failed" && state !== "canceled");
+  return job.state === "canceled" && (isCanceledStep(job) || Boolean(job.parent_id)) && before.every(({ state }) => state !== "failed" && state !== "canceled");
 }
 
 const isCanceledStep = ({ state, error = "" }) => state === "canceled" && error.startsWith("it comes after job ");

@@ -74,16 +74,9 @@ function lastRun(page, schedule) {
   return [time(scheduled_for_ms), " ", h("span", { title: error }, badge(OUTCOMES[status], status))];
 }
 
-/** Loads a schedule's last run. A run counts as completed even if its job failed or was canceled, so in that
- * case the job's state is shown. */
-async function loadLastRun(page, { queue, name, job }) {
+async function loadLastRun(page, { queue, name }) {
   const { runs: [run = null] } = await page.call("AdminService/ScheduleRuns", { queue, name, limit: 1 });
-  if (!job || run?.status !== "completed") return run;
-  const { state, error } = await page.call("QueueService/GetJob", { id: run.message_id }).catch((problem) => {
-    if (problem.status !== 404) throw problem;
-    return {};
-  });
-  return state === "failed" || state === "canceled" ? { ...run, status: state, error } : run;
+  return run;
 }
 
 export const schedule = {
