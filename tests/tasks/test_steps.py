@@ -134,7 +134,7 @@ def test_a_parking_signal_in_an_exception_group_does_not_reach_the_worker(app):
         except BaseException as parked:
             raise BaseExceptionGroup("both", [parked, KeyError()]) from None
 
-    assert "ExceptionGroup: both (1 sub-exception)" in failure(flow.enqueue())
+    assert failure(flow.enqueue()) == "KeyError"
 
 
 def test_a_step_is_not_repeated_because_the_database_was_busy(app, monkeypatch):

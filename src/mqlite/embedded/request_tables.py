@@ -116,9 +116,14 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
     resumable.SignalJob: lambda r: job_signals.signal(
-        r.id, r.name, settlements.encode_result_or_empty(r.value) or None, r.call_id
+        r.id,
+        r.name,
+        settlements.encode_result_or_empty(r.value, field="the signal's value") or None,
+        r.call_id,
     ),
-    resumable.ListSteps: lambda r: checkpoint_listing.list_steps(r.id, r.name, r.after, r.limit),
+    resumable.ListSteps: lambda r: checkpoint_listing.list_steps(
+        r.id, r.name, max(r.after, 0), r.limit
+    ),
     resumable.ListChildren: lambda r: checkpoint_listing.list_children(
         r.id, r.name, r.offset, r.limit
     ),
@@ -165,7 +170,7 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
 def operation_builders(merges_operations: bool, max_result_bytes: int) -> _OperationBuilders:
     """Returns the table of the requests that become a single operation.
 
-    This adds the two requests that complete messages to `_OPERATION_BUILDERS`. They depend on the
+    This adds the requests that store results to `_OPERATION_BUILDERS`. They depend on the
     database: `max_result_bytes` limits the size of a job's result, and `merges_operations` says
     whether the store can run concurrent completions as one batch.
     """
@@ -179,6 +184,7 @@ def operation_builders(merges_operations: bool, max_result_bytes: int) -> _Opera
 
     return _OPERATION_BUILDERS | {
         settling.Complete: complete,
+        resumable.SaveCheckpoint: lambda r: settlements.save_checkpoint(r, max_result_bytes),
         settling.CompleteBatch: lambda r: settlements.complete_batch(r, max_result_bytes),
     }
 

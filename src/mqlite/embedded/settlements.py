@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from mqlite.engine.activity import uncounted_runs
-from mqlite.engine.jobs import checkpoints, parking
+from mqlite.engine.jobs import checkpoints, job_history, parking
 from mqlite.engine.messages import (
     renew,
     settle,
@@ -46,9 +46,11 @@ def leases_of(
     return [(item.seq_number, item.lock_token) for item in request.messages]
 
 
-def encode_result_or_empty(result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTES) -> bytes:
+def encode_result_or_empty(
+    result: Any, max_bytes: int = DEFAULT_MAX_RESULT_BYTES, field: str = "result"
+) -> bytes:
     """Validates the result of a job or of one of its steps, and returns the bytes to store."""
-    return bytes(checks.encode_result(result, max_bytes=max_bytes) or b"")
+    return bytes(checks.encode_result(result, field, max_bytes) or b"")
 
 
 def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
@@ -188,8 +190,17 @@ def gather(request: resumable.Gather, max_bytes: int) -> Operation[None]:
     return _with_uncounted_run(operation, request, outcome="released")
 
 
-def _save_checkpoint(request: resumable.SaveCheckpoint) -> Operation[bool]:
-    value = encode_result_or_empty(request.value) or None
+def _save_step_errors(request: resumable.SaveStepErrors) -> Operation[None]:
+    errors = {
+        index: encode_result_or_empty(error, field="the error of a step") or None
+        for index, error in request.errors.items()
+    }
+    return job_history.save_errors(request.queue, request.seq_number, request.lock_token, errors)
+
+
+def save_checkpoint(request: resumable.SaveCheckpoint, max_bytes: int) -> Operation[bool]:
+    field = resumable.describe_value(request.kind, request.name)
+    value = encode_result_or_empty(request.value, max_bytes, field) or None
     return checkpoints.save(
         request.queue,
         request.seq_number,
@@ -210,7 +221,10 @@ OPERATION_BUILDERS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any
     settling.Renew: _renew,
     settling.RenewBatch: _renew_batch,
     resumable.Park: _park,
-    resumable.SaveCheckpoint: _save_checkpoint,
+    resumable.SaveStepErrors: _save_step_errors,
+    resumable.ReadHistory: lambda r: job_history.read(
+        r.seq_number, r.lock_token, r.after, r.from_gather
+    ),
 }
-"""For each type of request, the function that builds its operation. `complete`, `complete_batch`
-and `gather` also need the database's size limits, so `request_tables.py` calls them directly."""
+"""For each type of request, the function that builds its operation. The public builders above
+also need the database's size limits, so `request_tables.py` calls them directly."""

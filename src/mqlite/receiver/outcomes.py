@@ -158,9 +158,6 @@ class ParkOutcome(Release):
         self.request = request
         """The database request that suspends the job."""
         self.reason = reason
-        self.rollbacks: list[Callable[[], Any]] = []
-        """Functions that end any transactions that the job's code has left open. The process that
-        ran the job calls them, and then sends `request`."""
 
 
 class Parked(BaseException):

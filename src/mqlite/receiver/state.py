@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -117,6 +117,10 @@ class Claim:
     attempt_report: AttemptReport | None = None
     """The timings and error of the handler call, for the message's history."""
 
+    after_hooks: Callable[[], Any] | None = None
+    """What a task with steps must do after its `around_job` hooks, which may hold a transaction,
+    and before its job is settled. The result is awaited for an async handler."""
+
     # The progress of the settlement.
     is_dead_lettered = False
     """Whether the handler settled the message itself, and the message became a dead letter."""
@@ -158,7 +162,7 @@ class Claim:
         until the garbage collector runs.
         """
         self.message = _NO_MESSAGE
-        self.on_lost = self.blocked_settlement = self.batch = None
+        self.on_lost = self.after_hooks = self.blocked_settlement = self.batch = None
 
     def _transition(self, event: str) -> bool:
         """Applies an event of `TRANSITIONS`, and returns whether the state changed."""

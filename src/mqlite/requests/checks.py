@@ -298,7 +298,8 @@ def _check_nesting_depth(decoded_json: Any, field: str) -> None:
 def check_result_size(size: int, max_bytes: int, field: str = "result") -> None:
     """Raises MessageTooLarge if `size` is over `max_bytes`."""
     if size > max_bytes:
-        can_raise_limit = field == "result" and size <= MAX_CONFIGURABLE_RESULT_BYTES
+        is_configurable = field.startswith(("result", "the result of step", "checkpoint"))
+        can_raise_limit = is_configurable and size <= MAX_CONFIGURABLE_RESULT_BYTES
         raise MessageTooLarge(
             f"{field} is {size} bytes of JSON, the limit is {max_bytes} bytes; store it elsewhere"
             f" and return its location{', or raise max_result_bytes' if can_raise_limit else ''}"

@@ -11,7 +11,7 @@ pauses, the worker gives up the lease and is free for other jobs. When the wait 
 code runs again from the start. So that no work is repeated, mqlite stores the job's intermediate
 results and its waits as named *records*.
 
-Workers send the requests `SaveCheckpoint`, `Park` and `Gather`. Applications call the functions at
+Workers send the requests that contain a lock token. Applications call the functions at
 the end of this module, as methods of the clients `MQ` and `AsyncMQ`.
 """
 
@@ -24,7 +24,7 @@ from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import JobRef, resolve_job_id
 from mqlite.requests.settling import Release
 from mqlite.types.integers import Int64
-from mqlite.types.job_steps import ChildPage, JobStep, StepPage
+from mqlite.types.job_steps import ChildPage, HistoryPage, JobStep, StepPage
 from mqlite.types.jobs import Job, OutJob, new_call_id
 
 
@@ -56,6 +56,28 @@ class SaveCheckpoint(Request[bool]):
     - When the application retries the job, a fatal "wait" or "gather" starts again.
     - When the application sends a signal again, the new signal replaces a fatal "signal".
     """
+
+
+class SaveStepErrors(Request[None]):
+    """Stores errors of a running job's steps, by their index. A value of None deletes an error."""
+
+    queue: str = ""
+    seq_number: Int64 = 0
+    lock_token: str = ""
+    errors: dict[int, Any] = {}
+
+
+class ReadHistory(Request[HistoryPage]):
+    """Reads a page of a running job's records, with those that `ListSteps` omits.
+
+    With `from_gather`, the page instead has the children of the gather with that number and of the
+    following ones, as far as whole gathers fit.
+    """
+
+    seq_number: Int64 = 0
+    lock_token: str = ""
+    after: Int64 = 0
+    from_gather: Int64 = 0
 
 
 class Park(Release):
@@ -112,6 +134,11 @@ class ListChildren(Request[ChildPage]):
     name: str = ""
     offset: Int64 = 0
     limit: Int64 = 0
+
+
+def describe_value(kind: str, name: str) -> str:
+    """Returns what an error calls a record's value."""
+    return f"the result of step {name!r}" if kind == "step" else f"{kind} {name!r}"
 
 
 def signal_job(job: JobRef, name: str, value: Any = None) -> Request[Job]:

@@ -13,16 +13,18 @@ The sync and async methods share their logic as generators that yield database r
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from copy import copy
+from datetime import datetime
+from functools import partial
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, overload
+from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
-from mqlite.api.messages import AsyncMessage
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
-from mqlite.receiver.outcomes import ParkOutcome, Reject
+from mqlite.receiver.outcomes import Parked, ParkOutcome
 from mqlite.requests import jobs
 from mqlite.requests.base import (
     RequestGenerator,
@@ -31,14 +33,16 @@ from mqlite.requests.base import (
     run_requests_async,
 )
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks import step_calls, transactions, waits
-from mqlite.tasks.resumable import JobRun, save_with_retries
+from mqlite.tasks import step_calls, waits
+from mqlite.tasks.exception_groups import deciding_exception
+from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
+from mqlite.tasks.resumable import JobRun
 from mqlite.tasks.retries import attempt_number_of
+from mqlite.tasks.run_failures import prepare_retry, stop_run
+from mqlite.tasks.step_runner import StepCall
+from mqlite.tasks.step_warnings import warn_once
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob
 from mqlite.types.times import Duration
-
-if TYPE_CHECKING:
-    from mqlite.requests.resumable import SaveCheckpoint
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -115,23 +119,18 @@ class TaskContext:
         """Call `fn` and store its result. Later runs of the job get the stored result without
         calling `fn` again.
 
-        The result can be up to 64 KiB of JSON, and is decoded to the return annotation of `fn`.
+        The result is JSON of up to `max_result_bytes`, and is decoded to the return annotation of
+        `fn`. If `fn` raises and the task goes on, later runs get that error too.
 
         Raises the exceptions of `fn`, and LockLost. Raises InvalidArgument if the step is nested in
-        another step, or if this run has already used the name.
+        another step, or if the name already has a result in this run.
         """
         step_calls.check_function(name, fn)
         if self.message is None:
+            self._warn_if_context_is_missing("step", name)
             return step_calls.require_sync_result(name, fn(*args, **kwargs))
-        job_run = self._job_run
-        if stored := self._execute(job_run.begin_step(name)):
-            return step_calls.decode_step_result(name, fn, stored.value)
-        transactions.check_transaction(self.message.mq, self._transaction, allow_async=False)
-        with job_run.executing_step(name):
-            result = step_calls.require_sync_result(name, fn(*args, **kwargs))
-            request = job_run.build_result_request(name, result)
-            self._save(request, self._transaction)
-        return step_calls.decode_step_result(name, fn, request.value)
+        call = partial(fn, *args, **kwargs)
+        return cast(T, StepCall(self._job_run, name, call, fn, self._transaction).run())
 
     @overload
     async def astep(
@@ -145,21 +144,12 @@ class TaskContext:
         """`step` for async tasks. It awaits what `fn` returns, if that is awaitable."""
         step_calls.check_function(name, fn)
         if self.message is None:
+            self._warn_if_context_is_missing("step", name)
             result = fn(*args, **kwargs)
             return await result if isawaitable(result) else result
-        job_run = self._job_run
-        async with job_run.finish_steps_before_parking():
-            with job_run.async_step_in_progress():
-                if stored := await self._execute_async(job_run.begin_step(name)):
-                    return step_calls.decode_step_result(name, fn, stored.value)
-                transactions.check_transaction(self.message.mq, self._transaction, allow_async=True)
-                with job_run.executing_step(name):
-                    result = fn(*args, **kwargs)
-                    if isawaitable(result):
-                        result = await result
-                    request = job_run.build_result_request(name, result)
-                    await self._save_async(request, self._transaction)
-        return step_calls.decode_step_result(name, fn, request.value)
+        call = partial(fn, *args, **kwargs)
+        async with self._job_run.finish_steps_before_parking():
+            return await StepCall(self._job_run, name, call, fn, self._transaction).run_async()
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         """Store a value for `restore`, replacing the previous value of this name. To store the
@@ -169,20 +159,23 @@ class TaskContext:
 
         Raises LockLost and MessageTooLarge.
         """
-        if self.message is not None:
-            transaction = self._transaction if on is None else on
-            request = self._execute(self._job_run.build_checkpoint_request(name, value))
-            self._save(request, transaction)
-            self._job_run.park_if_worker_is_stopping()
+        if self.message is None:
+            self._warn_if_context_is_missing("checkpoint", name)
+            return
+        run, transaction = self._job_run, self._transaction if on is None else on
+        run.save(run.execute(run.prepare_checkpoint(name, value, transaction)), transaction)
+        run.park_after_checkpoint(name)
 
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         """`checkpoint` for async tasks."""
-        if self.message is not None:
-            transaction = self._transaction if on is None else on
-            request = await self._execute_async(self._job_run.build_checkpoint_request(name, value))
-            await self._save_async(request, transaction)
-            async with self._job_run.finish_steps_before_parking():
-                self._job_run.park_if_worker_is_stopping()
+        if self.message is None:
+            self._warn_if_context_is_missing("checkpoint", name)
+            return
+        run, transaction = self._job_run, self._transaction if on is None else on
+        request = await run.execute_async(run.prepare_checkpoint(name, value, transaction))
+        await run.save_async(request, transaction)
+        async with run.finish_steps_before_parking():
+            run.park_after_checkpoint(name)
 
     @overload
     def restore(self, name: str, default: D, *, type: type[T]) -> T | D: ...
@@ -205,41 +198,45 @@ class TaskContext:
         """`restore` for async tasks."""
         return await self._execute_async(self._restore_checkpoint(name, default, type))
 
-    def sleep(self, name: str, duration: Duration) -> None:
-        """Park the job for this long.
+    def sleep(self, name: str, duration: Duration | datetime) -> None:
+        """Park the job for this long, or until an aware `datetime`. A time in the past is over.
 
         A parked job occupies no worker. Afterwards the task runs again from the top, and this call
         returns immediately.
         """
-        self._execute(waits.sleep(self._job_run_for_wait("sleep"), name, duration))
+        self._wait(name, waits.sleep(self._job_run_for_wait("sleep"), name, duration))
 
-    async def asleep(self, name: str, duration: Duration) -> None:
+    async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """`sleep` for async tasks."""
-        await self._wait_async(waits.sleep(self._job_run_for_wait("sleep"), name, duration))
+        await self._wait_async(name, waits.sleep(self._job_run_for_wait("sleep"), name, duration))
 
-    @overload
-    def wait_signal(self, name: str, timeout: Duration | None = None, *, type: type[T]) -> T: ...
     @overload
     def wait_signal(
-        self, name: str, timeout: Duration | None = None, *, type: Any = ...
+        self, name: str, timeout: Duration | datetime | None = None, *, type: type[T]
+    ) -> T: ...
+    @overload
+    def wait_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: Any = ...
     ) -> Any: ...
-    def wait_signal(self, name: str, timeout: Duration | None = None, *, type: Any = Any) -> Any:
+    def wait_signal(
+        self, name: str, timeout: Duration | datetime | None = None, *, type: Any = Any
+    ) -> Any:
         """Park the job until it receives the named signal, and return the signal's value, decoded
         to `type`.
 
-        Raises TimeoutError if `timeout` expires first. The timeout is stored, so this call also
-        raises in later runs of the job, even if the signal has arrived since. To keep waiting,
-        catch the error and make a second call to `wait_signal`.
+        Raises TimeoutError if `timeout`, a duration or an aware `datetime`, expires first. The
+        timeout is stored, so this call also raises in later runs, even if the signal has arrived
+        since. To keep waiting, catch the error and make a second call to `wait_signal`.
 
         If the TimeoutError made the job fail, `job.retry()` clears the stored timeout.
         """
-        return self._execute(self._receive_signal(name, timeout, type))
+        return self._wait(name, self._receive_signal(name, timeout, type))
 
     @overload
     async def await_signal(
         self,
         name: str,
-        timeout: Duration | None = None,  # noqa: ASYNC109
+        timeout: Duration | datetime | None = None,  # noqa: ASYNC109
         *,
         type: type[T],
     ) -> T: ...
@@ -247,19 +244,19 @@ class TaskContext:
     async def await_signal(
         self,
         name: str,
-        timeout: Duration | None = None,  # noqa: ASYNC109
+        timeout: Duration | datetime | None = None,  # noqa: ASYNC109
         *,
         type: Any = ...,
     ) -> Any: ...
     async def await_signal(
         self,
         name: str,
-        timeout: Duration | None = None,  # noqa: ASYNC109
+        timeout: Duration | datetime | None = None,  # noqa: ASYNC109
         *,
         type: Any = Any,
     ) -> Any:
         """`wait_signal` for async tasks."""
-        return await self._wait_async(self._receive_signal(name, timeout, type))
+        return await self._wait_async(name, self._receive_signal(name, timeout, type))
 
     def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """Enqueue child jobs, park this job until they have finished, and return their results in
@@ -269,13 +266,13 @@ class TaskContext:
 
         Raises JobFailed if a child failed or was canceled.
         """
-        children = self._execute(waits.gather(self._job_run_for_wait("gather"), name, calls))
+        children = self._wait(name, waits.gather(self._job_run_for_wait("gather"), name, calls))
         return [self._result_of(child) for child in children]
 
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
         children = await self._wait_async(
-            waits.gather(self._job_run_for_wait("gather"), name, calls)
+            name, waits.gather(self._job_run_for_wait("gather"), name, calls)
         )
         return [self._result_of(child) for child in children]
 
@@ -309,45 +306,64 @@ class TaskContext:
             )
         return self._job_run
 
-    # The worker uses the next four members after the task's function has returned or raised.
+    # The worker uses the next members after the task's function has returned or raised.
 
     @property
     def _park_outcome(self) -> ParkOutcome | None:
         """The request to park the job, if this run has made one; otherwise None."""
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 
-    def _allow_retry_of_waits_that_caused(self, error: BaseException) -> None:
-        """Marks the stored outcome (the *record*) of a wait as replaceable, if it caused `error`.
+    def _end_run(self, error: BaseException, *, store_now: bool = False) -> BaseException:
+        """Lets the steps in progress finish, and returns the exception that decides the job's
+        outcome. A caller that settles the job itself passes `store_now`."""
+        run = self._cached_job_run
+        if run is None or run.failed_in is not None:
+            return deciding_exception(error)
+        error = stop_run(run, error)
+        if isinstance(deciding_exception(error), Exception | Parked):
+            run.concurrency.finish_steps()
+        error = prepare_retry(run, error, is_last_attempt=self.attempt >= self.max_attempts)
+        if store_now and run.failed_in is not None:
+            run.finish()
+        return error
 
-        For example, `wait_signal` times out, and the task does not catch the error. Every later run
-        would read the stored timeout, and fail in the same way. The mark allows a manual retry of
-        the job to discard the timeout, and wait again.
-        """
-        if self._cached_job_run:
-            self._execute(self._cached_job_run.mark_fatal_records(error))
-
-    async def _allow_retry_of_waits_that_caused_async(self, error: BaseException) -> None:
-        if self._cached_job_run and isinstance(error, Exception):
-            await self._execute_async(self._cached_job_run.mark_fatal_records(error))
-
-    def _rejection_for_unstorable_result(self, error: BaseException) -> Reject | None:
-        """Returns a `Reject` if the error means that a step's result cannot be stored. Such a job
-        must not be retried: it would repeat the step's side effects, and fail in the same way."""
-        if self._cached_job_run and error is self._cached_job_run.unstorable_result_error:
-            return Reject("InvalidResult", str(error))
-        return None
+    async def _end_run_async(self, error: BaseException) -> BaseException:
+        run = self._cached_job_run
+        if run is None:
+            return deciding_exception(error)
+        error = stop_run(run, error)
+        if isinstance(deciding_exception(error), Exception | Parked):
+            await run.concurrency.finish_steps_async()
+        return prepare_retry(run, error, is_last_attempt=self.attempt >= self.max_attempts)
 
     # Helpers of the public methods
 
-    async def _wait_async(self, requests: RequestGenerator[T]) -> T:
-        """Executes the database requests of a wait. If the wait parks the job, any async steps that
-        are still running finish first."""
+    def _warn_if_context_is_missing(self, kind: str, name: str) -> None:
+        """Warns if the caller is probably a thread that a running task has started."""
+        task_names = {context.name for context in [*_running_contexts]}
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if task_names and not is_main_thread and current_task().message is None:
+            warn_once(sorted(task_names), "no context", kind, name)
+
+    def _wait(self, name: str, requests: RequestGenerator[T]) -> T:
         if self.message is None:
             # Waiting outside of a job is an error, which the generator raises when it is run.
             return self._execute(requests)
-        await asyncio.sleep(0)  # let concurrent steps start before the job can be parked
-        async with self._job_run.finish_steps_before_parking():
-            return await self._execute_async(requests)
+        with self._job_run.concurrency.wait_in_progress(name), self._job_run.noting_failures():
+            return self._execute(requests)
+
+    async def _wait_async(self, name: str, requests: RequestGenerator[T]) -> T:
+        """Executes the database requests of a wait. If the wait parks the job, any steps that are
+        still running finish first."""
+        if self.message is None:
+            return self._execute(requests)
+        run = self._job_run
+        with run.concurrency.wait_in_progress(name), run.noting_failures():
+            await asyncio.sleep(0)  # let concurrent steps start before the job can be parked
+            async with run.finish_steps_before_parking():
+                if run.is_loading:
+                    await run.load_async()
+                return await self._execute_async(requests)
 
     def _restore_checkpoint(
         self, name: str, default: Any, value_type: Any
@@ -355,41 +371,20 @@ class TaskContext:
         if self.message is None:
             return default
         stored = yield from self._job_run.load_checkpoint(name)
+        self._job_run.checkpoints.note_restored(
+            name, stored and stored.value, has_type=value_type is not Any
+        )
         if stored is None:
             return default
         return step_calls.decode_stored_value(stored.value, value_type, f"checkpoint {name!r}")
 
     def _receive_signal(
-        self, name: str, timeout: Duration | None, value_type: Any
+        self, name: str, timeout: Duration | datetime | None, value_type: Any
     ) -> RequestGenerator[Any]:
         step_calls.check_type_is_decodable(value_type)
         job_run = self._job_run_for_wait("wait_signal")
         signal = yield from waits.wait_signal(job_run, name, timeout)
         return (yield from waits.decode_signal(job_run, signal, value_type))
-
-    def _save(self, request: SaveCheckpoint, transaction: Any) -> None:
-        """Stores a step or checkpoint in `transaction`, which the task has opened. If `transaction`
-        is None, stores and commits the value immediately. Raises LockLost if the worker has lost
-        the job's lease."""
-        message: Any = self.message
-        message.claim.raise_if_lost()
-        if transaction is None:
-            self._execute(save_with_retries(request))
-        else:
-            transactions.save_step(message.mq, transaction, request)
-            self._job_run.track_transaction(transaction)
-
-    async def _save_async(self, request: SaveCheckpoint, transaction: Any) -> None:
-        message: Any = self.message
-        message.claim.raise_if_lost()
-        if transaction is None:
-            await self._execute_async(save_with_retries(request))
-        elif transactions.is_async_connection(transaction):
-            await transactions.save_step_async(message.mq, transaction, request)
-            self._job_run.track_transaction(transaction)
-        else:
-            # A sync connection must be used in its own thread, even if that blocks the event loop.
-            self._save(request, transaction)
 
     def _report_progress(self, progress: float, note: str) -> RequestGenerator[None]:
         if self.message is not None:
@@ -436,15 +431,12 @@ class TaskContext:
         if message is None:
             # Outside of a job, the generators yield no request, so they need no database.
             return run_requests(None, requests)  # type: ignore[arg-type]
-        if not isinstance(message, AsyncMessage):
-            return run_requests(message._runner, requests)
-        with message.mq.blocking() as sync_mq:  # an async task has called a sync method
-            return run_requests(sync_mq, requests)
+        return run_requests(RetryingRunner(message), requests)
 
     async def _execute_async(self, requests: RequestOrGenerator[T]) -> T:
-        if isinstance(self.message, AsyncMessage):
-            return await run_requests_async(self.message._runner, requests)
-        return await asyncio.to_thread(self._execute, requests)
+        if self.message is None:
+            return self._execute(requests)
+        return await run_requests_async(AsyncRetryingRunner(self.message), requests)
 
     def __repr__(self) -> str:
         return f"<TaskContext {self.name} job {self.id} attempt {self.attempt}>"
@@ -453,6 +445,8 @@ class TaskContext:
 _NO_JOB_CONTEXT: Final = TaskContext()
 """The context outside of any job."""
 _current_task_context: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
+_running_contexts: Final[dict[TaskContext, None]] = {}
+"""The contexts of the tasks that this process is running, oldest first."""
 
 
 class TaskScope:
@@ -476,9 +470,11 @@ class TaskScope:
 
     def __enter__(self) -> TaskContext:
         self._token = _current_task_context.set(self._context)
+        _running_contexts[self._context] = None
         return self._context
 
     def __exit__(self, *_: object) -> None:
+        _running_contexts.pop(self._context, None)
         _current_task_context.reset(self._token)
 
 

@@ -12,7 +12,6 @@ from contextlib import contextmanager
 from types import CoroutineType
 from typing import Any, TypeVar, cast
 
-from mqlite.receiver.reports import log
 from mqlite.requests.base import RequestGenerator
 from mqlite.tasks.context import _NO_JOB_CONTEXT, TaskContext, _current_task_context, current_task
 from mqlite.tasks.resumable import JobRun
@@ -83,15 +82,6 @@ class _DirectCallContext(TaskContext):
         return _NO_JOB_CONTEXT._job_run_for_wait(method_name)
 
     def _warn_of_unstored_step(self, name: str) -> None:
-        """Warns that a step is not stored, once for each run of the caller's job."""
-        job_run = self._job_run
         # If the caller made the direct call inside a step, that step stores the call's result.
-        if job_run.has_warned_of_unstored_step or job_run.enclosing_step_name():
-            return
-        job_run.has_warned_of_unstored_step = True
-        log.warning(
-            "step %r is not stored, because task %s called its task directly; make that call a"
-            " step, or use gather",
-            name,
-            self.name,
-        )
+        if not self._job_run.enclosing_step_name():
+            self._job_run.warn("direct call", name)

@@ -22,11 +22,10 @@ from types import CoroutineType
 from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Parked, Reject
+from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Parked
 from mqlite.receiver.routes import Route
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
-from mqlite.tasks.resumable import is_only_parked
 from mqlite.tasks.retries import MAX_ATTEMPTS, RetryPolicy
 from mqlite.tasks.rules import TaskRules
 from mqlite.types.queues import QueueSettings
@@ -68,17 +67,14 @@ def build_task_route(
                 if isinstance(result, CoroutineType):  # e.g. a lambda called an async function
                     result = asyncio.run(result)
             except BaseException as error:
-                if _is_parking(context, error):
-                    return context._park_outcome
-                # Suppose that the task failed because a wait timed out. Every later run would read
-                # that timeout from the wait's record. Let a manual retry of the job wait again.
-                context._allow_retry_of_waits_that_caused(error)
-                _raise_replacement_if_needed(error, context, retry_policy)
+                deciding = context._end_run(error)
+                if isinstance(deciding, Parked):
+                    return deciding.outcome
+                _raise_replacement_if_needed(error, deciding, message, retry_policy)
                 raise
-            if not context._park_outcome and isinstance(result, Reject):
-                context._allow_retry_of_waits_that_caused(result)  # as for a raised `Reject`
-            # `_park_outcome` is set here if the task caught `Parked` and returned. Park it anyway.
-            return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
+            if context._cached_job_run and (ending := _returned_ending(context, result)):
+                result = context._end_run(ending)
+            return _apply_retry_policy(result, message, retry_policy)
 
     async def async_handler(message: Any) -> Any:
         """The same as `handler`, for an async task."""
@@ -89,14 +85,14 @@ def build_task_route(
                 if isawaitable(result):  # a caching decorator may return a plain value instead
                     result = await result
             except BaseException as error:
-                if _is_parking(context, error):
-                    return context._park_outcome
-                await context._allow_retry_of_waits_that_caused_async(error)
-                _raise_replacement_if_needed(error, context, retry_policy)
+                deciding = await context._end_run_async(error)
+                if isinstance(deciding, Parked):
+                    return deciding.outcome
+                _raise_replacement_if_needed(error, deciding, message, retry_policy)
                 raise
-            if not context._park_outcome and isinstance(result, Reject):
-                await context._allow_retry_of_waits_that_caused_async(result)
-            return context._park_outcome or _apply_retry_policy(result, message, retry_policy)
+            if context._cached_job_run and (ending := _returned_ending(context, result)):
+                result = await context._end_run_async(ending)
+            return _apply_retry_policy(result, message, retry_policy)
 
     def decide_failure_outcome(message: BaseMessage, error: BaseException) -> Outcome:
         with task_scope(message):  # the user's `retry_on` and `backoff` may call `current_task()`
@@ -112,33 +108,27 @@ def build_task_route(
     )
 
 
-def _is_parking(context: TaskContext, error: BaseException) -> bool:
-    """Returns whether the task raised the exception only in order to park, and has not failed."""
-    return bool(context._park_outcome) and is_only_parked(error)
+def _returned_ending(context: TaskContext, result: Any) -> BaseException | None:
+    """Returns the exception that a task's return value stands for, if any."""
+    if context._park_outcome:  # The task has caught `Parked`, and is parked anyway.
+        return Parked(context._park_outcome)
+    return result if isinstance(result, Exception) else None
 
 
 def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPolicy) -> Any:
     """Applies the task's attempt limit and backoff if the task returned `Abandon`."""
     if isinstance(result, Abandon):
         return retry_policy.outcome_of_requested_retry(message, result)
-    return result
+    return result.outcome if isinstance(result, Parked) else result
 
 
 def _raise_replacement_if_needed(
-    error: BaseException, context: TaskContext, retry_policy: RetryPolicy
+    error: BaseException, deciding: BaseException, message: BaseMessage, retry_policy: RetryPolicy
 ) -> None:
     """Raises a replacement for `error` if the worker should see a different exception. Otherwise
     returns, and the caller re-raises `error`."""
-    if isinstance(error, Abandon):
+    if isinstance(deciding, Abandon):
         # The task asked for a retry, so apply its attempt limit and backoff.
-        assert context.message is not None
-        raise retry_policy.outcome_of_requested_retry(context.message, error) from error.__cause__
-    # Fail for good if an intermediate result cannot be stored, because a retry would not help.
-    if rejection := context._rejection_for_unstorable_result(error):
-        raise rejection from error
-    if isinstance(error, BaseExceptionGroup):
-        parked, real_errors = error.split(Parked)
-        # Concurrent parts of an async task can park and fail at the same time. Raise only the
-        # failures, because `Parked` is not an `Exception` and would end the worker.
-        if parked and real_errors:
-            raise real_errors
+        raise retry_policy.outcome_of_requested_retry(message, deciding) from deciding.__cause__
+    if deciding is not error:
+        raise deciding from deciding.__cause__ or deciding.__context__

@@ -17,7 +17,7 @@ represents the stored result of either a step or a wait.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple, NoReturn
 
 from mqlite.receiver.outcomes import Reject
@@ -34,12 +34,11 @@ class _RecordError(NamedTuple):
 class RecordErrorTracker:
     """Remembers the errors that stored records have raised during one run of a task."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_step_error: Callable[[BaseException], object]) -> None:
         self._raised: list[_RecordError] = []
         self._error_just_raised: BaseException | None = None
         """The latest error from a record, or None if the task has since begun a step or a wait."""
-        self._step_errors: list[BaseException] = []
-        """The errors that the task's steps have raised since the first error from a record."""
+        self._is_step_error = is_step_error
 
     def raise_and_remember(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
@@ -54,40 +53,47 @@ class RecordErrorTracker:
         """Notes that the task is beginning a step or wait, and so has handled any earlier error."""
         self._error_just_raised = None
 
-    def add_step_error(self, error: BaseException) -> None:
-        """Notes an error that one of the task's steps has raised."""
-        if self._raised:  # otherwise there is no record that could be wrongly blamed for this error
-            self._step_errors.append(error)
-
     def classify_records(self, attempt_error: BaseException) -> Iterator[tuple[JobStep, bool]]:
         """Yields each record that has raised an error, and whether it caused `attempt_error`."""
-        causes = self._find_causes(attempt_error)
+        causes = self.find_causes(attempt_error)
         for error, record in self._raised:
-            # Compare by type and arguments rather than by identity, because asyncio copies a
-            # TimeoutError that comes from another thread.
-            caused_failure = any(
-                type(cause) is type(error) and cause.args == error.args for cause in causes
-            )
-            yield record, caused_failure
+            yield record, any(_is_same_error(cause, error) for cause in causes)
 
-    def _find_causes(self, attempt_error: BaseException) -> list[BaseException]:
+    def find_causes(self, attempt_error: BaseException) -> list[BaseException]:
         """Returns the error, and all errors that are chained to it or grouped in it."""
-        causes_by_id: dict[int, BaseException] = {}
-        unvisited = [attempt_error]
+        errors = [attempt_error]
         if isinstance(attempt_error, Reject) and self._error_just_raised is not None:
             # A task raises `Reject` to fail its job without retries. It may catch a timeout, leave
             # the `except` block, and raise `Reject` only then. Python does not chain the two errors
             # in that case. But the task has run no step or wait in between, so assume that the
             # timeout was the reason.
-            unvisited.append(self._error_just_raised)
-        while unvisited:
-            cause = unvisited.pop()
-            causes_by_id[id(cause)] = cause
-            linked = [*cause.exceptions] if isinstance(cause, BaseExceptionGroup) else []
-            # Do not follow the chain of a step's own error. Suppose that a step fails inside an
-            # `except` block for a timeout. Python then chains the timeout to the step's error,
-            # although the timeout did not cause it.
-            if not any(cause is step_error for step_error in self._step_errors):
-                linked += filter(None, [cause.__cause__, cause.__context__])
-            unvisited += [error for error in linked if id(error) not in causes_by_id]
-        return [*causes_by_id.values()]
+            errors.append(self._error_just_raised)
+        # Do not follow the chain of a step's own error. Suppose that a step fails inside an
+        # `except` block for a timeout. Python then chains the timeout to the step's error,
+        # although the timeout did not cause it.
+        return linked_exceptions(*errors, ends_chain=self._is_step_error)
+
+    def has_raised(self, exception: BaseException) -> bool:
+        return any(_is_same_error(exception, each.error) for each in self._raised)
+
+
+def _is_same_error(first: BaseException, second: BaseException) -> bool:
+    """Compares by value, because asyncio copies a TimeoutError that comes from another thread."""
+    return type(first) is type(second) and first.args == second.args
+
+
+def linked_exceptions(
+    *errors: BaseException, ends_chain: Callable[[BaseException], object] = lambda _: False
+) -> list[BaseException]:
+    """Returns the errors, and all errors that are chained to them or grouped in them."""
+    found: dict[int, BaseException] = {}
+    unvisited: list[BaseException | None] = [*errors]
+    while unvisited:
+        error = unvisited.pop()
+        if error is not None and id(error) not in found:
+            found[id(error)] = error
+            if isinstance(error, BaseExceptionGroup):
+                unvisited += error.exceptions
+            if not ends_chain(error):
+                unvisited += [error.__cause__, error.__context__]
+    return [*found.values()]

@@ -20,63 +20,84 @@ and sends back the result. Sync and async tasks can therefore share these method
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncGenerator, Generator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Any, Final, NoReturn
+from functools import partial
+from inspect import isawaitable, iscoroutine
+from time import monotonic
+from typing import Any, Final, NoReturn, TypeVar
 
+import msgspec
+
+from mqlite.api.messages import AsyncMessage
 from mqlite.engine.names import check_name
 from mqlite.errors import (
+    InTransaction,
     InvalidArgument,
+    LockLost,
     MessageTooLarge,
     MqliteError,
-    OutcomeUnknown,
-    Unavailable,
+    Unsupported,
 )
 from mqlite.receiver.outcomes import Parked, ParkOutcome
 from mqlite.requests import checks
-from mqlite.requests.base import RequestGenerator
-from mqlite.requests.resumable import Gather, ListSteps, Park, SaveCheckpoint, list_steps
+from mqlite.requests.base import (
+    RequestGenerator,
+    RequestOrGenerator,
+    run_requests,
+    run_requests_async,
+)
+from mqlite.requests.reports import GetResultLimit
+from mqlite.requests.resumable import (
+    Gather,
+    ListSteps,
+    Park,
+    ReadHistory,
+    SaveCheckpoint,
+    SaveStepErrors,
+    describe_value,
+    list_children,
+    list_steps,
+)
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
+from mqlite.tasks import transactions
+from mqlite.tasks.checkpoint_usage import CheckpointUsage
+from mqlite.tasks.concurrency import RunConcurrency, current_caller
+from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.record_errors import RecordErrorTracker
+from mqlite.tasks.step_errors import ErrorData, StepError, StepErrorLog
+from mqlite.tasks.step_warnings import warn_once
 from mqlite.tasks.transactions import StepTransaction
-from mqlite.types.job_steps import MAX_STEPS, JobStep, StepKind, StepPage
+from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
+from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
+
+T = TypeVar("T")
 
 _current_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar(
     "mqlite_step", default=None
 )
 """The run and the name of the step whose function is executing."""
-_SAVE_RETRIES: Final = 2
-
-
-def is_only_parked(error: BaseException) -> bool:
-    """Returns whether the error is `Parked`, or an exception group that contains only `Parked`."""
-    if isinstance(error, BaseExceptionGroup):
-        _, other_errors = error.split(Parked)
-        return other_errors is None
-    return isinstance(error, Parked)
-
-
-def save_with_retries(request: SaveCheckpoint) -> RequestGenerator[None]:
-    """Sends a save request, and retries it after a transient error, so that the job need not repeat
-    finished work. There is no sleep between tries, because each request already waits for an
-    unavailable database."""
-    for _ in range(_SAVE_RETRIES):
-        with suppress(Unavailable, OutcomeUnknown):
-            yield request
-            return
-    yield request
+_ERRORS_PER_REQUEST: Final = 16
 
 
 class JobRecordCache:
     """A job's stored records, which are loaded at first use. A record is identified by its kind,
     such as "step", "checkpoint" or "signal", and its name."""
 
-    def __init__(self, job_id: str) -> None:
-        self._job_id = job_id
+    def __init__(self, message: Any, step_errors: StepErrorLog) -> None:
+        self.has_old_broker = False
+        """Whether the broker stores neither the errors of steps nor the calls of gathers."""
+        self.call_digests: dict[str, list[str]] = {}
+        self.history_request = partial(
+            ReadHistory, seq_number=message.seq_number, lock_token=message.lock_token
+        )
+        self._job_id = message.job_id
+        self._step_errors = step_errors
+        self._children_read_ahead: dict[int, list[Job]] = {}
         self._lock = new_lock()
-        self._records: dict[tuple[str, str], JobStep] | None = None
+        self._records: dict[tuple[StepKind, str], JobStep] | None = None
         self._counted_keys: set[tuple[str, str]] = set()
         """A job may have at most `MAX_STEPS` records, apart from signals. This set holds the
         (kind, name) of each record that counts toward the limit."""
@@ -88,19 +109,42 @@ class JobRecordCache:
     def find(self, kind: StepKind, name: str) -> RequestGenerator[JobStep | None]:
         """Returns a stored record, or None. The first call loads all of the job's records."""
         check_name(name)
-        if self._records is None:
-            if not self._job_id:
-                raise InvalidArgument(
-                    "this message is no job, so it has no steps; enqueue it instead"
-                )
-            records = yield from list_steps(self._job_id)
-            with self._lock:
-                if self._records is None:  # another thread may have loaded them meanwhile
-                    self._counted_keys = {
-                        (record.kind, record.name) for record in records if record.kind != "signal"
-                    }
-                    self._records = {(record.kind, record.name): record for record in records}
+        yield from self.load()
+        assert self._records is not None
         return self._records.get((kind, name))
+
+    def load(self) -> RequestGenerator[None]:
+        if self.is_loaded:
+            return
+        if not self._job_id:
+            raise InvalidArgument("this message is no job, so it has no steps; enqueue it instead")
+        try:
+            pages: list[HistoryPage] = [(yield self.history_request())]
+            while after := pages[-1].next_after:
+                pages.append((yield self.history_request(after=after)))
+        except Unsupported:
+            self.has_old_broker = True
+            pages = [HistoryPage(steps=(yield from list_steps(self._job_id)))]
+        records = {(record.kind, record.name): record for page in pages for record in page.steps}
+        with self._lock:
+            if self._records is None:  # another thread may have loaded them meanwhile
+                for page in pages:
+                    self.call_digests |= page.calls
+                if errors := [error for page in pages for error in page.errors]:
+                    self._step_errors.load(errors, records.values())
+                self._counted_keys = {key for key in records if key[0] != "signal"}
+                self._records = records
+
+    def children_of(self, gather: JobStep) -> RequestGenerator[list[Job]]:
+        """Returns a gather's children. The same request reads those of the following gathers."""
+        if gather.number not in self._children_read_ahead and not self.has_old_broker:
+            with suppress(Unsupported):
+                page: HistoryPage = yield self.history_request(from_gather=gather.number)
+                self._children_read_ahead |= page.children
+        children = self._children_read_ahead.pop(gather.number, [])
+        if len(children) == gather.children:
+            return children
+        return (yield from list_children(self._job_id, gather.name))
 
     def refresh(self, name: str) -> RequestGenerator[int]:
         """Reads the records of this name again, and returns the database's time in milliseconds."""
@@ -124,7 +168,7 @@ class JobRun:
 
     def __init__(self, message: Any) -> None:
         """`message` is the received message that carries the job."""
-        self._message = message
+        self.message = message
         self.job_id: str = message.job_id
         self.lease_fields: dict[str, Any] = {
             "queue": message.queue,
@@ -133,32 +177,58 @@ class JobRun:
         }
         """The request fields that identify the job's message. The `lock_token` proves that this
         worker holds the *lease*, the exclusive right to run the job."""
-        self.records = JobRecordCache(message.job_id)
-        self.errors = RecordErrorTracker()
+        self.began_at = monotonic()
+        self.warn = partial(warn_once, [message.subject])
+        self.step_errors = step_errors = StepErrorLog(self.warn)
+        self.checkpoints = CheckpointUsage(self.warn)
+        self.concurrency = RunConcurrency(message.claim, self.warn)
+        self.records = JobRecordCache(message, step_errors)
+        self.errors = RecordErrorTracker(lambda error: step_errors.find([error]))
         """A wait raises an error if its record stores a failure, such as a timeout. This tracker
-        remembers which error came from which record, for `mark_fatal_records`."""
+        remembers which error came from which record."""
         self.timeouts_raised: Counter[str] = Counter()
         """For each signal name, how many waits for that signal have timed out in this run."""
         self.park_outcome: ParkOutcome | None = None
         """Says how to park the job, or is None if the run may continue. Keeping this here lets the
         worker park the job even if the task catches `Parked`."""
-        self.unstorable_result_error: BaseException | None = None
-        """The error that was raised because a step's result is invalid or too large to store.
-        If this error ends the attempt, the job is rejected, because another attempt would only
-        repeat the step's side effects."""
-        self.has_warned_of_unstored_step = False
-        """Whether this run has warned that a step is not stored. That happens when the task calls
-        another task as a plain function, and the other task has steps."""
+        self.last_refusal: MqliteError | None = None
+        """The latest error of mqlite's own that a step has raised."""
+        self.flag_changes: list[SaveCheckpoint] = []
+        """The requests that set or clear the flag `fatal`, after the run has failed."""
+        self.failed_in: Any = None
+        """The thread or asyncio task in which the task's function has failed, if it has."""
 
         self._lock = new_lock()
         self._used_names: set[str] = set()
         """The names of the steps, sleeps and gathers that this run has begun."""
-        self._written_checkpoint_names: set[str] = set()
-        self._async_step_futures: set[Any] = set()
-        """One future for each async step in progress, which resolves when the step ends."""
+        self._loading_by_loop: dict[Any, Any] = {}
         self._transactions: list[StepTransaction] = []
         """The transactions that the task has opened on its own database connections, and has used
         to store records."""
+
+    def execute(self, requests: RequestOrGenerator[T]) -> T:
+        return run_requests(RetryingRunner(self.message), requests)
+
+    async def execute_async(self, requests: RequestOrGenerator[T]) -> T:
+        return await run_requests_async(AsyncRetryingRunner(self.message), requests)
+
+    @property
+    def is_loading(self) -> bool:
+        return bool(self._loading_by_loop)
+
+    async def load_async(self) -> None:
+        """Loads the records once for concurrent callers, which then continue in their order."""
+        loop = asyncio.get_running_loop()
+        while not self.records.is_loaded:
+            if loading := self._loading_by_loop.get(loop):
+                await loading.wait()
+                continue
+            loading = self._loading_by_loop[loop] = asyncio.Event()
+            try:
+                await self.execute_async(self.records.load())
+            finally:
+                del self._loading_by_loop[loop]
+                loading.set()
 
     # Steps and checkpoints
 
@@ -169,8 +239,7 @@ class JobRun:
                 f"{kind} {name!r} is nested in step {enclosing_step!r}; call it from the task"
                 " itself"
             )
-        if self.park_outcome is not None:  # the run is already parking, and must begin nothing new
-            self._raise_parked(self.park_outcome)
+        self.stop_if_ending()
         record = yield from self.records.find(kind, name)
         self.records.count_toward_limit(kind, name)
         self.errors.note_task_moved_on()
@@ -186,16 +255,31 @@ class JobRun:
                 self._used_names.add(name)
         return record
 
-    def begin_step(self, name: str) -> RequestGenerator[JobStep | None]:
-        """Returns the step's record, or None if the step's function must run now.
+    def free_name(self, name: str) -> None:
+        """Lets the task call a step again that has raised."""
+        self._used_names.discard(name)
 
-        Raises Parked if the run must stop, and LockLost if the worker has lost the job's lease.
-        """
-        record = yield from self.begin("step", name)
-        if record is None:
-            self._message.claim.raise_if_lost()  # `claim` is the worker's record of the lease
-            self.park_if_worker_is_stopping()
-        return record
+    def check_step_may_run(self, name: str, transaction: Any) -> None:
+        """Raises Parked if the run must stop, LockLost, or InTransaction."""
+        self.message.claim.raise_if_lost()  # `claim` is the worker's record of the lease
+        self.park_if_worker_is_stopping()
+        if transaction is None:
+            self._refuse_own_lock("step", name)
+
+    def _refuse_own_lock(self, kind: str, name: str) -> None:
+        if transactions.caller_blocks_writes(self.message.mq, self._transactions):
+            raise InTransaction(
+                f"{kind} {name!r} cannot be stored while the task's own transaction is open; pass"
+                " that transaction as on=, or end it first"
+            )
+
+    @contextmanager
+    def noting_failures(self) -> Generator[None]:
+        try:
+            yield
+        except MqliteError as error:
+            self.last_refusal = error
+            raise
 
     @contextmanager
     def executing_step(self, name: str) -> Generator[None]:
@@ -203,9 +287,6 @@ class JobRun:
         token = _current_step.set((self, name))
         try:
             yield
-        except Exception as error:
-            self.errors.add_step_error(error)
-            raise
         finally:
             _current_step.reset(token)
 
@@ -217,53 +298,118 @@ class JobRun:
         run, step_name = current
         return step_name if run is self else ""
 
-    def build_result_request(self, name: str, value: Any) -> SaveCheckpoint:
-        """Returns the request that stores a step's result."""
-        try:
-            return self.build_save_request("step", name, value, f"the result of step {name!r}")
-        except (InvalidArgument, MessageTooLarge) as error:
-            self.unstorable_result_error = error
-            raise
+    def build_value_request(
+        self, kind: str, name: str, value: Any
+    ) -> RequestGenerator[SaveCheckpoint]:
+        """Returns the request that stores a step's result or a checkpoint."""
+        label = describe_value(kind, name)
+        encoded = checks.encode_result(value, label, MAX_CONFIGURABLE_RESULT_BYTES)
+        if encoded is not None and len(encoded) > DEFAULT_MAX_RESULT_BYTES:
+            is_fixed = self.records.has_old_broker
+            limit = DEFAULT_MAX_RESULT_BYTES if is_fixed else (yield GetResultLimit())
+            checks.check_result_size(len(encoded), limit, label)
+        return SaveCheckpoint(**self.lease_fields, kind=kind, name=name, value=encoded)
 
-    def build_checkpoint_request(self, name: str, value: Any) -> RequestGenerator[SaveCheckpoint]:
-        """Returns the request that stores a checkpoint."""
+    def prepare_checkpoint(
+        self, name: str, value: Any, transaction: Any
+    ) -> RequestGenerator[SaveCheckpoint]:
+        """Stores the handled errors, and returns the request that stores a checkpoint."""
         # `find` validates the name. It also loads the records, so that they can be counted below.
         yield from self.records.find("checkpoint", name)
         self.records.count_toward_limit("checkpoint", name)
-        self._written_checkpoint_names.add(name)
-        return self.build_save_request("checkpoint", name, value, f"checkpoint {name!r}")
+        if transaction is None:
+            self._refuse_own_lock("checkpoint", name)
+        request = yield from self.build_value_request("checkpoint", name, value)
+        self.checkpoints.note_written(name, value, request.value)
+        yield from self.save_errors(transaction)
+        return request
 
-    def build_save_request(
-        self, kind: str, name: str, value: Any, label_in_errors: str = "the value"
-    ) -> SaveCheckpoint:
-        """Returns the request that stores a record of any kind."""
-        encoded = checks.encode_result(value, label_in_errors)
+    def build_save_request(self, kind: str, name: str, value: Any) -> SaveCheckpoint:
+        """Returns the request that stores how a wait has failed."""
+        encoded = checks.encode_result(value, describe_value(kind, name))
         return SaveCheckpoint(**self.lease_fields, kind=kind, name=name, value=encoded)
 
     def load_checkpoint(self, name: str) -> RequestGenerator[JobStep | None]:
         """Returns the last committed checkpoint of this name, or None."""
         record = yield from self.records.find("checkpoint", name)
-        if name in self._written_checkpoint_names:
+        if name in self.checkpoints.written:
             # This run has written the checkpoint, but perhaps in a transaction that was then rolled
             # back. Only the database knows the committed value.
             yield from self.records.refresh(name)
             return (yield from self.records.find("checkpoint", name))
         return record
 
-    def mark_fatal_records(self, attempt_error: BaseException) -> RequestGenerator[None]:
-        """Sets the flag `fatal` on the records that caused `attempt_error`, which makes them
-        replaceable. Clears the flag on the records whose errors the task has handled.
+    # Storing
 
-        Suppose that a wait times out, and the task does not catch the error. The timeout is stored
-        in a record, so every later run would fail in the same way. But a manual retry of the job
-        restarts a wait that is flagged. Likewise, a new signal replaces a flagged signal.
+    def save(self, request: SaveCheckpoint, transaction: Any) -> None:
+        """Stores a step or checkpoint in the task's `transaction`, or commits it immediately if
+        that is None. Raises LockLost."""
+        self.message.claim.raise_if_lost()
+        if transaction is None:
+            self.execute(request)
+        else:
+            transactions.save_step(self.message.mq, transaction, request, self._error_requests())
+            self.track_transaction(transaction)
+
+    async def save_async(self, request: SaveCheckpoint, transaction: Any) -> None:
+        self.message.claim.raise_if_lost()
+        if transaction is None:
+            await self.execute_async(request)
+        elif transactions.is_async_connection(transaction):
+            await transactions.save_step_async(
+                self.message.mq, transaction, request, self._error_requests()
+            )
+            self.track_transaction(transaction)
+        else:
+            # A sync connection must be used in its own thread, even if that blocks the event loop.
+            self.save(request, transaction)
+
+    def save_errors(self, transaction: Any = None) -> RequestGenerator[None]:
+        """Commits the changes to the errors of steps, unless `transaction` could block that.
+
+        In that case `save` writes them in the transaction. They still count as unsaved, because the
+        task may roll it back.
         """
-        for record, is_fatal in self.errors.classify_records(attempt_error):
-            if record.fatal != is_fatal:
-                request = self.build_save_request(record.kind, record.name, record.value)
-                record.fatal = request.fatal = is_fatal
-                with suppress(MqliteError):  # a failed save must not hide `attempt_error`
-                    yield request
+        if not self.step_errors.unsaved_count:
+            return
+        if transactions.may_block_writes(self.message.mq, transaction):
+            if self.step_errors.unsaved_count > _ERRORS_PER_REQUEST:
+                yield from self._confirm_committed_errors()
+            return
+        for request in self._error_requests():
+            try:
+                yield request
+            except Unsupported:
+                for data in filter(None, request.errors.values()):
+                    self.warn("old broker", data.step)
+            self.step_errors.confirm(request.errors)
+
+    def _confirm_committed_errors(self) -> RequestGenerator[None]:
+        """Keeps a long loop of transactions from writing all earlier errors in each turn."""
+        with suppress(InTransaction, msgspec.ValidationError):
+            page: HistoryPage = yield self.records.history_request()  # It has the newest errors.
+            self.step_errors.confirm(
+                {each.index: msgspec.convert(each.value, ErrorData) for each in page.errors}
+            )
+
+    def _error_requests(self) -> Iterator[SaveStepErrors]:
+        changes = [*self.step_errors.changes_to_save().items()]
+        for start in range(0, len(changes), _ERRORS_PER_REQUEST):
+            errors = dict(changes[start : start + _ERRORS_PER_REQUEST])
+            yield SaveStepErrors(**self.lease_fields, errors=errors)
+
+    def track_transaction(self, connection: Any, *, has_written: bool = True) -> None:
+        """Remembers the task's open transaction on `connection`. If the task leaves the transaction
+        open when the job is parked, the worker rolls it back."""
+        with self._lock:
+            self._transactions = [
+                each
+                for each in self._transactions
+                if each.given_connection is not connection and each.is_open()
+            ]
+            self._transactions.append(
+                StepTransaction(connection, current_caller() if has_written else None)
+            )
 
     # Parking
 
@@ -274,40 +420,39 @@ class JobRun:
         request only after the task has exited, so the task's `finally` blocks run while the worker
         still holds the lease.
         """
+        self.step_errors.clear_skipped()
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 
     def park_if_worker_is_stopping(self) -> None:
         """Raises `Parked` if the worker is shutting down. The job is parked without anything to
         wait for, so another worker can continue it immediately."""
-        if self._message.claim.draining:
+        if self.message.claim.draining:
             self._raise_parked(ParkOutcome(Park(**self.lease_fields), "the worker is draining"))
+
+    def park_after_checkpoint(self, name: str) -> None:
+        """Like `park_if_worker_is_stopping`, but lets a step finish that could not continue at its
+        checkpoint."""
+        if not self.enclosing_step_name() or self.checkpoints.was_restored(name):
+            self.park_if_worker_is_stopping()
+
+    def restart_for(self, error: StepError) -> None:
+        """Raises `Parked`, so that a new run gets the original exception from the error's step."""
+        if self.failed_in is None and self.park_outcome is None and not self.message.claim.settled:
+            self.step_errors.stop_replaying(error)
+            reason = f"step {error.data.step!r} must run again"
+            self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))
+
+    def stop_if_ending(self) -> None:
+        """Raises `Parked` if the run must begin nothing new. Hooks may go on after a failure."""
+        if self.park_outcome is not None:
+            raise Parked(self.park_outcome)
+        if self.failed_in is not None and self.failed_in is not current_caller():
+            raise Parked(ParkOutcome(Park(**self.lease_fields), "the run has failed"))
 
     def _raise_parked(self, outcome: ParkOutcome) -> NoReturn:
         self.park_outcome = self.park_outcome or outcome  # the run's first outcome wins
-        self.park_outcome.rollbacks = [each.roll_back for each in self._transactions]
+        self.finish_after_hooks()
         raise Parked(self.park_outcome)
-
-    def track_transaction(self, connection: Any) -> None:
-        """Remembers the task's open transaction on `connection`. If the task leaves the transaction
-        open when the job is parked, the worker rolls it back."""
-        with self._lock:
-            self._transactions = [
-                each
-                for each in self._transactions
-                if each.given_connection is not connection and each.is_open()
-            ]
-            self._transactions.append(StepTransaction(connection))
-
-    @contextmanager
-    def async_step_in_progress(self) -> Generator[None]:
-        """Registers an async step as in progress, until it has stored its result."""
-        done = asyncio.get_running_loop().create_future()
-        self._async_step_futures.add(done)
-        try:
-            yield
-        finally:
-            self._async_step_futures.remove(done)
-            done.set_result(None)
 
     @asynccontextmanager
     async def finish_steps_before_parking(self) -> AsyncGenerator[None]:
@@ -317,7 +462,35 @@ class JobRun:
         try:
             yield
         except Parked:
-            # Skip this inside a step, which could otherwise end up awaiting its own future.
-            if self._async_step_futures and not self.enclosing_step_name():
-                await asyncio.wait(self._async_step_futures)
+            if not self.enclosing_step_name():  # A step would wait for itself.
+                await self.concurrency.finish_steps_async()
             raise
+
+    # Ending
+
+    def finish_after_hooks(self) -> None:
+        claim = self.message.claim
+        claim.after_hooks = (
+            self._finish_async if isinstance(self.message, AsyncMessage) else self.finish
+        )
+
+    def finish(self) -> None:
+        """Rolls back the transactions that the task left open, and stores what the next run needs."""
+        self.message.claim.after_hooks = None
+        for transaction in self._transactions:
+            if iscoroutine(rollback := transaction.roll_back()):
+                rollback.close()  # The connection belongs to an event loop that has ended.
+        self.execute(self._save_final_changes())
+
+    async def _finish_async(self) -> None:
+        for transaction in self._transactions:
+            if isawaitable(rollback := transaction.roll_back()):
+                await rollback
+        await self.execute_async(self._save_final_changes())
+
+    def _save_final_changes(self) -> RequestGenerator[None]:
+        # A job must not be parked without its errors, but nothing may hide why it has failed.
+        with suppress(LockLost if self.failed_in is None else MqliteError):
+            yield from self.save_errors()
+            while self.flag_changes:
+                yield self.flag_changes.pop()

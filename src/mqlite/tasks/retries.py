@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final, cast
 
 from mqlite.api.messages import BaseMessage
@@ -17,6 +18,7 @@ from mqlite.errors import InvalidArgument, WorkerCrashed
 from mqlite.receiver.outcomes import Abandon, Reject
 from mqlite.receiver.reports import log
 from mqlite.requests import checks
+from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
 from mqlite.types.limits import MAX_ERROR_BYTES
 
@@ -95,11 +97,16 @@ class RetryPolicy:
         If `counts_as_crash` is true, `error` is treated as a crash whatever its type.
         """
         attempt = attempt_number_of(message)
-        error_type, text = error_type_and_text(error)
+        cause = leaves_of(error)[0]
         if counts_as_crash or isinstance(error, WorkerCrashed):
             should_retry = attempt < self.max_attempts_with_crashes
+        elif attempt >= self.max_attempts:
+            should_retry = False
+        elif isinstance(error, BaseExceptionGroup):
+            should_retry, cause = self._judge_group(error)
         else:
-            should_retry = attempt < self.max_attempts and self._is_retryable(error)
+            should_retry = self._is_retryable(error)
+        error_type, text = error_type_and_text(cause)
         if should_retry:
             description = f"{error_type}: {text}" if text else error_type
             return Abandon(self._delay_ms(attempt) / 1000, description)
@@ -111,6 +118,22 @@ class RetryPolicy:
         if attempt >= self.max_attempts:
             return Reject("MaxDeliveryCountExceeded", retry.error)
         return Abandon(retry.delay or self._delay_ms(attempt) / 1000, retry.error)
+
+    def _judge_group(self, group: BaseException) -> tuple[bool, BaseException]:
+        """Returns whether to retry, and the error to report. Every error of the group must be
+        retryable, unless `retry_on` has a rule for groups."""
+        leaves = leaves_of(group)
+        permanent = [leaf for leaf in leaves if not self._is_retryable(leaf)]
+        should_retry = not permanent
+        if isinstance(self._retry_on, tuple):
+            should_retry |= isinstance(group, self._retry_on)
+        else:
+            # A function has a rule for groups if it treats this one unlike an unknown error.
+            with suppress(Exception):
+                verdict = bool(self._retry_on(group))
+                if verdict != should_retry and verdict != bool(self._retry_on(Exception())):
+                    should_retry = verdict
+        return should_retry, (permanent or leaves)[0]
 
     def _is_retryable(self, error: BaseException) -> bool:
         if isinstance(self._retry_on, tuple):

@@ -11,16 +11,22 @@ that runs queue operations.
 
 from __future__ import annotations
 
+import os
 import sqlite3
+import sys
+from collections.abc import Iterable
 from contextlib import suppress
 from contextvars import ContextVar
+from inspect import isawaitable
 from typing import Any, Final, Protocol
 
 from mqlite.api.operations import AsyncOutboxOperations
-from mqlite.errors import InvalidArgument, TransactionConflict
-from mqlite.requests.base import Request, run_requests, run_requests_async
-from mqlite.requests.resumable import SaveCheckpoint
+from mqlite.errors import InvalidArgument, LockLost, TransactionConflict
+from mqlite.requests.base import Request, RequestGenerator, run_requests, run_requests_async
+from mqlite.requests.resumable import SaveCheckpoint, SaveStepErrors
 from mqlite.stores.transactions import orm
+from mqlite.stores.transactions.lifecycle import get_context_transactions
+from mqlite.tasks.concurrency import current_caller
 
 
 class RequestHolder(Protocol):
@@ -56,45 +62,132 @@ def is_mqlite_handle(connection: Any) -> bool:
     return hasattr(connection, "enqueue_batch")
 
 
-def check_transaction(worker_mq: Any, connection: Any, *, allow_async: bool) -> None:
-    """Raises if a step cannot be stored through this connection, so that the step fails before it
-    has any effects. `worker_mq` is the worker's handle to its database or broker."""
-    if connection is None:
-        return
-    if not allow_async:
+def check_transaction(message: Any, connection: Any) -> None:
+    """Raises if a step of the message's job cannot be stored through this connection, so that the
+    step fails before it has any effects."""
+    if connection is not None:
         _refuse_async(connection)
-    libraries = orm.class_packages_of(connection)
-    is_sqlite_file = not worker_mq.remote and getattr(worker_mq.opened.location, "path", None)
+        with suppress(LockLost):
+            _try_writing(message, connection)
+
+
+async def check_transaction_async(message: Any, connection: Any) -> None:
+    if connection is not None:
+        with suppress(LockLost):
+            if isawaitable(trial := _try_writing(message, connection)):
+                await trial
+
+
+def _try_writing(message: Any, connection: Any) -> Any:
+    """Sends a request that passes all checks of a save, and then raises LockLost because it has no
+    lease. That error rolls the request back, which releases its locks."""
     if _test_holder_for(connection):  # the step will not be written through this connection
-        return
-    if "sqlalchemy" in libraries and is_sqlite_file:
-        # Skip the checks below, because they would begin the SQLAlchemy session's transaction. That
-        # transaction could keep the SQLite file locked for as long as the step runs.
-        return
-    _handle_in_transaction(worker_mq, connection)  # only for the errors that it raises
-    if library := _autocommitting_library_name(orm.strip_tracing_proxies(connection), libraries):
-        raise orm.no_transaction_error(library)
+        return None
+    if _is_sqlalchemy_on_file(connection, _sqlite_path(message.mq)):
+        # The request would begin the session's transaction, which could keep the file locked for as
+        # long as the step runs.
+        return None
+    handle = _handle_in_transaction(message.mq, connection)
+    return (
+        None if getattr(handle, "remote", False) else handle.do(SaveStepErrors(queue=message.queue))
+    )
 
 
-def save_step(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
-    """Stores a step in the connection's open transaction. `SaveCheckpoint` is the request that
-    stores a step's result."""
+def _sqlite_path(worker_mq: Any) -> Any:
+    return None if worker_mq.remote else getattr(worker_mq.opened.location, "path", None)
+
+
+def _is_sqlalchemy_on_file(connection: Any, path: Any) -> bool:
+    """Whether the settings of a SQLAlchemy session or connection show that it uses this SQLite
+    file, with transactions."""
+    if not path or "sqlalchemy" not in orm.class_packages_of(connection):
+        return False
+    if hasattr(connection, "get_bind"):
+        bind = connection.get_bind()
+    elif hasattr(connection, "exec_driver_sql"):
+        bind = getattr(connection, "sync_connection", connection)
+    else:
+        return False
+    default_level = getattr(bind.dialect, "_on_connect_isolation_level", None)
+    level = bind.get_execution_options().get("isolation_level", default_level)
+    database = os.path.realpath(bind.engine.url.database or "")
+    return bool(level != "AUTOCOMMIT" and database == os.path.realpath(path))
+
+
+def may_block_writes(worker_mq: Any, connection: Any) -> bool:
+    """Whether the worker's own writes might have to wait for the connection's transaction."""
+    if connection is None or worker_mq.remote or _test_holder_for(connection):
+        return False
+    if _sqlite_path(worker_mq):
+        # Only a driver's connection has this as a plain attribute.
+        return getattr(connection, "in_transaction", None) is not False
+    return _is_in_mqlite_transaction(worker_mq)
+
+
+def caller_blocks_writes(worker_mq: Any, known: Iterable[StepTransaction]) -> bool:
+    """Whether the caller has a transaction open that is certain to block the worker's writes."""
+    if worker_mq.remote:
+        return False
+    has_written = any(each.writer is current_caller() and each.is_open() for each in known)
+    if (path := _sqlite_path(worker_mq)) and (has_written or _django_holds_lock(path)):
+        return True
+    return _is_in_mqlite_transaction(worker_mq)
+
+
+def _django_holds_lock(path: Any) -> bool:
+    connections = getattr(sys.modules.get("django.db"), "connections", None)
+    if connections is None or "settings" not in vars(connections):  # Django is not in use.
+        return False
+    from mqlite.stores.sqlite.transactions import django_setup
+
+    return any(
+        each.in_atomic_block
+        and each.vendor == "sqlite"
+        and os.path.realpath(each.settings_dict["NAME"]) == os.path.realpath(path)
+        and django_setup.holds_write_lock(each)
+        for each in connections.all(initialized_only=True)
+    )
+
+
+def _is_in_mqlite_transaction(worker_mq: Any) -> bool:
+    return any(
+        each.is_open and each.store is worker_mq.core.store for each in get_context_transactions()
+    )
+
+
+def save_step(
+    worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
+) -> None:
+    """Stores a step in the connection's open transaction, after the `errors` of earlier steps that
+    could not be stored outside of it."""
     _refuse_async(connection)
     if holder := _test_holder_for(connection):
         was_stored = holder.hold_request(connection, request)
     else:
-        was_stored = run_requests(_handle_in_transaction(worker_mq, connection), request)
+        handle = _handle_in_transaction(worker_mq, connection)
+        was_stored = run_requests(handle, _save(worker_mq, connection, request, errors))
     _raise_if_not_stored(request.name, was_stored)
 
 
-async def save_step_async(worker_mq: Any, connection: Any, request: SaveCheckpoint) -> None:
+async def save_step_async(
+    worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
+) -> None:
     """`save_step` for an async connection."""
     if holder := _test_holder_for(connection):
         was_stored = holder.hold_request(connection, request)
     else:
         handle = _handle_in_transaction(worker_mq, connection)
-        was_stored = await run_requests_async(handle, request)
+        was_stored = await run_requests_async(handle, _save(worker_mq, connection, request, errors))
     _raise_if_not_stored(request.name, was_stored)
+
+
+def _save(
+    worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
+) -> RequestGenerator[bool]:
+    for errors_request in errors:
+        if may_block_writes(worker_mq, connection):
+            yield errors_request
+    return bool((yield request))
 
 
 def _test_holder_for(connection: Any) -> RequestHolder | None:
@@ -120,26 +213,6 @@ def _handle_in_transaction(worker_mq: Any, connection: Any) -> Any:
     return worker_mq.join(connection)
 
 
-def _autocommitting_library_name(connection: Any, libraries: set[str]) -> str:
-    """Returns the name of the connection's library if the connection commits each statement
-    immediately, and otherwise ""."""
-    if "django" in libraries:
-        return "Django" if connection.get_autocommit() else ""
-    if "psycopg" in libraries:
-        # The status is 0 if no transaction is open.
-        return "psycopg" if connection.autocommit and not connection.info.transaction_status else ""
-    if "asyncpg" in libraries:
-        return "" if connection.is_in_transaction() else "asyncpg"
-    if isinstance(connection, sqlite3.Connection) and not connection.in_transaction:
-        # sqlite3 begins a transaction at the next write, unless one of these settings prevents it.
-        # `autocommit` (Python 3.12+) defaults to -1, which is truthy, hence `is True`.
-        is_autocommit = (
-            connection.isolation_level is None or getattr(connection, "autocommit", 0) is True
-        )
-        return "sqlite3" if is_autocommit else ""
-    return ""
-
-
 class StepTransaction:
     """Remembers the transaction that is open on a connection, so that it can be rolled back later.
 
@@ -151,7 +224,9 @@ class StepTransaction:
     first checks that the open transaction is still the task's.
     """
 
-    def __init__(self, connection: Any) -> None:
+    def __init__(self, connection: Any, writer: Any) -> None:
+        self.writer = writer
+        """The thread or asyncio task that has stored a record in the transaction, or None."""
         self.given_connection = connection
         """The object that the task passed, which may be a proxy for `_connection`."""
         self._connection = orm.strip_tracing_proxies(connection)

@@ -22,16 +22,20 @@ The functions are generators that yield database requests, so sync and async tas
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime, timedelta
+from itertools import islice
 from typing import Any, Final, NoReturn, cast
 
 import msgspec
 
-from mqlite.durations import to_ms
+from mqlite.durations import to_epoch_ms, to_ms
+from mqlite.engine.jobs.call_digests import digest_calls, match_calls
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import jobs
 from mqlite.requests.base import RequestGenerator
-from mqlite.requests.resumable import Gather, Park, list_children
+from mqlite.requests.resumable import Gather, Park
 from mqlite.tasks.resumable import JobRun
 from mqlite.tasks.step_calls import decode_stored_value
 from mqlite.types.job_steps import JobStep, StepKind
@@ -42,16 +46,32 @@ _NO_DEADLINE: Final = 0
 """How requests and records represent `timeout=None`."""
 
 
-def sleep(run: JobRun, name: str, duration: Duration) -> RequestGenerator[None]:
+def sleep(run: JobRun, name: str, duration: Duration | datetime) -> RequestGenerator[None]:
     """Parks the job for `duration`. If an earlier run has slept already, returns immediately."""
-    duration_ms = to_ms(duration, "duration")
+    is_new = (yield from run.records.find("sleep", name)) is None
+    # A stored sleep keeps its deadline, whatever `duration` is now.
+    duration_ms = (yield from _remaining_ms(run, name, duration, "duration")) if is_new else 0
     record = yield from run.begin("sleep", name)
     if record is None or record.state != "completed":
         request = Park(**run.lease_fields, kind="sleep", name=name, after_ms=duration_ms)
         run.park(request, waiting_for=f"sleep {name!r}")
 
 
-def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGenerator[JobStep]:
+def _remaining_ms(
+    run: JobRun, name: str, time: Duration | datetime, field: str
+) -> RequestGenerator[int]:
+    """Returns how long a new wait lasts, by the database's clock; 0 if its end is in the past."""
+    if isinstance(time, datetime):
+        # Rounding up keeps the wait from ending early.
+        end_ms = to_epoch_ms(time, field, now=0) + bool(time.microsecond % 1000)
+        return max(end_ms - (yield from run.records.refresh(name)), 0)
+    seconds = time.total_seconds() if isinstance(time, timedelta) else time
+    return 0 if isinstance(seconds, int | float) and seconds < 0 else to_ms(time, field)
+
+
+def wait_signal(
+    run: JobRun, name: str, timeout: Duration | datetime | None
+) -> RequestGenerator[JobStep]:
     """Returns the signal's record, raises TimeoutError, or parks the job.
 
     Two records can have this `name`. The record of kind "signal" holds the value that was sent.
@@ -62,7 +82,6 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     count is 2, the run's first two calls raise TimeoutError immediately, even if the signal has
     arrived since. Only the third call looks for the signal.
     """
-    timeout_ms = None if timeout is None else to_ms(timeout, "timeout")
     # If the cache was loaded before this call, it may lack a signal that has arrived since.
     cache_may_be_stale = run.records.is_loaded
     wait_record = yield from run.begin("wait", name)
@@ -73,7 +92,7 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
     if signal is not None:
         return signal
 
-    has_timed_out = timeout_ms == 0  # the task has asked not to wait at all
+    now_ms = 0
     has_waited_before = wait_record is not None
     if cache_may_be_stale or has_waited_before:
         # Ask the database for the latest records, and for its time.
@@ -82,12 +101,15 @@ def wait_signal(run: JobRun, name: str, timeout: Duration | None) -> RequestGene
         signal = yield from run.records.find("signal", name)
         if signal is not None:
             return signal
-        if wait_record and _is_in_progress(wait_record):
-            # An earlier run began this wait, so the deadline that it stored applies.
-            has_timed_out = _is_past_deadline(wait_record, now_ms)
 
+    after_ms, has_timed_out = _NO_DEADLINE, False
+    if wait_record and _is_in_progress(wait_record):
+        # An earlier run began this wait, so the deadline that it stored applies.
+        has_timed_out = _is_past_deadline(wait_record, now_ms)
+    elif timeout is not None:
+        after_ms = yield from _remaining_ms(run, name, timeout, "timeout")
+        has_timed_out = after_ms == 0
     if not has_timed_out:
-        after_ms = _NO_DEADLINE if timeout_ms is None else timeout_ms
         request = Park(**run.lease_fields, kind="wait", name=name, after_ms=after_ms)
         run.park(request, waiting_for=f"signal {name!r}")
 
@@ -152,7 +174,10 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
     The first run enqueues the children and parks the job. Raises JobFailed if a child failed or was
     canceled.
     """
-    new_jobs = _validate_children(name, calls)
+    is_new = (yield from run.records.find("gather", name)) is None
+    new_jobs = []
+    with suppress(*() if is_new else (InvalidArgument, MessageTooLarge)):
+        new_jobs = _validate_children(name, calls)
     record = yield from run.begin("gather", name)
     if record is None:
         if not new_jobs:
@@ -161,26 +186,43 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
         run.park(request, waiting_for=f"children {name!r}")
 
     # `run.park` always raises. So at this point, an earlier run has enqueued the children.
+    run.step_errors.note_completed(name, run.step_errors.tick())
     if record.state == "failed":
         _raise_child_failure(run, record)  # the same error as in the earlier run
-    children = yield from list_children(run.job_id, name)
+    children = yield from run.records.children_of(record)
     if not all(child.finished for child in children):
         run.park(Gather(**run.lease_fields, name=name), waiting_for=f"children {name!r}")
     unsuccessful_child = _find_unsuccessful_child(children)
     if unsuccessful_child is None:
-        return children
+        return _in_order_of_calls(run, name, children, new_jobs)
     record = yield from _store_failure(run, "gather", name, msgspec.to_builtins(unsuccessful_child))
     _raise_child_failure(run, record)
 
 
+def _in_order_of_calls(
+    run: JobRun, name: str, children: list[Job], calls: list[OutJob]
+) -> list[Job]:
+    """Gives each call its own child, even if an earlier run passed the calls in another order."""
+    if len(calls) == len(children):
+        stored = run.records.call_digests.get(name)
+        if stored is None:  # An earlier release has enqueued the children.
+            return children
+        if positions := match_calls(digest_calls(calls), stored):
+            return [children[position] for position in positions]
+    run.warn("changed calls", name)
+    return children
+
+
 def _validate_children(name: str, calls: Iterable[OutJob]) -> list[OutJob]:
     """Validates the calls of the gather `name`, and returns them as a flat list of jobs."""
+    if isinstance(calls, Iterator):
+        calls = islice(calls, MAX_JOBS_PER_ENQUEUE + 1)
     # Building an enqueue request does both. The request is never sent.
     new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
     if len(new_jobs) > MAX_JOBS_PER_ENQUEUE:
         raise MessageTooLarge(
-            f"gather {name!r} has {len(new_jobs)} children, the limit is {MAX_JOBS_PER_ENQUEUE};"
-            " split them over several calls"
+            f"gather {name!r} has {len(new_jobs)} children or more, the limit is"
+            f" {MAX_JOBS_PER_ENQUEUE}; split them over several calls"
         )
     return new_jobs
 
@@ -211,6 +253,7 @@ def _store_failure(run: JobRun, kind: StepKind, name: str, value: Any) -> Reques
 
     Later runs then raise the same error, even if the signal arrives or the child is retried.
     """
+    yield from run.save_errors()
     yield run.build_save_request(kind, name, value)
     yield from run.records.refresh(name)
     record = yield from run.records.find(kind, name)

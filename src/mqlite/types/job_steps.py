@@ -81,3 +81,23 @@ class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     jobs: list[Job] = []
     next_offset: int = 0
+
+
+class StoredError(msgspec.Struct):
+    """An error of a step. `number` orders it among the job's records; workers define `value`."""
+
+    index: int
+    number: int
+    value: Any
+
+
+class HistoryPage(msgspec.Struct, kw_only=True, omit_defaults=True):
+    """A page of what a worker needs to resume a job. `next_after` is 0 on the last page."""
+
+    steps: list[JobStep] = []
+    errors: list[StoredError] = []
+    calls: dict[str, list[str]] = {}
+    """The digests of each gather's calls, by its name."""
+    children: dict[int, list[Job]] = {}
+    """The children of each gather, by its `number`."""
+    next_after: int = 0

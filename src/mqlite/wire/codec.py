@@ -19,7 +19,7 @@ import msgspec
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.requests.base import Request
 from mqlite.runtime.text_input import decode_text, to_utf8_without_bom
-from mqlite.types.job_steps import ChildPage, StepPage
+from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.messages import OutMessage, PeekedMessage
 
 MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
@@ -48,7 +48,7 @@ _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 def encode(response: Any) -> bytes:
     """Encodes a response as one line of JSON, normally with sorted keys."""
-    if isinstance(response, StepPage | ChildPage):
+    if isinstance(response, StepPage | ChildPage | HistoryPage):
         # Keys are not sorted here, because a resumed job must get its dicts in the order in which
         # it stored them.
         return msgspec.json.encode(response) + b"\n"

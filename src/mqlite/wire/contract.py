@@ -41,7 +41,7 @@ from mqlite.types.activity import (
     TaskStats,
     WorkerInfo,
 )
-from mqlite.types.job_steps import ChildPage, StepPage
+from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.jobs import Job, JobPage
 from mqlite.types.keys import CreatedKey, KeyPage
 from mqlite.types.messages import DeliveryStatus, Failure, MessageStatus, Published, SettleResult
@@ -317,6 +317,8 @@ RPCS: Final = (
     _queue_rpc(resumable.SignalJob, Job, REPEATABLE, permission="send"),
     _queue_rpc(resumable.ListSteps, StepPage, READ),
     _queue_rpc(resumable.ListChildren, ChildPage, READ),
+    _queue_rpc(resumable.ReadHistory, HistoryPage, READ),
+    _settlement_rpc(resumable.SaveStepErrors),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

@@ -11,6 +11,7 @@ if not TYPE_CHECKING:
         "checkpoints",
         "job_arguments",
         "job_enqueueing",
+        "job_history",
         "job_retry",
         "job_search",
         "job_selection",

@@ -37,7 +37,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.types.job_steps import ChildPage, JobStep, StepPage
-from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
 _FULL_PAGE_BYTES: Final = 2 * 1024 * 1024
 """A page ends once its values add up to this size."""
@@ -102,7 +102,8 @@ SELECT_CHILDREN: Final = Sql.no_lock(f"""
 def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSteps[StepPage]:
     """Returns a page of a job's steps, and the job's current wait if it has one.
 
-    If `name` is not empty, only steps with that name are listed. Raises InvalidArgument, NotFound.
+    If `name` is not empty, only steps with that name are listed. A negative `after_id` includes
+    hidden records. Raises InvalidArgument, NotFound.
     """
     check_name(job_id, "id")
     if name:
@@ -121,7 +122,7 @@ def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSt
         size_rows = yield Statement(SELECT_NAMED_SIZES, (job_id, name, after_id, limit + 1))
     else:
         size_rows = yield Statement(SELECT_SIZES, (job_id, after_id, limit + 1))
-    page_ids = _ids_on_page(size_rows, limit)
+    page_ids = ids_on_page(size_rows, limit)
     has_more = len(page_ids) < len(size_rows)
     rows = yield Statement(SELECT_STEPS, (json.dumps([*page_ids, last_wait_id]),))
     steps = [_step_from_row(row, last_wait_id, now) for row in rows]
@@ -183,29 +184,34 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationS
     size_rows = yield Statement(
         SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
     )
-    page_seqs = _ids_on_page(size_rows, limit)
+    page_seqs = ids_on_page(size_rows, limit)
     next_offset = 0
     if len(page_seqs) < len(size_rows):
         _, _, next_place = size_rows[len(page_seqs)]
         next_offset = next_place - first_place
 
-    child_rows = yield Statement(SELECT_CHILDREN, (json.dumps(page_seqs),))
-    child_by_seq = {}
-    for seq, result, *job_columns in child_rows:
-        child = job_tracking.job_from_row(tuple(job_columns))
-        child.result = None if result is None else msgspec.json.decode(result)
-        child_by_seq[seq] = child
+    child_by_seq = yield from load_children(page_seqs)
     return ChildPage(
         jobs=[child_by_seq[seq] for seq in page_seqs if seq in child_by_seq],
         next_offset=next_offset,
     )
 
 
+def load_children(seqs: Sequence[int]) -> OperationSteps[dict[int, Job]]:
+    """Returns jobs with their results, by sequence number."""
+    child_by_seq = {}
+    for seq, result, *job_columns in (yield Statement(SELECT_CHILDREN, (json.dumps(seqs),))):
+        child = job_tracking.job_from_row(tuple(job_columns))
+        child.result = None if result is None else msgspec.json.decode(result)
+        child_by_seq[seq] = child
+    return child_by_seq
+
+
 def _page_size(limit: int) -> int:
     return min(limit, MAX_JOBS_PER_PAGE) if limit > 0 else MAX_JOBS_PER_PAGE
 
 
-def _ids_on_page(size_rows: Sequence[Row], limit: int) -> list[int]:
+def ids_on_page(size_rows: Sequence[Row], limit: int) -> list[int]:
     """Returns the ids of as many rows as fit on a page. The first two columns of each row must be
     an id and a size in bytes."""
     ids = []

@@ -13,7 +13,9 @@ The generators here yield SQL to the store, which runs it and sends back the row
 from __future__ import annotations
 
 import json
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
 
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.messages import settle
@@ -33,6 +35,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, Unavailable
+from mqlite.types.jobs import Job
 
 _SAVED_STATE_BY_KIND: Final = {
     "step": "completed",  # the result of a step
@@ -43,37 +46,51 @@ _SAVED_STATE_BY_KIND: Final = {
 }
 """The kinds of checkpoint, each with the value that `save` writes to the column `state`."""
 
+_VALUE_TYPE_BY_KIND: Final[dict[str, object]] = {
+    "wait": Annotated[int, msgspec.Meta(ge=1, le=2**31)] | None,
+    "gather": Job,
+}
+
 _SELECT_LEASED_TEMPLATE: Final = (
     f"SELECT job_id, expires_at, {{}} FROM mqlite_messages WHERE {settle.HOLDS_LIVE_LEASE}"
 )
 """Selects a message's job id and expiry time, if the worker still holds its lease. The third
-column, `{}`, is never read. It only gives `CHECK_LEASED` a place to call `set_config`."""
+column, `{}`, is 1 if the commit will not check the lease; see `CHECK_LEASED`."""
 LOCK_LEASED: Final = Sql.for_key_share(_SELECT_LEASED_TEMPLATE.format("0"))
 """Checks the lease and locks the message's row. Until the commit, the lease can still be renewed,
 but no other worker can receive the message."""
 CHECK_LEASED: Final = Sql.no_lock(
     _SELECT_LEASED_TEMPLATE.format("0"),
     postgres=_SELECT_LEASED_TEMPLATE.format(
-        "set_config('mqlite.lease', seq || ' ' || lock_token, true)"
+        "(set_config('mqlite.lease', seq || ' ' || lock_token, true) <> ''"
+        " AND current_setting('session_replication_role') = 'replica')::int"
     ),
 )
 """Checks the lease without locking the message, for use inside an application's own PostgreSQL
 transaction. Such a transaction may stay open for a long time, so it must not lock the message.
 
 Without the lock, the worker could lose the lease before the commit. So `set_config` stores the
-lease in a setting of the transaction, and a trigger checks the lease again at the commit.
+lease in a setting of the transaction, and a trigger checks the lease again at the commit. A session
+with the role of a replica runs no triggers, so it needs the lock after all.
 """
 _SAVE_TEMPLATE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = CASE excluded.kind WHEN 'signal' THEN mqlite_checkpoints.value ELSE excluded.value END
+           value = excluded.value
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
 """Inserts or updates a checkpoint; `{}` supplies the row. A stored step is never overwritten, and
-then no row is returned. A signal keeps its value, because a client may just have replaced it."""
+then no row is returned."""
 SAVE: Final = Sql.write(_SAVE_TEMPLATE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
+UPDATE_EXISTING: Final = Sql.write("""
+    UPDATE mqlite_checkpoints
+       SET state = ?3, saved_at = ?4, fatal = ?5, value = CASE kind WHEN 'signal' THEN value ELSE ?6 END
+     WHERE job_id = ?7 AND name = ?2 AND kind = ?1 RETURNING id
+""")
+"""Updates a signal or a gather, with the parameters of `SAVE`. Creating one needs the permission to
+send. A signal keeps its value, because only a sender may set that."""
 _ROW_IF_LEASED: Final = f"""
     SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
      WHERE {settle.HOLDS_LIVE_LEASE} AND expires_at = 0 AND job_id <> ''
@@ -115,18 +132,18 @@ def save(
     """
     check_choice("kind", kind, (*_SAVED_STATE_BY_KIND,))
     check_name(name)
+    _check_record(kind, value, fatal)
+    must_exist = kind in ("signal", "gather")
     queue = yield from require_queue(queue_name)
     now: int = yield GET_TIME
-    value_bytes = len(value) if value else 0
-    if value_bytes > MAX_BYTES_ON_FULL_DISK and not (yield HasDiskSpace(value_bytes)):
-        raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
+    yield from require_space(len(value or b""))
     checkpoint_params = (kind, name, _SAVED_STATE_BY_KIND[kind], now, int(fatal), value)
     lease_params = (seq, queue.id, token, now)
     in_app_transaction = yield IN_APP_TRANSACTION
 
     # Try the single statement that covers the usual case. `FinalStatement` lets the store send the
     # commit in the same round trip.
-    if not in_app_transaction:
+    if not in_app_transaction and not must_exist:
         saved_rows = yield FinalStatement(
             Statement(SAVE_IF_LEASED, (*checkpoint_params, *lease_params))
         )
@@ -134,15 +151,12 @@ def save(
             return True
 
     # Otherwise check the lease and save separately.
-    message_rows = yield Statement(
-        CHECK_LEASED if in_app_transaction else LOCK_LEASED, lease_params
+    job_id, expires_at = yield from require_lease(lease_params, lock=not in_app_transaction)
+    saved_rows = yield Statement(
+        UPDATE_EXISTING if must_exist else SAVE, (*checkpoint_params, job_id)
     )
-    if not message_rows:
-        raise settle.lock_lost_error(seq)
-    [(job_id, expires_at, _)] = message_rows
-    if not job_id:
-        raise not_a_job_error(seq)
-    saved_rows = yield Statement(SAVE, (*checkpoint_params, job_id))
+    if must_exist and not saved_rows:
+        raise InvalidArgument(f"job {job_id!r} has no {kind} {name!r}, and a worker cannot add one")
     if expires_at:
         if in_app_transaction:
             # Clearing the time to live would lock the message, which the application's
@@ -151,3 +165,36 @@ def save(
         else:
             yield ExecuteMany(waits.CLEAR_TTL, [(json.dumps([seq]),)])
     return bool(saved_rows)
+
+
+def _check_record(kind: str, value: bytes | None, fatal: bool) -> None:
+    """Raises InvalidArgument for a record that no task would store."""
+    if fatal and kind in ("step", "checkpoint"):
+        raise InvalidArgument(f"a {kind} cannot be fatal")
+    if value_type := _VALUE_TYPE_BY_KIND.get(kind):
+        try:
+            msgspec.json.decode(value or b"null", type=value_type)
+        except msgspec.DecodeError:
+            expected = "its number of timeouts" if kind == "wait" else "the child that failed"
+            raise InvalidArgument(f"the value of a {kind} must be {expected}") from None
+
+
+def require_space(value_bytes: int) -> OperationSteps[None]:
+    if value_bytes > MAX_BYTES_ON_FULL_DISK and not (yield HasDiskSpace(value_bytes)):
+        raise Unavailable("the disk is full; the step cannot be stored", reason="disk_full")
+
+
+def require_lease(
+    lease_params: tuple[int, int, str, int], *, lock: bool
+) -> OperationSteps[tuple[str, int]]:
+    """Returns the leased job's id and expiry time. Raises InvalidArgument, LockLost."""
+    seq = lease_params[0]
+    rows = yield Statement(LOCK_LEASED if lock else CHECK_LEASED, lease_params)
+    if not rows:
+        raise settle.lock_lost_error(seq)
+    [(job_id, expires_at, needs_lock)] = rows
+    if not job_id:
+        raise not_a_job_error(seq)
+    if needs_lock:
+        return (yield from require_lease(lease_params, lock=True))
+    return job_id, expires_at

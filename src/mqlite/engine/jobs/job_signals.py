@@ -17,10 +17,11 @@ from typing import Final
 
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name
-from mqlite.engine.state.jobs import job_phases
+from mqlite.engine.state.jobs import hidden_records, job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
+    IN_APP_TRANSACTION,
     MARK_SAFE_TO_RETRY,
     OperationSteps,
     Statement,
@@ -48,8 +49,12 @@ SELECT_SIGNAL: Final = Sql.no_lock(
     "SELECT call_id FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'signal'"
 )
 COUNT_SIGNALS: Final = Sql.no_lock(
-    "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'signal'"
+    "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'signal' AND name <> ''"
 )
+SELECT_STORED_COUNT: Final = Sql.no_lock(
+    "SELECT value FROM mqlite_checkpoints WHERE job_id = ? AND name = '' AND kind = 'signal'"
+)
+_SIGNALS_PER_RECOUNT: Final = 100
 
 
 @operation()
@@ -82,13 +87,29 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Operati
 
     # `MAX_STEPS` also limits the number of signals for each job. Raising the error rolls back the
     # transaction, which removes the signal that was just stored.
-    [(signal_count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
-    if signal_count > MAX_STEPS:
+    if (yield from _count_with_new_signal(job_id)) > MAX_STEPS:
         raise MessageTooLarge(f"job {job_id!r} already has {MAX_STEPS} signals, which is the limit")
     was_woken = yield from job_phases.resume_parked_jobs([job_id])
     if was_woken:
         job = (yield from job_tracking.find_jobs([job_id]))[job_id]
     return job
+
+
+def _count_with_new_signal(job_id: str) -> OperationSteps[int]:
+    """Returns how many signals the job has.
+
+    Counting reads all of the job's records, so a large count is kept in a hidden, nameless signal.
+    That count can miss signals, such as those of concurrent transactions, and is therefore checked
+    at intervals. An application's transaction leaves it alone, because it would block other senders.
+    """
+    may_store = not (yield IN_APP_TRANSACTION)
+    rows = (yield Statement(SELECT_STORED_COUNT, (job_id,))) if may_store else []
+    count = int(bytes(rows[0][0])) + 1 if rows else 0
+    if count % _SIGNALS_PER_RECOUNT == 0 or count > MAX_STEPS - _SIGNALS_PER_RECOUNT:
+        [(count,)] = yield Statement(COUNT_SIGNALS, (job_id,))
+    if may_store and count >= _SIGNALS_PER_RECOUNT:
+        yield from hidden_records.write(job_id, "signal", {"": b"%d" % count})
+    return count
 
 
 def _try_store_signal(

@@ -14,17 +14,18 @@ The generators here yield SQL to the store, which runs it and sends back the row
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, WorkDue
-from mqlite.engine.jobs import checkpoints, child_jobs
+from mqlite.engine.jobs import call_digests, checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.state import lease_release, message_refs, receipts, superseded
-from mqlite.engine.state.jobs import job_phases, waits
+from mqlite.engine.state.jobs import hidden_records, job_phases, waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -101,6 +102,7 @@ class _WaitRequest(NamedTuple):
     duration_ms: int = 0
     children: Sequence[OutJob] = ()
     max_child_bytes: int = 0
+    digests: bytes = b""
 
 
 class _PendingWait(NamedTuple):
@@ -135,7 +137,10 @@ def gather(
 ) -> Operation[None]:
     """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
-    request = _WaitRequest("gather", name, children=children, max_child_bytes=max_bytes)
+    digests = json.dumps(call_digests.digest_calls(children)).encode()
+    request = _WaitRequest(
+        "gather", name, children=children, max_child_bytes=max_bytes, digests=digests
+    )
     create_steps = partial(_park, queue_name, seq, token, request)
     estimated_bytes = send.estimate_bytes([child.message for child in children])
     return Operation("gather", create_steps, estimated_bytes=estimated_bytes)
@@ -186,7 +191,7 @@ def _store_wait(
 ) -> OperationSteps[_PendingWait | None]:
     """Stores the wait and enqueues any children, unless an earlier run of the job did. Returns the
     wait, or None if it is already over."""
-    kind, name, duration_ms, children, max_child_bytes = request
+    kind, name, duration_ms, children, max_child_bytes, digests = request
     has_deadline = kind == "sleep" or duration_ms != 0
     new_due_at = now + duration_ms if has_deadline else 0
     started_rows = yield Statement(
@@ -198,6 +203,7 @@ def _store_wait(
         may_close_cycle = yield from child_jobs.enqueue_children(
             job_id, gather_id, children, max_child_bytes
         )
+        yield from hidden_records.write(job_id, hidden_records.CALL_DIGESTS, {name: digests})
     elif kind == "gather":
         yield ExecuteMany(RESTART_FATAL_GATHER, [(job_id, name)])
     # Read the wait back. If an earlier run of the job stored it, the old deadline applies.

@@ -53,6 +53,8 @@ from mqlite.types.messages import Lease
 
 _IS_PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
+    AND (keep_arguments = 1 OR (
+        SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = mqlite_jobs.job_id LIMIT 1) IS NULL)
 """
 """The SQL condition that a job is unfinished and plain. It requires these columns to be 0 or empty:
 
@@ -61,6 +63,8 @@ _IS_PLAIN_JOB: Final = """
 - `followed`, which is set if another job must run after this job.
 - `awaited`, which is set if a parent job waits for this job.
 - `parked_in`, which is set if the job has ever paused to wait for something.
+
+A job that must not keep its arguments is plain only without steps, whose errors need deleting.
 """
 _IS_PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}

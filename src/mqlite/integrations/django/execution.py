@@ -23,10 +23,9 @@ from mqlite.integrations.django.compat import base, signals
 from mqlite.integrations.django.results import TaskAttempt, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.receiver.execution.results import encode_result
-from mqlite.receiver.outcomes import InvalidPayload
+from mqlite.receiver.outcomes import InvalidPayload, Parked
 from mqlite.requests.jobs import report_progress as build_progress_request
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.tasks.resumable import is_only_parked
 from mqlite.tasks.retries import RetryPolicy, error_type_and_text
 from mqlite.types.jobs import JobState
 
@@ -135,14 +134,14 @@ class _AttemptRunner:
                 return
             self._record.return_value = results.round_trip_json(return_value)
             encoded_result = encode_result(self._message, self._record.for_storage())
-        except mqlite.Snooze:
-            raise
         except BaseException as error:  # a task that calls sys.exit must not end the worker
-            is_forked_child = os.getpid() != worker_pid
-            is_parking = mqlite_context._park_outcome and is_only_parked(error)
-            if is_forked_child or is_parking:
+            if os.getpid() != worker_pid:  # the task has forked
                 raise
-            raise self._handle_task_error(mqlite_context, error) from error
+            deciding = mqlite_context._end_run(error, store_now=True)
+            if isinstance(deciding, mqlite.Snooze | Parked):
+                raise deciding from deciding.__cause__
+            # The attempt history and Django's logging read the current exception.
+            raise self._retry_or_reject(deciding) from error
         if os.getpid() == worker_pid:  # if the task forked, only the original process settles
             self._message.complete(result=encoded_result)
             self._send_task_finished("completed")
@@ -165,24 +164,6 @@ class _AttemptRunner:
         message.report_progress(0, self._job.note)
         signals.task_started.send_robust(type(self._backend), task_result=task_result)
         return task_result
-
-    def _handle_task_error(
-        self, mqlite_context: mqlite.TaskContext, error: BaseException
-    ) -> mqlite.Outcome:
-        """Settles the attempt as failed. Returns the outcome, an exception that the caller raises
-        so that the worker knows how the message was settled.
-
-        Call this inside the `except` block, because mqlite's attempt history and Django's logging
-        read the current exception.
-        """
-        # Suppose that the task failed because `wait_signal` timed out. mqlite has saved the timeout
-        # in a database record, and replays that record in every later attempt. Mark the record as
-        # replaceable, so that a manual retry of the job can wait for the signal again.
-        mqlite_context._allow_retry_of_waits_that_caused(error)
-        # `current_task().step` runs a function and saves its result. If the error says that such a
-        # result cannot be saved, every retry would fail in the same way. So fail the task for good.
-        rejection = mqlite_context._rejection_for_unstorable_result(error)
-        return self._retry_or_reject(rejection or error)
 
     def _retry_or_reject(self, error: BaseException) -> mqlite.Outcome:
         """Settles the message after an error. Returns `Abandon` if the task will be retried, or

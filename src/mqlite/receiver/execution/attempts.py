@@ -20,7 +20,7 @@ from typing import Any
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
 from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
-from mqlite.receiver.execution.parking import roll_back_and_park, roll_back_and_park_async
+from mqlite.receiver.execution.parking import park
 from mqlite.receiver.execution.payloads import make_call_preparer
 from mqlite.receiver.execution.single_starts import flush_lease_to_disk
 from mqlite.receiver.job_log_attributes import set_current_job
@@ -120,18 +120,22 @@ class QueueHandler:
         args, to_results = self._prepare_call(messages)
         try:
             returned = None
-            if not self._around_job_hooks:
-                returned = handler(*args) if args else None
-            else:
-                try:
+            try:
+                if not self._around_job_hooks:
+                    returned = handler(*args) if args else None
+                else:
                     with self._enter_hooks(batch, messages):
                         returned = handler(*args) if args else None
-                except Parked as parked:  # a hook cannot return a `ParkOutcome`, so it raises one
-                    returned = parked.outcome
+            except Parked as parked:  # a hook cannot return a `ParkOutcome`, so it raises one
+                returned = parked.outcome
+            finally:
+                if after_hooks := batch.claims[0].after_hooks:
+                    after_hooks()
             if type(returned) is ParkOutcome:
                 # The job has stopped partway, for example to wait for a signal. *Park* it: end its
                 # lease, and let it wait in the database until it can continue.
-                returned = roll_back_and_park(batch.claims[0], messages[0], returned)
+                message = messages[0]
+                returned = run_requests(message._runner, park(batch.claims[0], returned))
             return to_results(returned)
         except BaseException as error:
             return to_results(error)
@@ -155,16 +159,22 @@ class QueueHandler:
         args, to_results = self._prepare_call(messages)
         try:
             returned = None
-            if not self._around_job_hooks:
-                returned = (await handler(*args)) if args else None
-            else:
-                try:
+            try:
+                if not self._around_job_hooks:
+                    returned = (await handler(*args)) if args else None
+                else:
                     with self._enter_hooks(batch, messages):
                         returned = (await handler(*args)) if args else None
-                except Parked as parked:
-                    returned = parked.outcome
+            except Parked as parked:
+                returned = parked.outcome
+            finally:
+                if after_hooks := batch.claims[0].after_hooks:
+                    await after_hooks()
             if type(returned) is ParkOutcome:
-                returned = await roll_back_and_park_async(batch.claims[0], messages[0], returned)
+                message = messages[0]
+                returned = await run_requests_async(
+                    message._runner, park(batch.claims[0], returned)
+                )
             return to_results(returned)
         except BaseException as error:
             return to_results(error_to_result(error))

@@ -27,7 +27,7 @@ import msgspec
 from mqlite.engine import content
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.state import failure_history
-from mqlite.engine.state.jobs import job_phases, waits
+from mqlite.engine.state.jobs import hidden_records, job_phases, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport
@@ -122,7 +122,8 @@ END_JOBS: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
      WHERE {_SEQ_IN_LIST} AND forget_at = 0
-    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited
+    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
+              keep_arguments
     """,
     stores_error_text=True,
 )
@@ -154,6 +155,7 @@ class EndedJob(NamedTuple):
     """The column `parked_in`: above 0 if the job has ever paused, and so may be a parent."""
     is_awaited: int
     """The column `awaited`: above 0 if a parent job has paused until this job ends."""
+    keeps_arguments: int
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
@@ -208,6 +210,10 @@ def mark_ended(
     else:
         row_lists = yield tuple(statements)  # one list of rows for each statement
     ended = [EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
+    # The errors of a job's steps can quote its arguments.
+    private_ids = [job.job_id for job in ended if not job.keeps_arguments]
+    if private_ids and ending != "failed":  # A failed job keeps them for a retry, like its message.
+        yield from hidden_records.delete_all(private_ids)
     yield from _notify_about(ended)
     return ended
 

@@ -1,0 +1,102 @@
+"""Gives the worker that holds a job's lease everything that steered the job's earlier runs.
+
+An error of a step can quote the job's arguments, so no other client can read it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.jobs import checkpoint_listing, checkpoints
+from mqlite.engine.messages import settle
+from mqlite.engine.names import check_range
+from mqlite.engine.state.jobs import hidden_records, waits
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    IN_APP_TRANSACTION,
+    FinalStatement,
+    OperationSteps,
+    Statement,
+    operation,
+)
+from mqlite.types.job_steps import MAX_STEPS, HistoryPage, StoredError
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
+
+_BEFORE_ALL_IDS: Final = -(2**62)
+
+SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
+    SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1)
+      FROM mqlite_messages AS m WHERE seq = ? AND lock_token = ?
+""")
+SELECT_CHILD_SIZES: Final = Sql.no_lock("""
+    SELECT a.seq, coalesce(length(a.result), 0), d.place
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place DESC LIMIT ?
+""")
+"""Selects the children of consecutive gathers. Later gathers have lower places, so the rows begin
+with the last child of the first gather."""
+
+
+@operation(read_only=True)
+def read(seq: int, token: str, after_id: int, from_gather: int) -> OperationSteps[HistoryPage]:
+    """Returns a page of a leased job's records. With `from_gather`, it instead returns a page of
+    children, starting at the gather with that id. Raises InvalidArgument, LockLost."""
+    check_range("from_gather", from_gather, 0, -_BEFORE_ALL_IDS // MAX_JOBS_PER_ENQUEUE)
+    rows = yield FinalStatement(Statement(SELECT_JOB_AND_ANY_RECORD, (seq, token)))
+    if not rows:
+        raise settle.lock_lost_error(seq)
+    [(job_id, any_record_id)] = rows
+    if any_record_id is None:
+        return HistoryPage()
+    if from_gather:
+        return HistoryPage(children=(yield from _read_children(job_id, from_gather)))
+    listing = checkpoint_listing.list_steps(job_id, "", after_id or _BEFORE_ALL_IDS, 0)
+    records = yield from listing.create_steps()
+    page = HistoryPage(next_after=records.next_after)
+    for record in records.steps:
+        kind: str = record.kind
+        if record.number > 0:
+            page.steps.append(record)
+        elif kind == hidden_records.STEP_ERROR:
+            page.errors.append(StoredError(int(record.name), -record.number, record.value))
+        elif kind == hidden_records.CALL_DIGESTS:
+            page.calls[record.name] = record.value
+    return page
+
+
+def _read_children(job_id: str, gather_id: int) -> OperationSteps[dict[int, list[Job]]]:
+    """Returns the children of as many whole gathers as fit on a page, by the gather's id."""
+    end_place = waits.first_child_place(gather_id - 1)
+    size_rows = yield Statement(
+        SELECT_CHILD_SIZES, (job_id, _BEFORE_ALL_IDS, end_place, MAX_JOBS_PER_PAGE + 1)
+    )
+    gather_ids = [-(place // MAX_JOBS_PER_ENQUEUE) for _, _, place in size_rows]
+    seqs = checkpoint_listing.ids_on_page(size_rows, MAX_JOBS_PER_PAGE)
+    if len(seqs) < len(size_rows):
+        del seqs[gather_ids.index(gather_ids[len(seqs)]) :]
+    child_by_seq = yield from checkpoint_listing.load_children(seqs)
+    children: dict[int, list[Job]] = {}
+    for id_, seq in reversed([*zip(gather_ids, seqs, strict=False)]):
+        if seq in child_by_seq:
+            children.setdefault(id_, []).append(child_by_seq[seq])
+    return children
+
+
+@operation(is_settlement=True)
+def save_errors(
+    queue_name: str, seq: int, token: str, error_by_index: Mapping[int, bytes | None]
+) -> OperationSteps[None]:
+    """Stores errors of a leased job's steps; None deletes one. Raises InvalidArgument, LockLost."""
+    for index in error_by_index:
+        check_range("the index of an error", index, 0, MAX_STEPS - 1)
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    # A request without errors checks a transaction, and the lock fails if that is read-only.
+    must_lock = not error_by_index or not (yield IN_APP_TRANSACTION)
+    job_id, _ = yield from checkpoints.require_lease((seq, queue.id, token, now), lock=must_lock)
+    yield from checkpoints.require_space(sum(len(each or b"") for each in error_by_index.values()))
+    error_by_name = {str(index): error for index, error in error_by_index.items()}
+    yield from hidden_records.write(job_id, hidden_records.STEP_ERROR, error_by_name)

@@ -1,0 +1,88 @@
+"""Retries a running job's requests through an outage, for as long as its lease lasts."""
+
+from __future__ import annotations
+
+from time import monotonic, sleep
+from typing import Any, Final, TypeVar, cast
+
+from mqlite.api.messages import AsyncMessage
+from mqlite.errors import Closed, OutcomeUnknown, Unavailable
+from mqlite.receiver.state import Claim
+from mqlite.requests.base import Request
+from mqlite.requests.jobs import ReportProgress
+from mqlite.runtime.lazy_imports import asyncio
+
+T = TypeVar("T")
+
+_FIRST_PAUSE_S: Final = 0.01
+_MAX_PAUSE_S: Final = 0.5
+_LOCK_WAIT_S: Final = 60
+"""Leases do not expire while SQLite's write lock is held, and the task itself may hold that lock.
+So a wait for it ends after this time, or after the length of a lease if that is longer."""
+
+
+class _Outage:
+    """Paces the retries of one request."""
+
+    def __init__(self, claim: Claim) -> None:
+        self._claim = claim
+        self._pause_s = _FIRST_PAUSE_S / 2
+        self._lease_deadline: int | None = None
+        self._give_up_at = 0.0
+
+    def pause_or_raise(self, request: Request[Any], error: Exception) -> float:
+        """Returns how many seconds to wait before the next try. Raises LockLost."""
+        if isinstance(error, Closed) or isinstance(request, ReportProgress):
+            raise error
+        claim = self._claim
+        claim.raise_if_lost()
+        is_locked = isinstance(error, Unavailable) and error.reason == "database_locked"
+        was_renewed = claim.deadline != self._lease_deadline
+        # A lease never runs out while a test's clock stands still, so real time is a bound too.
+        if not self._give_up_at or (was_renewed and not is_locked):
+            self._lease_deadline = claim.deadline
+            self._give_up_at = monotonic() + max(
+                claim.lease_ms / 1000 + 1, _LOCK_WAIT_S * is_locked
+            )
+        if monotonic() > self._give_up_at:
+            raise error
+        self._pause_s = min(self._pause_s * 2, _MAX_PAUSE_S)
+        return self._pause_s
+
+
+class RetryingRunner:
+    """Runs requests on the database or broker that delivered the message."""
+
+    def __init__(self, message: Any) -> None:
+        self.clock = message.mq.clock
+        self._message = message
+
+    def do(self, request: Request[T], /) -> T:
+        message = self._message
+        outage = _Outage(message.claim)
+        while True:
+            try:
+                if not isinstance(message, AsyncMessage):
+                    return cast(T, message._runner.do(request))
+                with self._message.mq.blocking() as mq:  # An async task has called a sync method.
+                    return cast(T, mq.do(request))
+            except (Unavailable, OutcomeUnknown) as error:
+                sleep(outage.pause_or_raise(request, error))
+
+
+class AsyncRetryingRunner:
+    def __init__(self, message: Any) -> None:
+        self.clock = message.mq.clock
+        self._message = message
+
+    async def do(self, request: Request[T], /) -> T:
+        message = self._message
+        outage = _Outage(message.claim)
+        while True:
+            try:
+                if isinstance(message, AsyncMessage):
+                    return await message._runner.do(request)
+                # A sync task runs an event loop of its own.
+                return cast(T, await asyncio.to_thread(message._runner.do, request))
+            except (Unavailable, OutcomeUnknown) as error:
+                await asyncio.sleep(outage.pause_or_raise(request, error))

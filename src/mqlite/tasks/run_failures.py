@@ -1,0 +1,93 @@
+"""Decides what a run's failure means for the job's stored steps and waits."""
+
+from __future__ import annotations
+
+from typing import cast
+
+from mqlite.receiver.outcomes import Complete, Parked, Reject
+from mqlite.serialization.exceptions import UnstoredValue
+from mqlite.tasks.concurrency import current_caller
+from mqlite.tasks.exception_groups import deciding_exception, leaves_of
+from mqlite.tasks.record_errors import linked_exceptions
+from mqlite.tasks.resumable import JobRun
+
+
+def stop_run(run: JobRun, error: BaseException) -> BaseException:
+    """Keeps further steps from beginning. Returns the error, or `Parked` if the task has failed
+    only because a rebuilt exception lacks something."""
+    for leaf in leaves_of(error):
+        if isinstance(leaf, AttributeError) and issubclass(type(leaf.obj), BaseException):
+            suspects = [cast(BaseException, leaf.obj)]
+        elif isinstance(leaf, TypeError) and UnstoredValue.__name__ in str(leaf):
+            suspects = run.errors.find_causes(leaf)
+        else:
+            continue
+        try:
+            for step_error in run.step_errors.find(suspects):
+                if step_error.is_replayed and step_error.data.kind == "raised":
+                    run.restart_for(step_error)
+        except Parked as parked:
+            return parked
+    if not isinstance(deciding_exception(error), Parked):
+        run.failed_in = current_caller()
+    return error
+
+
+def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -> BaseException:
+    """Notes which records the next attempt should see, and returns the exception that decides the
+    job's outcome. `JobRun.finish` stores the changes."""
+    deciding = deciding_exception(error)
+    if not isinstance(deciding, Exception) or isinstance(deciding, Complete) or run.message.lost:
+        return deciding
+    causes = run.errors.find_causes(deciding) + leaves_of(error)
+    for cause in causes:
+        if any(each.data.kind == "unstorable" for each in run.step_errors.find([cause])):
+            # Another attempt could only repeat the step's effects.
+            deciding = Reject("InvalidResult", str(cause))
+            deciding.__cause__ = error
+
+    is_rejected = isinstance(deciding, Reject)
+    if is_rejected:
+        keep_handled = any(_is_from_step_or_wait(run, cause) for cause in causes)
+    else:
+        keep_handled = _is_from_step_or_wait(run, deciding)
+    # A step or wait that fails in an `except` block does not fail because of the handled error.
+    direct_causes = linked_exceptions(
+        error,
+        ends_chain=lambda each: (
+            isinstance(each, BaseExceptionGroup) or _was_raised_by_call(run, each)
+        ),
+    )
+    run.step_errors.clear_for_retry(
+        set(run.step_errors.find(direct_causes)),
+        keep_handled=keep_handled,
+        is_rejected=is_rejected,
+        is_last=is_rejected or is_last_attempt,
+    )
+    # The flag `fatal` lets a manual retry restart a wait, and a sender replace a signal.
+    for record, is_fatal in run.errors.classify_records(deciding):
+        if record.fatal != is_fatal:
+            request = run.build_save_request(record.kind, record.name, record.value)
+            record.fatal = request.fatal = is_fatal
+            run.flag_changes.append(request)
+    if run.flag_changes or run.step_errors.unsaved_count:
+        run.finish_after_hooks()
+    return deciding
+
+
+def _is_from_step_or_wait(run: JobRun, error: BaseException) -> bool:
+    if _was_raised_by_call(run, error):
+        return True
+    if isinstance(error, BaseExceptionGroup):
+        return all(_is_from_step_or_wait(run, member) for member in error.exceptions)
+    # `asyncio.timeout` raises its error from the cancellation of the step.
+    cause = error.__cause__ if isinstance(error, TimeoutError) else None
+    return cause is not None and bool(run.step_errors.find([cause]))
+
+
+def _was_raised_by_call(run: JobRun, error: BaseException) -> bool:
+    return (
+        error is run.last_refusal
+        or run.errors.has_raised(error)
+        or bool(run.step_errors.find([error]))
+    )

@@ -1,0 +1,190 @@
+"""Runs one call of `step` or `astep`: replays its stored outcome, or calls and stores it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from functools import partial
+from inspect import isawaitable
+from time import monotonic
+from typing import Any, Final
+
+from mqlite.errors import Closed, InvalidArgument, LockLost, MqliteError
+from mqlite.requests.base import RequestGenerator
+from mqlite.requests.resumable import SaveCheckpoint
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.serialization.exceptions import encode_exception, rebuild_exception
+from mqlite.tasks import step_calls, transactions
+from mqlite.tasks.concurrency import POLL_INTERVAL_S
+from mqlite.tasks.record_errors import linked_exceptions
+from mqlite.tasks.resumable import JobRun
+from mqlite.tasks.step_errors import ErrorData, StepError
+
+_CANCELLATION_MARGIN_S: Final = 1
+_MAX_CANCELLATION_WAIT_S: Final = 60
+
+
+class StepCall:
+    """One call of a step. `transaction` is the task's `on=`, or None."""
+
+    def __init__(
+        self, run: JobRun, name: str, call: partial[Any], fn: Any, transaction: Any
+    ) -> None:
+        self._run = run
+        self._name = name
+        self._call = call
+        self._fn = fn
+        self._transaction = transaction
+        self._must_not_repeat = False
+        self._errors = run.step_errors
+        self._began_at = self._errors.tick()
+        self._position = run.checkpoints.position()
+        handled = sys.exception()
+        self._handling = [] if handled is None else self._errors.find(linked_exceptions(handled))
+
+    def run(self) -> Any:
+        run = self._run
+        with run.concurrency.step_in_progress(), run.noting_failures():
+            record = run.execute(run.begin("step", self._name))
+            with self._freeing_name_on_error():
+                while error := self._errors.next_to_replay(self._name, self._position):
+                    self._replay(error)
+                value = record.value if record else self._call_and_store()
+            return self._decode(value)
+
+    async def run_async(self) -> Any:
+        run = self._run
+        with run.concurrency.step_in_progress(), run.noting_failures():
+            await run.load_async()
+            record = await run.execute_async(run.begin("step", self._name))
+            with self._freeing_name_on_error():
+                while error := self._errors.next_to_replay(self._name, self._position):
+                    await self._wait_as_before(error)
+                    self._replay(error)
+                value = record.value if record else await self._call_and_store_async()
+            return self._decode(value)
+
+    def _decode(self, value: Any) -> Any:
+        self._errors.note_completed(self._name, self._began_at, self._handling)
+        return step_calls.decode_step_result(self._name, self._fn, value)
+
+    @contextmanager
+    def _freeing_name_on_error(self) -> Generator[None]:
+        try:
+            yield
+        except BaseException:
+            self._run.free_name(self._name)
+            raise
+
+    # Replaying an error
+
+    def _replay(self, error: StepError) -> None:
+        """Raises a stored error. Returns if that is impossible, and the step must run again."""
+        if error.data.kind == "canceled":
+            self._run.warn("canceled step", self._name)
+            self._errors.clear(error)
+            return
+        exception = rebuild_exception(error.data.exception, partial(self._run.restart_for, error))
+        if exception is None and error.data.kind == "unstorable":
+            exception = InvalidArgument(f"the result of step {self._name!r} could not be stored")
+        if exception is None:
+            self._errors.stop_replaying(error)
+            return
+        self._errors.note_raised(error, exception)
+        raise exception
+
+    async def _wait_as_before(self, error: StepError) -> None:
+        """Lets concurrent steps end in the same order as in the run that stored the error."""
+        try:
+            if error.data.kind != "canceled":
+                await self._run.concurrency.wait_for_turn(error.index)
+                return
+            # Only the timeout or task group that canceled the step can do so again.
+            wait_s = min(error.data.after_s, _MAX_CANCELLATION_WAIT_S) + _CANCELLATION_MARGIN_S
+            deadline = monotonic() + wait_s
+            while monotonic() < deadline:
+                await asyncio.sleep(POLL_INTERVAL_S)
+                self._run.stop_if_ending()
+        except asyncio.CancelledError as cancellation:
+            self._errors.note_raised(error, cancellation)
+            raise
+
+    # Calling the function
+
+    def _call_and_store(self) -> Any:
+        run, transaction = self._run, self._transaction
+        run.check_step_may_run(self._name, transaction)
+        transactions.check_transaction(run.message, transaction)
+        run.execute(run.save_errors(transaction))
+        with run.executing_step(self._name), self._recording_errors():
+            result = step_calls.require_sync_result(self._name, self._call())
+            request = run.execute(self._build_request(result))
+            run.save(request, transaction)
+        return request.value
+
+    async def _call_and_store_async(self) -> Any:
+        run, transaction = self._run, self._transaction
+        run.check_step_may_run(self._name, transaction)
+        await transactions.check_transaction_async(run.message, transaction)
+        with run.executing_step(self._name), self._recording_errors():
+            await run.execute_async(run.save_errors(transaction))
+            if self._fn is asyncio.to_thread and transaction is None:
+                # A cancellation does not stop a thread, so the step must still store its result.
+                return await run.concurrency.shield_step(self._await_and_store())
+            return await self._await_and_store()
+
+    async def _await_and_store(self) -> Any:
+        try:
+            result = self._call()
+            if isawaitable(result):
+                result = await result
+        except Exception:
+            # Steps that were started together with this one must not count as later steps.
+            await asyncio.sleep(0)
+            raise
+        try:
+            return await self._store_async(result)
+        except asyncio.CancelledError:
+            if self._transaction is None:  # The function has had its effect.
+                with suppress(MqliteError):
+                    await self._store_async(result)
+            raise
+
+    async def _store_async(self, result: Any) -> Any:
+        request = await self._run.execute_async(self._build_request(result))
+        await self._run.save_async(request, self._transaction)
+        return request.value
+
+    def _build_request(self, result: Any) -> RequestGenerator[SaveCheckpoint]:
+        self._must_not_repeat = True
+        request = yield from self._run.build_value_request("step", self._name, result)
+        # If saving in a transaction fails, the rollback undoes the step, which may then run again.
+        self._must_not_repeat = self._transaction is None
+        return request
+
+    @contextmanager
+    def _recording_errors(self) -> Generator[None]:
+        try:
+            yield
+        except BaseException as exception:
+            data = ErrorData(self._name, _describe(self._fn), position=self._position)
+            if isinstance(exception, Exception):
+                data.exception = encode_exception(exception)
+                if self._must_not_repeat and not isinstance(exception, LockLost | Closed):
+                    data.kind = "unstorable"
+            elif isinstance(exception, asyncio.CancelledError):
+                data.kind, data.after_s = "canceled", monotonic() - self._run.began_at
+            else:
+                raise
+            self._errors.add(data, exception)
+            if self._transaction is not None:
+                self._run.track_transaction(self._transaction, has_written=False)
+            raise
+
+
+def _describe(fn: Callable[..., Any]) -> str:
+    """Returns a text that is the same for the steps of one loop."""
+    fn = fn.func if isinstance(fn, partial) else fn
+    line = getattr(getattr(fn, "__code__", None), "co_firstlineno", 0)
+    return f"{getattr(fn, '__qualname__', type(fn).__qualname__)}:{line}"[-200:]

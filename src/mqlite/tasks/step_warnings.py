@@ -1,0 +1,69 @@
+"""Warns where a resumed task cannot behave like one that was never interrupted."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.receiver.reports import log
+
+_TEXT_BY_CAUSE: Final = {
+    "cleared error": (
+        "step %r raised, and a retry runs it again although step %r has completed since; to end"
+        " the job after a compensation, raise Reject from the error, or use an on_failure job"
+    ),
+    "unstored error": (
+        "step %r runs again, because the task needs a part of its error that cannot be stored;"
+        " catch the error inside the step, and return what the task needs"
+    ),
+    "too many errors": (
+        "the error of step %r is not stored, because the job has too many, so the step can run"
+        " again; catch the error inside the step"
+    ),
+    "old broker": (
+        "the broker is too old to store the error of step %r, so the step runs again when the job"
+        " resumes; upgrade the broker, or catch the error inside the step"
+    ),
+    "canceled step": (
+        "step %r was canceled in an earlier run, and now runs again; put its timeout inside the step"
+    ),
+    "skipped error": (
+        "step %r runs again, because a checkpoint has changed since it raised; in a loop, put the"
+        " index into its name, or else catch the error inside the step"
+    ),
+    "changed calls": (
+        "gather %r got other calls than when it enqueued its children, and returns the results of"
+        " the first calls; compute the arguments in a step"
+    ),
+    "concurrent waits": (
+        "the waits %r and %r are concurrent, but the job continues only when both are over; for"
+        " the first of several answers, wait for one signal whose value is the answer"
+    ),
+    "timeout around wait": (
+        "asyncio.timeout and asyncio.wait_for cannot end the wait %r, because a waiting job runs"
+        " no code; pass timeout= to await_signal"
+    ),
+    "changed checkpoint": (
+        "JSON changes the value of checkpoint %r, so a later run gets another one; pass type= to"
+        " restore"
+    ),
+    "no context": (
+        "%s %r is not stored, because its thread lacks the job's context; call current_task() in"
+        " the task, and pass that context to the thread"
+    ),
+    "direct call": (
+        "step %r is not stored, because its task was called directly; make that call a step, or"
+        " use gather"
+    ),
+}
+_logged: Final[dict[tuple[str, str], object]] = {}
+
+
+def warn_once(tasks: list[str], cause: str, *names: str) -> None:
+    """Logs a warning about one of these tasks, unless each has already had one of this cause."""
+    token = object()
+    if token in [_logged.setdefault((task, cause), token) for task in tasks]:
+        log.warning("task %s: %s", " or ".join(tasks), _TEXT_BY_CAUSE[cause] % names)
+
+
+def reset() -> None:
+    _logged.clear()
