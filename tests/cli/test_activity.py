@@ -15,6 +15,8 @@ import mqlite
 from broker.support import Api
 from cli.conftest import Run
 from mqlite import AttemptReport
+from mqlite.cli.output import ProgressLine
+from mqlite.engine.jobs import job_arguments, job_search
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
 
@@ -51,6 +53,32 @@ def test_a_group_is_listed_and_retried(ok, cli: Run, failed):
     assert ok("bulk", "cancel", "--task", "a").endswith(" canceled=2\n")
     done = ok("bulk", "delete", "--state", "failed", "--state", "canceled", "--output", "json")
     assert json.loads(done)["deleted"] == 3
+
+
+def test_a_tenant_is_listed_and_deleted(ok, cli: Run, mq: mqlite.Embedded):
+    mq.create_queue("q")
+    mq.enqueue("q", id="first", properties={"tenant": "a"})
+    mq.enqueue("q", id="second", after="first")
+    mq.receive("q")[0].complete()
+    assert ok("jobs", "list", "--prop", "tenant=a") == ok("jobs", "list", "--job", "first")
+    assert "properties   tenant=a\n" in ok("jobs", "show", "first")
+    assert "cannot be evaluated" in cli("jobs", "list", "--prop", "traceparent=t").err
+    delete = ("bulk", "delete", "--prop", "tenant=a")
+    assert "only with --jobs-only" in cli(*delete).err
+    assert "an unselected job needs them: 'first'" in cli(*delete, "--jobs-only").err
+    assert ok("bulk", "delete", "--job", "second").endswith(" deleted=1\n")
+    assert ok(*delete, "--jobs-only").endswith(" deleted=1\n")
+
+
+def test_a_long_search_shows_its_progress(cli: Run, mq: mqlite.Embedded, monkeypatch):
+    shown = []
+    monkeypatch.setattr(ProgressLine, "show", lambda _, text: shown.append(text))
+    monkeypatch.setattr(job_search, "MAX_EXAMINED_JOBS", 30)
+    monkeypatch.setattr(job_arguments, "JOBS_PER_RANGE", 30)
+    mq.create_queue("q")
+    mq.enqueue_batch(mqlite.job("q", "x") for _ in range(70))
+    cli("jobs", "list", "--arguments", "order")
+    assert shown == ["0 of 30 examined", "0 of 60 examined", ""]
 
 
 def test_health_needs_a_recent_heartbeat_from_this_host(ok, cli: Run, database: Path):

@@ -29,6 +29,7 @@ READING = (
     *("jobs list", "jobs list --task report", "jobs show done", "jobs wait done", "attempts done"),
     *("failure-groups", "task-stats", "workers list", "schedules list", "key list"),
     *("bulk delete --state completed --dry-run", "bulk retry --queue q --dry-run"),
+    *("jobs list --prop tenant=a", "bulk delete --jobs-only --prop tenant=a --dry-run"),
     *("redrive q --dry-run", "purge-dlq q --dry-run"),
 )
 
@@ -141,6 +142,7 @@ def test_the_console_acts_on_the_previous_schema_and_survives_a_migration(earlie
         assert main(["migrate", "--db", earlier]) == 0
         states = {job.id: job.state for job in mq.list_jobs()}
         assert states == {"failed": "queued", "waiting": "canceled", "new": "queued"}
+        assert mq.find_jobs(properties={"tenant": "a"}).jobs[0].id == "new"
 
 
 def test_reading_commands_say_how_to_upgrade_an_older_schema(url, monkeypatch, capsys):

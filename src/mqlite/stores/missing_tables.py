@@ -22,6 +22,7 @@ from mqlite.engine.steps import (
     ExecuteMany,
     FinalStatement,
     Insert,
+    InsertSingleMessage,
     OperationSteps,
     Statement,
     Step,
@@ -65,6 +66,8 @@ def treat_as_empty(steps: OperationSteps[T]) -> OperationSteps[T]:
 def _added_tables_of_step(step: Step) -> frozenset[str]:
     if isinstance(step, Statement | ExecuteMany | ExecuteAndCount):
         return _added_tables_of(step.sql)
+    if isinstance(step, InsertSingleMessage) and step.job_properties:
+        return frozenset({"mqlite_job_properties"})
     if isinstance(step, Insert):
         return _added_tables_of(step.into)
     if isinstance(step, FinalStatement):
@@ -95,6 +98,8 @@ def _run_without(step: Any, missing: frozenset[str]) -> OperationSteps[Any]:
             rows = yield from _run_without(statement, missing)
             results.append(rows)
         return results
+    if isinstance(step, InsertSingleMessage):  # The job is stored as an unindexed one.
+        return (yield replace(step, job_properties="", job_call_id=abs(step.job_call_id)))
     if isinstance(step, FinalStatement):
         step = step.step
     write = _WRITE_TARGET.match((step.into if isinstance(step, Insert) else step.sql).text)

@@ -8,7 +8,7 @@ import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { form } from "../form.js";
 import { count, time } from "../format.js";
-import { jobBadge, linkAmong, outcomeOfRetry, progress, statusText, steps } from "../jobs.js";
+import { jobBadge, jobLink, linkAmong, outcomeOfRetry, progress, statusText, steps } from "../jobs.js";
 import { messageActions, lookUp, why } from "../messages.js";
 import { href } from "../page.js";
 import { card, copyable, empty, facts, heading, notice, notify } from "../parts.js";
@@ -26,7 +26,7 @@ export const job = {
     try {
       const [job, { jobs }, saved] = await Promise.all([
         page.call("QueueService/GetJob", { id }, withResultAsText),
-        page.call("QueueService/ListJobs", { workflow: id, limit: MAX_DRAWN }),
+        page.call("QueueService/ListJobs", { workflow: id, without_children: true, limit: MAX_DRAWN }),
         loadSteps(page, id),
       ]);
       const workflow = [job, ...jobs.filter((each) => each.id !== id)];
@@ -75,6 +75,8 @@ const details = ({ job, workflow, message, attempts }) =>
     "Job id": copyable(job.id),
     Queue: h("a", { href: href("queues", job.queue) }, job.queue),
     Message: message && h("a", { href: href("queues", job.queue, job.seq_number) }, job.seq_number),
+    Parent: job.parent_id && jobLink(job.parent_id),
+    Properties: job.properties && Object.entries(job.properties).map((pair) => h("div.clip", h("a", { href: href("jobs", { property: pair.join("=") }) }, pair.join("=")))),
     Enqueued: time(job.enqueued_at_ms),
     Finished: job.finished_at_ms && time(job.finished_at_ms),
     Attempts: attempts.length && job.attempts ? numbered(attempts.at(-1)) : count(job.attempts ?? 0),
