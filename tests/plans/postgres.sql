@@ -165,7 +165,7 @@ SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND 
       FROM mqlite_jobs AS j WHERE job_id = $1;
 
 -- checkpoints.CHECK_LEASED (no_lock)
-SELECT job_id, expires_at, set_config('mqlite.lease', seq || ' ' || lock_token, true) FROM mqlite_messages WHERE
+SELECT job_id, expires_at, (set_config('mqlite.lease', seq || ' ' || lock_token, true) <> '' AND current_setting('session_replication_role') = 'replica')::int FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w');
 
 -- checkpoints.LOCK_LEASED (keep, may_wait_for_row_lock)
@@ -177,7 +177,7 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) VALUES ($1, $2, $3, $4, $5, $6, $7)
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = CASE excluded.kind WHEN 'signal' THEN mqlite_checkpoints.value ELSE excluded.value END
+           value = excluded.value
      WHERE excluded.kind <> 'step'
     RETURNING id;
 
@@ -190,9 +190,14 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
  AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = CASE excluded.kind WHEN 'signal' THEN mqlite_checkpoints.value ELSE excluded.value END
+           value = excluded.value
      WHERE excluded.kind <> 'step'
     RETURNING id;
+
+-- checkpoints.UPDATE_EXISTING (write, may_wait_for_row_lock)
+    UPDATE mqlite_checkpoints
+       SET state = $3, saved_at = $4, fatal = $5, value = CASE kind WHEN 'signal' THEN value ELSE $6 END
+     WHERE job_id = $7 AND name = $2 AND kind = $1 RETURNING id;
 
 -- child_jobs.LOCK_CYCLE_SEARCH (advisory, may_wait_for_row_lock, locks engine)
 SELECT length(CAST($1 AS TEXT));
@@ -592,12 +597,6 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
 -- debouncing.SET_DEBOUNCE_KEY (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
 
--- debouncing.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
-    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
-              job_id, keep_arguments,
-              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq);
-
 -- dedup.SELECT_STORED_KEY (advisory, may_wait_for_row_lock, locks dedup)
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = $1 AND key = $2 AND seen_at > $3;
 
@@ -697,15 +696,6 @@ SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SEL
 -- delivery_status.SELECT_PUBLICATION (no_lock)
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
       FROM mqlite_payloads WHERE id = $1;
-
--- dependent_restoring.RESTORE_JOBS (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs
-       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
-                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
-           waiting_for = (
-                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
-           finished_at = 0, forget_at = 0, error = '', arguments = NULL
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- dependent_restoring.RESTORE_MESSAGES (write, may_wait_for_row_lock, uses_jobs_table)
     INSERT INTO mqlite_messages (
@@ -1276,6 +1266,20 @@ INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, $2, $3,
 -- follow_ups.TRY_PASS_LOCK (no_lock)
 SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0);
 
+-- hidden_records.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = $3;
+
+-- hidden_records.DELETE_ALL (write, may_wait_for_row_lock)
+DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND id + 0 < 0;
+
+-- hidden_records.HIDE (write, may_wait_for_row_lock)
+UPDATE mqlite_checkpoints SET id = -id WHERE job_id = $1 AND name = $2 AND kind = $3 AND id + 0 > 0;
+
+-- hidden_records.SAVE (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_checkpoints (job_id, name, kind, state, saved_at, value)
+    VALUES ($1, $2, $3, 'completed', $4, $5)
+    ON CONFLICT (job_id, name, kind) DO UPDATE SET value = excluded.value;
+
 -- insertion.INSERT_MESSAGES_PREFIX + GROUPED_PLACEHOLDERS (write, may_wait_for_row_lock)
 INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body, line, head, job_id) VALUES  ($1, $2, $3, $4, $5, $6, $7, nullif($8, ''), $9, $10, $11, $12, $13, $14, $15, nullif($16, 0), $17, $18, $19, $20, '');
 
@@ -1496,21 +1500,6 @@ SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb
 -- job_ending.COPY_ATTEMPTS (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET attempts = $1, arguments = $2 WHERE seq = $3;
 
--- job_ending.END_JOBS (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs SET phase = $1, error = $2, finished_at = $3, forget_at = $4 + retain_ms,
-           unique_key = '', awaited = awaited + least(awaited, 1), waiting_for = 0,
-           attempts = coalesce((SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), attempts),
-           lease_until = CASE WHEN $5 = 1
-                              THEN coalesce((SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), 0) ELSE 0 END,
-           former_key = CASE WHEN $6 = 1 THEN unique_key ELSE '' END,
-           arguments = CASE WHEN keep_arguments = $7
-                            THEN coalesce((
-    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
-      FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq), arguments) END,
-           result = coalesce(convert_to(((SELECT $8::text::jsonb) ->> seq::text), 'UTF8'), result), last_attempt = ((SELECT $9::text::jsonb) ->> seq::text)
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint)) AND forget_at = 0
-    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited;
-
 -- job_ending.EXTEND_RETENTION (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET forget_at = greatest(forget_at, $1) WHERE seq = $2;
 
@@ -1534,6 +1523,15 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
      JOIN mqlite_dependencies AS d ON d.after_id = a.job_id
      JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE a.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- job_history.SELECT_CHILD_SIZES (no_lock, uses_jobs_table)
+    SELECT a.seq, coalesce(length(a.result), 0), d.place
+      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 ORDER BY d.place DESC LIMIT nullif($4::bigint, -1);
+
+-- job_history.SELECT_JOB_AND_ANY_RECORD (no_lock)
+    SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1)
+      FROM mqlite_messages AS m WHERE seq = $1 AND lock_token = $2;
 
 -- job_insertion.INSERT_JOB (write, may_wait_for_row_lock, uses_jobs_table)
     INSERT INTO mqlite_jobs (
@@ -1587,13 +1585,6 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jso
 -- job_phases.CLEAR_PROGRESS_OF_ONE (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, limit_key;
 
--- job_phases.REOPEN (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs
-       SET seq = $1, queue_id = $2, queue_name = $3, finished_at = 0, forget_at = 0, progress = 0,
-           note = '', error = '', arguments = NULL,
-           debounce_key = CASE WHEN queue_id = $2 THEN debounce_key ELSE '' END
-     WHERE job_id = $4;
-
 -- job_phases.RESET_AFTER_FAILURE (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET progress = 0, note = '', error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) RETURNING seq, limit_key;
 
@@ -1602,12 +1593,6 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, lim
        SET enqueued_at = $1, sort_at = greatest(sort_at, $2),
            expires_at = CASE WHEN ttl_ms > 0 THEN greatest(visible_at, $3) + ttl_ms ELSE 0 END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) RETURNING expires_at;
-
--- job_phases.SET_PHASE_WHEN_DUE (write, may_wait_for_row_lock, uses_jobs_table)
-    UPDATE mqlite_jobs
-       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key;
 
 -- job_predecessors.FLAG_AS_PREDECESSORS (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
@@ -1750,7 +1735,7 @@ SELECT seq FROM mqlite_job_properties WHERE digest = ANY (ARRAY(SELECT jsonb_arr
 SELECT seq, parked_in FROM mqlite_jobs WHERE workflow = $1 AND followed + step > 0;
 
 -- job_signals.COUNT_SIGNALS (no_lock)
-SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';
+SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal' AND name <> '';
 
 -- job_signals.INSERT_SIGNAL (write, may_wait_for_row_lock)
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
@@ -1763,6 +1748,9 @@ SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind = 'signal';
 
 -- job_signals.SELECT_SIGNAL (no_lock)
 SELECT call_id FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'signal';
+
+-- job_signals.SELECT_STORED_COUNT (no_lock)
+SELECT value FROM mqlite_checkpoints WHERE job_id = $1 AND name = '' AND kind = 'signal';
 
 -- job_tracking.COUNT_UNFINISHED_CHILDREN (no_lock, uses_jobs_table)
     SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -1805,6 +1793,56 @@ SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER 
 
 -- job_tracking.SET_PROGRESS (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0;
+
+-- job_transitions.END_JOBS (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs SET phase = $1, error = $2, finished_at = $3, forget_at = $4 + retain_ms,
+           unique_key = '', awaited = awaited + least(awaited, 1), waiting_for = 0,
+           attempts = coalesce((SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), attempts),
+           lease_until = CASE WHEN $5 = 1
+                              THEN coalesce((SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), 0) ELSE 0 END,
+           former_key = CASE WHEN $6 = 1 THEN unique_key ELSE '' END,
+           arguments = CASE WHEN keep_arguments = $7
+                            THEN coalesce((
+    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+      FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq), arguments) END,
+           result = coalesce(convert_to(((SELECT $8::text::jsonb) ->> seq::text), 'UTF8'), result), last_attempt = ((SELECT $9::text::jsonb) ->> seq::text)
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint)) AND forget_at = 0
+    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
+              keep_arguments;
+
+-- job_transitions.PARK_JOB (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, limit_key;
+
+-- job_transitions.REOPEN (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs
+       SET seq = $1, queue_id = $2, queue_name = $3, finished_at = 0, forget_at = 0, progress = 0,
+           note = '', error = '', arguments = NULL,
+           debounce_key = CASE WHEN queue_id = $2 THEN debounce_key ELSE '' END
+     WHERE job_id = $4;
+
+-- job_transitions.RESTORE_JOBS (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs
+       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
+                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+           waiting_for = (
+                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
+           finished_at = 0, forget_at = 0, error = '', arguments = NULL
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- job_transitions.SET_PHASE (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
+
+-- job_transitions.SET_PHASE_WHEN_DUE (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs
+       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
+                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key;
+
+-- job_transitions.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+              job_id, keep_arguments,
+              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq);
 
 -- job_windows.SELECT_ALL[jobs newest] (no_lock, uses_jobs_table)
 SELECT seq FROM mqlite_jobs WHERE seq < $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
@@ -2115,9 +2153,6 @@ UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = $1;
      WHERE mqlite_checkpoints.state = 'timed_out'
     RETURNING id;
 
--- parking.PARK_JOB (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, limit_key;
-
 -- parking.PARK_MESSAGE (write, may_wait_for_row_lock)
     UPDATE mqlite_messages
        SET state = $1, visible_at = $2, sort_at = $2, enqueued_at = $2, ttl_ms = 0, expires_at = 0,
@@ -2160,6 +2195,8 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
          WHERE seq = ANY (ARRAY(
             SELECT seq FROM mqlite_jobs WHERE
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
+    AND (keep_arguments = 1 OR (
+        SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = mqlite_jobs.job_id LIMIT 1) IS NULL)
  AND seq = ANY (ARRAY(
                 SELECT seq FROM mqlite_messages AS m
                  WHERE m.lock_token = ((SELECT $1::text::jsonb) -> seq::text ->> 0) AND
@@ -2168,6 +2205,8 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
  AND seq = ANY (ARRAY(
                     SELECT seq FROM mqlite_jobs WHERE
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
+    AND (keep_arguments = 1 OR (
+        SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = mqlite_jobs.job_id LIMIT 1) IS NULL)
                        AND seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))))
                    AND EXISTS (
                     SELECT FROM mqlite_queues
@@ -2631,9 +2670,6 @@ DELETE FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text
 -- slot_changes.INSERT_SLOT (write, may_wait_for_row_lock)
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES ($1, $2, $3, $4, $5, $6, $7);
-
--- slot_changes.SET_PHASE (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
 
 -- slot_changes.SET_STANDBY (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 import sqlite3
 import subprocess
 import sys
@@ -79,6 +80,12 @@ def test_the_engine_declares_statements_only_as_constants() -> None:
         if isinstance(call, ast.Call) and ast.unparse(call.func).partition(".")[0] == "Sql"
     ]
     assert made_at_run_time == []
+
+
+def test_one_module_has_the_statements_that_change_a_phase() -> None:
+    sets_phase = re.compile(r"\bSET\b(?:(?!WHERE|\").)*\bphase =", re.DOTALL)
+    found = [module for module, source in sources().items() if sets_phase.search(source)]
+    assert found == ["mqlite.engine.state.job_transitions"]
 
 
 def test_each_lock_mode_fits_its_statement() -> None:

@@ -20,6 +20,7 @@ from mqlite.durations import MAX_MS, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator, WatchRequest
+from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
 from mqlite.types.integers import Int64
@@ -342,13 +343,13 @@ def list_jobs(
     properties: dict[str, str] | None = None,
     before_seq: int = 0,
     limit: int = DEFAULT_JOBS_PER_PAGE,
-) -> Request[JobList]:
+) -> RequestGenerator[list[Job]]:
     """List jobs, newest first, without their results. `queue`, `state`, `workflow` and `properties`
     narrow the list. A job's `workflow` is all jobs that are connected to it by `after`, and the
     children that they created. For the next page, pass the last `seq_number` as `before_seq`.
 
     Warns if the properties of some jobs are unknown. Raises NotFound for an unknown queue."""
-    return ListJobs(
+    listed: JobList = yield ListJobs(
         properties=checks.validate_properties({} if properties is None else properties),
         queue=checks.validate_text(queue, "queue"),
         state=checks.validate_text(state or "", "state"),
@@ -356,6 +357,9 @@ def list_jobs(
         before_seq=checks.validate_non_negative(before_seq, "before_seq"),
         limit=checks.validate_integer(limit, "limit", 1, MAX_JOBS_PER_PAGE),
     )
+    if listed.warning:
+        warn_at_user_code(listed.warning)
+    return [*listed]
 
 
 def find_jobs(

@@ -412,12 +412,12 @@ class TaskContext:
         predecessor_ids = set((yield from jobs.get_job(self.id)).after)
         failed: list[Job] = []
         # The pages list the newest jobs first. A page that is not full is the last one.
-        page: list[Job] = yield jobs.list_jobs(
+        page: list[Job] = yield from jobs.list_jobs(
             workflow=self.id, state="failed", limit=MAX_JOBS_PER_PAGE
         )
         while len(page) == MAX_JOBS_PER_PAGE:
             failed += page
-            page = yield jobs.list_jobs(
+            page = yield from jobs.list_jobs(
                 workflow=self.id,
                 state="failed",
                 before_seq=page[-1].seq_number,

@@ -21,13 +21,12 @@ from msgspec.structs import replace
 from mqlite.engine import content
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
 from mqlite.engine.jobs.unique_keys import KeyHolder
+from mqlite.engine.state import job_transitions
 from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import OutJob
-
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 REPLACE_CONTENT: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -46,16 +45,6 @@ starts at `?1`.
 
 `standby = 1` marks a job that is competing for a free slot under a concurrency or rate limit. A
 postponed job is not ready to run, so the flag is cleared."""
-STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
-    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
-              job_id, keep_arguments,
-              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq)
-""")
-"""Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
-The phase "open" means that a job can run as soon as its message is due.
-
-Returns the fields of `_PostponedJob`."""
 
 
 class _PostponedJob(NamedTuple):
@@ -143,7 +132,9 @@ def _postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_Postpone
     """Schedules jobs for their new times. The `WorkDue` values tell the background maintenance when
     the first of these jobs becomes due, and when the first one expires."""
     yield ExecuteMany(POSTPONE, [(due_at, seq) for seq, due_at in due_at_by_seq.items()])
-    job_rows = yield Statement(STOP_WAITING_FOR_LIMIT, (json.dumps([*due_at_by_seq]),))
+    job_rows = yield Statement(
+        job_transitions.STOP_WAITING_FOR_LIMIT, (json.dumps([*due_at_by_seq]),)
+    )
     jobs = [_PostponedJob(*row) for row in job_rows]
     # A postponed job cannot run yet, so it gives up its share of a concurrency or rate limit.
     yield from job_limits.vacate_slots({job.seq: job.limit_key for job in jobs})

@@ -30,7 +30,7 @@ from mqlite.engine.jobs import job_predecessors
 from mqlite.engine.jobs.unique_keys import DIGEST_SEPARATOR, UniqueKey, lock_keys_statement
 from mqlite.engine.messages import dependents
 from mqlite.engine.messages.dependents import CanceledDependent, RestoreOutcome
-from mqlite.engine.state import fifo, removal
+from mqlite.engine.state import fifo, job_transitions, removal
 from mqlite.engine.state.jobs import canceled_dependents, job_propagation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
@@ -75,21 +75,6 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
 """)
 """Copies kept messages back into their queue. The parameters are
 `(queue_id, now, is_strict_fifo, is_strict_fifo, seqs_json)`."""
-RESTORE_JOBS: Final = Sql.write(f"""
-    UPDATE mqlite_jobs
-       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
-                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
-           waiting_for = (
-                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
-           finished_at = 0, forget_at = 0, error = '', arguments = NULL
-     WHERE {_SEQ_IN_LIST}
-""")
-"""Makes canceled dependents unfinished again. A job gets the phase 'blocked' (waiting for its
-predecessors), or 'open' if its message must first wait for its due time.
-
-`waiting_for` is set to the number of all the job's predecessors. `_update_blocked_jobs` later
-subtracts the predecessors that have already ended.
-"""
 
 
 def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
@@ -274,7 +259,7 @@ def _restore_messages_and_jobs(
         groups = {queue.fifo_group_of(dependent.group_id) for dependent in in_queue}
         yield from fifo.correct_heads(queue_id, {group for group in groups if group is not None})
     seqs = [dependent.seq for dependent in restorable]
-    yield ExecuteMany(RESTORE_JOBS, [(json.dumps(seqs),)])
+    yield ExecuteMany(job_transitions.RESTORE_JOBS, [(json.dumps(seqs),)])
     yield from canceled_dependents.delete_kept_messages(seqs)
 
 

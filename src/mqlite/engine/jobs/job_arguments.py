@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from mqlite.engine.state.jobs import job_ending, job_properties
+from mqlite.engine.state import job_transitions
+from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
@@ -26,7 +27,7 @@ MAX_BYTES_PER_LISTING: Final = 32 * 1024 * 1024
 """The most bytes that one listing or search may read. A message's body counts with its full size,
 because SQLite loads the whole body even to return only its beginning."""
 
-_BODY_START_SQL: Final = job_ending.JOB_ARGUMENTS_SQL.format("j")
+_BODY_START_SQL: Final = job_transitions.JOB_ARGUMENTS_SQL.format("j")
 """SQL for the beginning of the message body of the job with the table alias `j`. The SQL returns up
 to `MAX_ARGUMENT_BYTES + 1` bytes. The extra byte reveals that a body must be truncated."""
 STORED_ARGUMENTS_SQL: Final = f"""

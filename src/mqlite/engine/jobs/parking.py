@@ -24,7 +24,7 @@ from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, Work
 from mqlite.engine.jobs import call_digests, checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
-from mqlite.engine.state import lease_release, message_refs, receipts, superseded
+from mqlite.engine.state import job_transitions, lease_release, message_refs, receipts, superseded
 from mqlite.engine.state.jobs import hidden_records, job_phases, waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
@@ -70,10 +70,6 @@ SELECT_WAIT: Final = Sql.no_lock(f"""
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
 """)
 """Selects a wait's id, its deadline (0 for none), and whether it is over."""
-PARK_JOB: Final = Sql.write(
-    "UPDATE mqlite_jobs SET parked_in = ?, phase = ? WHERE seq = ? RETURNING seq, limit_key"
-)
-"""Records the id of the job's wait (`parked_in`), and the job's new state (`phase`)."""
 PARK_MESSAGE: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = ?1, visible_at = ?2, sort_at = ?2, enqueued_at = ?2, ttl_ms = 0, expires_at = 0,
@@ -224,7 +220,7 @@ def _park_job_and_message(
     else:
         job_phase = "blocked"
         message_state = "deferred"
-    limit_key_by_seq = dict((yield Statement(PARK_JOB, (wait_id, job_phase, seq))))
+    limit_key_by_seq = dict((yield Statement(job_transitions.PARK_JOB, (wait_id, job_phase, seq))))
     # Give up the job's place under its concurrency or rate limit. This must come before
     # `PARK_MESSAGE` lowers the delivery count. The job would otherwise seem not to have run, and
     # would not count toward its rate limit.

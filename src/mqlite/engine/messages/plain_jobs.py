@@ -26,7 +26,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages import job_results
-from mqlite.engine.state import failure_history, receipts, removal
+from mqlite.engine.state import failure_history, job_transitions, receipts, removal
 from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
@@ -81,7 +81,7 @@ _IS_PLAIN_MESSAGE: Final = f"""
 
 def _set_completed_sql(*, result: str, attempt_summary: str) -> str:
     """Returns the SET clause that completes a job. Both arguments are SQL expressions."""
-    return job_ending.end_job_set_clause(
+    return job_transitions.end_job_set_clause(
         phase="'completed'",
         error="''",
         now="?3",

@@ -24,9 +24,8 @@ from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-from mqlite.engine import content
 from mqlite.engine.effects import WakeWaiters
-from mqlite.engine.state import failure_history
+from mqlite.engine.state import failure_history, job_transitions
 from mqlite.engine.state.jobs import hidden_records, job_phases, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
@@ -50,85 +49,8 @@ Ending = Literal["completed", "failed", "canceled"]
 FINAL_PHASES: Final = get_args(Ending)
 
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-JOB_ARGUMENTS_SQL: Final = f"""(
-    SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
-      FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
-"""SQL that reads the start of a job's arguments from its message. It reads one byte more than a
-listing shows, so that the listing can detect truncation. Use `.format` to fill in the name or
-alias that the enclosing statement has for `mqlite_jobs`."""
-_JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
-"""SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
-_BYPASS_PARENT_TRIGGER: Final = "awaited = awaited + min(awaited, 1)"
-"""Adds 1 to the column `awaited` if it is above 0, which means that a parent waits for the job.
-
-mqlite 0.2 may share a PostgreSQL database, and ends jobs without resuming their parents. A trigger
-makes up for that: it fires when an awaited job ends and `awaited` stays the same. This module
-resumes the parents itself, so it changes the value to keep the trigger from firing.
-"""
 
 
-def _message_column_sql(column: str) -> str:
-    return f"(SELECT m.{column} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
-
-
-def end_job_set_clause(
-    *,
-    phase: str,
-    error: str,
-    now: str,
-    canceled: str,
-    not_completed: str,
-    keep_arguments: str,
-    result: str,
-    attempt_summary: str,
-) -> str:
-    """Returns the SET clause that ends a job. Each argument is an SQL expression:
-
-    - `phase`: the outcome, which is an `Ending`.
-    - `canceled`: 1 if the job is canceled, otherwise 0.
-    - `not_completed`: 1 if the job failed or is canceled, otherwise 0.
-    - `keep_arguments`: the result of `keep_arguments_parameter`.
-    - `attempt_summary`: JSON that describes the last attempt, such as its worker and running time.
-
-    Besides the outcome, the clause saves two values for later:
-
-    - `lease_until`, if a running job is canceled: when the worker's lease (its lock on the message)
-      would have ended. Until then, the worker can find out that it must stop the job.
-    - `former_key`, if the job did not complete: its `unique_key`, which kept duplicates from being
-      enqueued. Ending the job frees the key, but a retry needs it back.
-    """
-    return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
-           unique_key = '', {_BYPASS_PARENT_TRIGGER}, waiting_for = 0,
-           attempts = coalesce({_message_column_sql("delivery_count")}, attempts),
-           lease_until = CASE WHEN {canceled} = 1
-                              THEN coalesce({_message_column_sql("locked_until")}, 0) ELSE 0 END,
-           former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
-           arguments = CASE WHEN keep_arguments = {keep_arguments}
-                            THEN coalesce({JOB_ARGUMENTS_SQL.format("mqlite_jobs")}, arguments) END,
-           result = coalesce({result}, result), last_attempt = {attempt_summary}"""
-
-
-_END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
-    phase="?",
-    error="?",
-    now="?",  # used twice
-    canceled="?",
-    not_completed="?",
-    keep_arguments="?",
-    result=f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)",
-    attempt_summary=_JSON_ENTRY_OF_JOB,
-)
-END_JOBS: Final = Sql.write(
-    f"""
-    UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
-     WHERE {_SEQ_IN_LIST} AND forget_at = 0
-    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
-              keep_arguments
-    """,
-    stores_error_text=True,
-)
-"""Ends unfinished jobs, and returns the fields of `EndedJob`. It takes the `shared_parameters` in
-`mark_ended`, followed by the result of `_json_parameters`."""
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
 SET_ERROR: Final = Sql.write(
@@ -204,7 +126,9 @@ def mark_ended(
     for start in range(0, len(seqs), batch_size):
         batch = seqs[start : start + batch_size]
         json_parameters = _json_parameters(batch, report_by_seq, result_by_seq)
-        statements.append(Statement(END_JOBS, (*shared_parameters, *json_parameters)))
+        statements.append(
+            Statement(job_transitions.END_JOBS, (*shared_parameters, *json_parameters))
+        )
     if len(statements) == 1:
         row_lists = [(yield statements[0])]
     else:

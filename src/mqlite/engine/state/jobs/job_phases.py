@@ -33,6 +33,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
+from mqlite.engine.state import job_transitions
 from mqlite.engine.state.jobs import job_dependents, waits
 from mqlite.engine.state.limits import admission, job_limits, slot_changes
 from mqlite.engine.statements import Sql
@@ -43,14 +44,6 @@ JOB_PHASE_SQL: Final = """(
 """SQL for the phase of a message's job, or NULL if the message has no job or has outlived it.
 `forget_at`, the time at which to delete an ended job, is 0 until the job ends."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
-    UPDATE mqlite_jobs
-       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
-     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key
-""")
-"""Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
-can run. `limit_key` names the job's limit, and is empty if it has none."""
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active' WHERE {_SEQ_IN_LIST} AND state = 'deferred'
     RETURNING queue_id, head
@@ -70,15 +63,6 @@ CLEAR_PROGRESS: Final = Sql.write(
 CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
 )
-REOPEN: Final = Sql.write("""
-    UPDATE mqlite_jobs
-       SET seq = ?1, queue_id = ?2, queue_name = ?3, finished_at = 0, forget_at = 0, progress = 0,
-           note = '', error = '', arguments = NULL,
-           debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
-     WHERE job_id = ?4
-""")
-"""Makes the failed job `?4` unfinished again. Its message, `?1`, may have moved to another queue.
-The job then loses its `debounce_key`, which identifies its duplicates only within one queue."""
 RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
@@ -100,7 +84,7 @@ def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
     """
     if not seqs:
         return []
-    rows = yield Statement(SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
+    rows = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
     if seqs_to_defer := [seq for seq, phase, _ in rows if phase != "open"]:
         yield ExecuteMany(slot_changes.DEFER, [(json.dumps(seqs_to_defer),)])
         limit_keys = (limit_key for _, phase, limit_key in rows if phase == "limited")
@@ -143,7 +127,8 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
     if not seq_by_job_id:
         return
     yield ExecuteMany(
-        REOPEN, [(seq, queue.id, queue.name, job_id) for job_id, seq in seq_by_job_id.items()]
+        job_transitions.REOPEN,
+        [(seq, queue.id, queue.name, job_id) for job_id, seq in seq_by_job_id.items()],
     )
     if queue.is_strict_fifo:
         yield from job_limits.check_no_limited_jobs(queue)

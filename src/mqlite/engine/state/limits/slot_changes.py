@@ -30,6 +30,7 @@ from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.effects import MessagesReady
+from mqlite.engine.state import job_transitions
 from mqlite.engine.state.limits.entry_positions import (
     QueueIdAndPriority,
     SortAtBySeq,
@@ -70,10 +71,6 @@ SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
 )
-SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
-"""Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
-`missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is
-then reserved."""
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (?, ?, ?, ?, ?, ?, ?)
@@ -103,7 +100,7 @@ def set_standby_flag(seqs_json: str, *, on: bool) -> ExecuteMany:
 
 def mark_waiting(seqs_json: str, *, reserve_next_slot: bool) -> ExecuteMany:
     """Returns the statement that records that these jobs wait for a slot."""
-    return ExecuteMany(SET_PHASE, [("limited", int(reserve_next_slot), seqs_json)])
+    return ExecuteMany(job_transitions.SET_PHASE, [("limited", int(reserve_next_slot), seqs_json)])
 
 
 def _lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, _LockedMessage]]:
@@ -138,7 +135,7 @@ def give_slots(
     if slot_rows:
         missed_claim = 0
         seqs_json = json.dumps([*delivery_count_by_seq])
-        yield ExecuteMany(SET_PHASE, [("open", missed_claim, seqs_json)])
+        yield ExecuteMany(job_transitions.SET_PHASE, [("open", missed_claim, seqs_json)])
         yield ExecuteMany(INSERT_SLOT, slot_rows)
 
 

@@ -1,0 +1,152 @@
+"""Every statement that changes a job's `phase`. `docs/architecture.md` has the table of transitions.
+
+The caller must have locked the job's message, and must change that message in the same transaction.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from mqlite.engine import content
+from mqlite.engine.statements import Sql
+from mqlite.types.jobs import MAX_ARGUMENT_BYTES
+
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+
+# An unfinished job moves between "open", "blocked" and "limited".
+
+SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
+                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
+     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key
+""")
+"""Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
+can run. `limit_key` names the job's limit, and is empty if it has none."""
+SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
+"""Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
+`missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is
+then reserved."""
+STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
+    RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+              job_id, keep_arguments,
+              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq)
+""")
+"""Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
+The phase "open" means that a job can run as soon as its message is due.
+
+Returns the fields of `debouncing._PostponedJob`."""
+PARK_JOB: Final = Sql.write(
+    "UPDATE mqlite_jobs SET parked_in = ?, phase = ? WHERE seq = ? RETURNING seq, limit_key"
+)
+"""Records the id of the job's wait (`parked_in`), and the job's new state (`phase`)."""
+
+# A job ends.
+
+JOB_ARGUMENTS_SQL: Final = f"""(
+    SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
+      FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
+"""SQL that reads the start of a job's arguments from its message. It reads one byte more than a
+listing shows, so that the listing can detect truncation. Use `.format` to fill in the name or
+alias that the enclosing statement has for `mqlite_jobs`."""
+_JSON_ENTRY_OF_JOB: Final = """json_extract(?, '$."' || seq || '"')"""
+"""SQL that looks up the job's `seq` in a JSON parameter, such as `{"7": ..., "8": ...}`."""
+_BYPASS_PARENT_TRIGGER: Final = "awaited = awaited + min(awaited, 1)"
+"""Adds 1 to the column `awaited` if it is above 0, which means that a parent waits for the job.
+
+mqlite 0.2 may share a PostgreSQL database, and ends jobs without resuming their parents. A trigger
+makes up for that: it fires when an awaited job ends and `awaited` stays the same. This version
+resumes the parents itself, so it changes the value to keep the trigger from firing.
+"""
+
+
+def _message_column_sql(column: str) -> str:
+    return f"(SELECT m.{column} FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq)"
+
+
+def end_job_set_clause(
+    *,
+    phase: str,
+    error: str,
+    now: str,
+    canceled: str,
+    not_completed: str,
+    keep_arguments: str,
+    result: str,
+    attempt_summary: str,
+) -> str:
+    """Returns the SET clause that ends a job. Each argument is an SQL expression:
+
+    - `phase`: the outcome, which is an `Ending`.
+    - `canceled`: 1 if the job is canceled, otherwise 0.
+    - `not_completed`: 1 if the job failed or is canceled, otherwise 0.
+    - `keep_arguments`: the result of `job_ending.keep_arguments_parameter`.
+    - `attempt_summary`: JSON that describes the last attempt, such as its worker and running time.
+
+    Besides the outcome, the clause saves two values for later:
+
+    - `lease_until`, if a running job is canceled: when the worker's lease (its lock on the message)
+      would have ended. Until then, the worker can find out that it must stop the job.
+    - `former_key`, if the job did not complete: its `unique_key`, which kept duplicates from being
+      enqueued. Ending the job frees the key, but a retry needs it back.
+    """
+    return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
+           unique_key = '', {_BYPASS_PARENT_TRIGGER}, waiting_for = 0,
+           attempts = coalesce({_message_column_sql("delivery_count")}, attempts),
+           lease_until = CASE WHEN {canceled} = 1
+                              THEN coalesce({_message_column_sql("locked_until")}, 0) ELSE 0 END,
+           former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
+           arguments = CASE WHEN keep_arguments = {keep_arguments}
+                            THEN coalesce({JOB_ARGUMENTS_SQL.format("mqlite_jobs")}, arguments) END,
+           result = coalesce({result}, result), last_attempt = {attempt_summary}"""
+
+
+_END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
+    phase="?",
+    error="?",
+    now="?",  # used twice
+    canceled="?",
+    not_completed="?",
+    keep_arguments="?",
+    result=f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)",
+    attempt_summary=_JSON_ENTRY_OF_JOB,
+)
+END_JOBS: Final = Sql.write(
+    f"""
+    UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
+     WHERE {_SEQ_IN_LIST} AND forget_at = 0
+    RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
+              keep_arguments
+    """,
+    stores_error_text=True,
+)
+"""Ends unfinished jobs, and returns the fields of `EndedJob`. It takes the `shared_parameters` in
+`job_ending.mark_ended`, followed by the result of `_json_parameters`."""
+
+# A retry makes a finished job unfinished again.
+
+REOPEN: Final = Sql.write("""
+    UPDATE mqlite_jobs
+       SET seq = ?1, queue_id = ?2, queue_name = ?3, finished_at = 0, forget_at = 0, progress = 0,
+           note = '', error = '', arguments = NULL,
+           debounce_key = CASE WHEN queue_id = ?2 THEN debounce_key ELSE '' END
+     WHERE job_id = ?4
+""")
+"""Makes the failed job `?4` unfinished again. Its message, `?1`, may have moved to another queue.
+The job then loses its `debounce_key`, which identifies its duplicates only within one queue."""
+RESTORE_JOBS: Final = Sql.write(f"""
+    UPDATE mqlite_jobs
+       SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
+                      FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
+           waiting_for = (
+                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
+           finished_at = 0, forget_at = 0, error = '', arguments = NULL
+     WHERE {_SEQ_IN_LIST}
+""")
+"""Makes canceled dependents unfinished again. A job gets the phase 'blocked' (waiting for its
+predecessors), or 'open' if its message must first wait for its due time.
+
+`waiting_for` is set to the number of all the job's predecessors. The caller later
+subtracts the predecessors that have already ended.
+"""
