@@ -12,7 +12,16 @@ from contract.ways import World
 from mqlite import chain, job
 from mqlite.queue import MQ
 from mqlite.requests import checks
-from mqlite.requests.resumable import Gather, ListChildren, ListSteps, Park, SaveCheckpoint
+from mqlite.requests.resumable import (
+    Gather,
+    ListChildren,
+    ListSteps,
+    Park,
+    ReadHistory,
+    SaveCheckpoint,
+    SaveStepErrors,
+    SignalJob,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -235,3 +244,78 @@ def test_a_plain_message_has_no_steps(mq: MQ) -> None:
     for kind in (SaveCheckpoint, Park):
         with pytest.raises(mqlite.InvalidArgument, match="is no job"):
             ask(mq, kind, message, name="n")
+
+
+def history(mq, message, **fields):
+    return mq.do(ReadHistory(*message.lease, **fields))
+
+
+@pytest.mark.parametrize("keep_arguments", [True, False])
+def test_errors_of_steps_need_the_lease_and_last_as_long_as_arguments(world, mq, keep_arguments):
+    mq.enqueue("q", id="j", keep_arguments=keep_arguments)
+    message = one(mq, "q")
+    ask(mq, SaveStepErrors, message, errors={0: "a", 1: "b"})
+    ask(mq, SaveStepErrors, message, errors={0: None, 1: "c"})
+    assert [(each.index, each.value) for each in history(mq, message).errors] == [(1, "c")]
+    assert mq.do(ListSteps(id="j", after=-99)).steps == []
+    with pytest.raises(mqlite.InvalidArgument, match="index"):
+        ask(mq, SaveStepErrors, message, errors={10_000: "a"})
+    message.release()
+    with pytest.raises(mqlite.LockLost):
+        history(mq, message)
+    with pytest.raises(mqlite.LockLost):
+        ask(mq, SaveStepErrors, message, errors={1: None})
+    one(mq, "q").complete(result=1)
+    assert len(world.rows("SELECT id FROM mqlite_checkpoints")) == keep_arguments
+    world.later(2 * DAY)
+    assert world.rows("SELECT id FROM mqlite_checkpoints") == []
+
+
+def test_a_worker_cannot_store_a_record_that_no_task_would(mq):
+    mq.enqueue("q", id="j")
+    message = one(mq, "q")
+    child = {"id": "c", "queue": "q", "seq_number": 1, "state": "failed"}
+    for fields in (
+        {"kind": "signal", "value": "yes"},
+        {"kind": "gather", "value": child},
+        {"kind": "wait", "value": "many"},
+        {"kind": "step", "fatal": True},
+        {"kind": "error"},
+    ):
+        with pytest.raises(mqlite.InvalidArgument, match=fields["kind"]):
+            ask(mq, SaveCheckpoint, message, name="a", **fields)
+    with pytest.raises(mqlite.MessageTooLarge, match="checkpoint 'a' is"):
+        ask(mq, SaveCheckpoint, message, name="a", value="x" * 70_000)
+    with pytest.raises(mqlite.MessageTooLarge, match="signal"):
+        mq.do(SignalJob("j", "a", "x" * 70_000))
+    assert steps(mq, "j") == []
+
+
+def test_a_page_of_history_has_only_whole_gathers(mq):
+    mq.enqueue("q", id="j")
+    for name, size in (("a", 2), ("b", 1), ("c", 36)):
+        ask(
+            mq,
+            Gather,
+            one(mq, "q"),
+            name=name,
+            jobs=[job("kids", id=f"{name}{n}") for n in range(size)],
+        )
+        for child in mq.receive("kids", max_messages=size):
+            child.complete(result="x" * 65_000)
+    message = one(mq, "q")
+    a, b, c = (step.number for step in history(mq, message).steps)
+    page = history(mq, message, from_gather=a).children
+    assert {key: [each.id for each in page[key]] for key in page} == {a: ["a0", "a1"], b: ["b0"]}
+    assert history(mq, message, from_gather=c).children == {}
+
+
+def test_signals_are_limited_although_they_are_not_always_counted(world, mq, monkeypatch):
+    monkeypatch.setattr("mqlite.engine.jobs.job_signals.MAX_STEPS", 11)
+    monkeypatch.setattr("mqlite.engine.jobs.job_signals._SIGNALS_PER_RECOUNT", 3)
+    mq.enqueue("q", id="j")
+    for number in range(11):
+        mq.signal_job("j", str(number))
+    with pytest.raises(mqlite.MessageTooLarge, match="11 signals"):
+        mq.signal_job("j", "more")
+    assert len(mq.list_steps("j")) == 11

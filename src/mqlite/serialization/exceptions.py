@@ -10,6 +10,7 @@ import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import timedelta
 from enum import Enum
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, Final, NoReturn, cast
@@ -91,6 +92,8 @@ def _encode_value(value: Any, max_bytes: int, depth: int) -> list[Any]:
         return ["error", _encode_exception(value, max_bytes, depth - 1)]
     if isinstance(value, Enum):
         return ["enum", [_name_of(type(value)), value.name]]
+    if type(value) is timedelta:  # The worker reads the delay of a `Retry` or `Snooze`.
+        return ["seconds", value.total_seconds()]
     tag, data = ("tuple", [*value]) if type(value) is tuple else ("json", value)
     with suppress(ValueError, RecursionError, TypeError):
         if _is_json(data, _MAX_NESTING) and len(text := msgspec.json.encode(data)) <= max_bytes:
@@ -168,6 +171,8 @@ def _rebuild_value(encoded: Any, on_use: Callable[[], None]) -> Any:
     match encoded:
         case ["json", value]:
             return value
+        case ["seconds", seconds]:
+            return timedelta(seconds=seconds)
         case ["tuple", items]:
             return tuple(items)
         case ["error", nested] if (error := rebuild_exception(nested, on_use)) is not None:

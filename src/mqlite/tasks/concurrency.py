@@ -52,15 +52,15 @@ class RunConcurrency:
 
     def finish_steps(self) -> None:
         """Waits for the steps in progress. The task's timeout ends the wait, as the lease does."""
-        while self._has_steps(blocked_loop=_running_loop()):
+        while self.has_steps(blocked_loop=_running_loop()):
             time.sleep(POLL_INTERVAL_S)
 
     async def finish_steps_async(self) -> None:
         # Steps may be in other threads, and a lost lease sets no event.
-        while self._has_steps():
+        while self.has_steps():
             await asyncio.sleep(POLL_INTERVAL_S)
 
-    def _has_steps(self, blocked_loop: Any = None) -> bool:
+    def has_steps(self, blocked_loop: Any = None) -> bool:
         return not self._claim.lost and any(
             loop is None or (loop is not blocked_loop and loop.is_running())
             for loop in [*self._loop_by_step.values()]

@@ -14,7 +14,12 @@ from mqlite.tasks.resumable import JobRun
 
 def stop_run(run: JobRun, error: BaseException) -> BaseException:
     """Keeps further steps from beginning. Returns the error, or `Parked` if the task has failed
-    only because a rebuilt exception lacks something."""
+    only because it was parked, or because a rebuilt exception lacks something."""
+    is_single = isinstance(error, Exception) and not isinstance(error, ExceptionGroup)
+    is_concurrent = _is_from_step_or_wait(run, error) or run.concurrency.has_steps()
+    if run.park_outcome and is_single and not is_concurrent:
+        # For example, a `finally` block has used the result of the wait. A real error will recur.
+        return Parked(run.park_outcome)
     for leaf in leaves_of(error):
         if isinstance(leaf, AttributeError) and issubclass(type(leaf.obj), BaseException):
             suspects = [cast(BaseException, leaf.obj)]
