@@ -11,6 +11,7 @@ import pytest
 import mqlite
 from mqlite import Reject, Retry, Snooze, current_task, testing
 from mqlite.requests.resumable import (
+    Park,
     ReadHistory,
     SaveCheckpoint,
     SaveStepErrors,
@@ -59,7 +60,7 @@ def test_retries_end_with_the_lease(app, intercept):
     @intercept
     def fail(request):
         if isinstance(request, SaveCheckpoint) and current_task().attempt == 1:
-            app.mq.clock.advance(20_000)
+            testing.later(app, 20)
             raise mqlite.OutcomeUnknown("no response")
 
     assert (
@@ -325,3 +326,16 @@ def test_each_task_gets_one_warning_for_what_cannot_work(app, caplog, function, 
     for task in tasks * 2:
         task.enqueue().result()
     assert caplog.text.count(warning) == 2
+
+
+@pytest.mark.slow
+def test_a_listen_key_cannot_exceed_the_limit_of_steps(app, monkeypatch):
+    monkeypatch.setattr("mqlite.engine.jobs.checkpoints.MAX_STEPS", 1)
+    key = app.mq.create_key(mqlite.generate_key_id(), name="worker", permissions=["listen"])
+    app.task(name="flow")(lambda: None).enqueue()
+    with app.mq.serving(tokens=["mqk_admin"]) as url, mqlite.connect(url, token=key.token) as mq:
+        lease = ("default", *mq.receive("default")[0].lease)
+        assert all(mq.do(SaveCheckpoint(*lease, name="a", value=n)) for n in range(2))
+        for request in (SaveCheckpoint(*lease, name="b"), Park(*lease, kind="wait", name="b")):
+            with pytest.raises(mqlite.MessageTooLarge, match="1 steps"):
+                mq.do(request)

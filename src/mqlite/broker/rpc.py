@@ -45,6 +45,7 @@ from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
 from mqlite.requests.receiving import Peek, Receive, ReceiveDeferred
 from mqlite.requests.reports import Observe, ObserveRecent, Status
+from mqlite.requests.resumable import SaveCheckpoint, SaveCountedCheckpoint
 from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
@@ -58,6 +59,12 @@ from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import PREFIX, RPCS, Rpc
 
 
+def _restrict(request: Request[Any], call: ServerCall) -> Request[Any]:
+    if type(request) is SaveCheckpoint and "manage" not in call.permissions:
+        return SaveCountedCheckpoint(**msgspec.structs.asdict(request))
+    return request
+
+
 async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:
     """Runs a request and returns its response struct. Raises the operation's errors, and
     `BudgetFull` if the broker has no memory to spare for the response."""
@@ -65,6 +72,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     # Celery keeps its control commands and task results in mqlite. A client without the permission
     # `manage` may change them only in limited ways.
     celery_access.check_write_permission(request, call.permissions)
+    request = _restrict(request, call)
     match request:
         case Receive():
             return await _run_receive(call, request)
@@ -213,6 +221,7 @@ def _try_submit_on_fast_path(
     request needs an asyncio task."""
     call.log_fields = request_log_fields(request)
     celery_access.check_write_permission(request, call.permissions)
+    request = _restrict(request, call)
     return try_submit(call.core, request, call, result_sink, call.is_only_request)
 
 

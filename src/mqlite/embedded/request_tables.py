@@ -185,6 +185,7 @@ def operation_builders(merges_operations: bool, max_result_bytes: int) -> _Opera
     return _OPERATION_BUILDERS | {
         settling.Complete: complete,
         resumable.SaveCheckpoint: lambda r: settlements.save_checkpoint(r, max_result_bytes),
+        resumable.SaveCountedCheckpoint: lambda r: settlements.save_checkpoint(r, max_result_bytes),
         settling.CompleteBatch: lambda r: settlements.complete_batch(r, max_result_bytes),
     }
 

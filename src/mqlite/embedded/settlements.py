@@ -209,6 +209,7 @@ def save_checkpoint(request: resumable.SaveCheckpoint, max_bytes: int) -> Operat
         request.name,
         value,
         request.fatal,
+        isinstance(request, resumable.SaveCountedCheckpoint),
     )
 
 

@@ -155,6 +155,10 @@ class Claim:
         """Whether the worker is shutting down, so that the handler should stop when it can."""
         return self.batch is not None and self.batch.lane.draining
 
+    def forward_warning(self, keys: list[str], text: str) -> bool:
+        """Lets the supervisor log a warning once for all children. Returns False if there is none."""
+        return False
+
     def clear_references(self) -> None:
         """Drops the references of a finished claim.
 

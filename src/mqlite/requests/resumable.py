@@ -58,6 +58,11 @@ class SaveCheckpoint(Request[bool]):
     """
 
 
+class SaveCountedCheckpoint(SaveCheckpoint):
+    """A `SaveCheckpoint` for which the database counts the job's records. Workers keep that count
+    more cheaply themselves, but the broker cannot rely on it for a restricted access key."""
+
+
 class SaveStepErrors(Request[None]):
     """Stores errors of a running job's steps, by their index. A value of None deletes an error."""
 

@@ -71,6 +71,10 @@ class ChildClaim(Claim):
         """Whether the worker is shutting down."""
         return self.shared_slots.draining
 
+    def forward_warning(self, keys: list[str], text: str) -> bool:
+        self.link.send(protocol.WarnOnce(keys, text))
+        return True
+
     def is_lost_at(self, now: int) -> bool:
         if now >= self.deadline and self.state is ClaimState.HELD:
             # The supervisor might have renewed the lease meanwhile.

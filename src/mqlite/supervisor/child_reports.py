@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from mqlite.receiver import single_warnings
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.job_log_attributes import log_extra_for
 from mqlite.receiver.reports import log
@@ -108,6 +109,8 @@ class ChildReportReader:
                         claim.record_handler_settlement(
                             decode_outcome(outcome), is_dead_lettered=is_dead_lettered
                         )
+            case protocol.WarnOnce(keys, text) if single_warnings.is_first(keys):
+                log.warning("%s", text)
             case protocol.Hello():
                 child.hello = frame
                 self._on_child_ready(child)

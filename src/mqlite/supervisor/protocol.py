@@ -250,6 +250,13 @@ class Skipped(_Frame):
     slot_index: SlotIndex
 
 
+class WarnOnce(_Frame):
+    """Log this warning, unless the worker has already logged one for each of the keys."""
+
+    keys: list[str]
+    text: str
+
+
 class SettlementStarted(_Frame, tag="SettlingFrame"):
     """A handler is about to settle (for example, complete) its message itself."""
 
@@ -294,6 +301,7 @@ ToSupervisor = (
     | Skipped
     | SettlementStarted
     | SettlementEnded
+    | WarnOnce
     | Retire
     | StopWorker
     | Logged

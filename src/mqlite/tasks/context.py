@@ -340,10 +340,11 @@ class TaskContext:
 
     def _warn_if_context_is_missing(self, kind: str, name: str) -> None:
         """Warns if the caller is probably a thread that a running task has started."""
-        task_names = {context.name for context in [*_running_contexts]}
         is_main_thread = threading.current_thread() is threading.main_thread()
-        if task_names and not is_main_thread and current_task().message is None:
-            warn_once(sorted(task_names), "no context", kind, name)
+        if not is_main_thread and current_task().message is None:
+            warn_once(
+                [context.message for context in [*_running_contexts]], "no context", kind, name
+            )
 
     def _wait(self, name: str, requests: RequestGenerator[T]) -> T:
         if self.message is None:

@@ -31,12 +31,12 @@ from typing import Any, Final, NoReturn, TypeVar
 import msgspec
 
 from mqlite.api.messages import AsyncMessage
+from mqlite.engine.jobs import checkpoints
 from mqlite.engine.names import check_name
 from mqlite.errors import (
     InTransaction,
     InvalidArgument,
     LockLost,
-    MessageTooLarge,
     MqliteError,
     Unsupported,
 )
@@ -156,10 +156,7 @@ class JobRecordCache:
     def count_toward_limit(self, kind: StepKind, name: str) -> None:
         """Raises MessageTooLarge if this record is new and the job has no room for it."""
         if len(self._counted_keys) >= MAX_STEPS and (kind, name) not in self._counted_keys:
-            raise MessageTooLarge(
-                f"the job already has {MAX_STEPS} steps, which is the limit; in a long loop,"
-                " overwrite one checkpoint instead"
-            )
+            raise checkpoints.too_many_steps_error(MAX_STEPS)
         self._counted_keys.add((kind, name))
 
 
@@ -178,7 +175,7 @@ class JobRun:
         """The request fields that identify the job's message. The `lock_token` proves that this
         worker holds the *lease*, the exclusive right to run the job."""
         self.began_at = monotonic()
-        self.warn = partial(warn_once, [message.subject])
+        self.warn = partial(warn_once, [message])
         self.step_errors = step_errors = StepErrorLog(self.warn)
         self.checkpoints = CheckpointUsage(self.warn)
         self.concurrency = RunConcurrency(message.claim, self.warn)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
+from mqlite.receiver import single_warnings
 from mqlite.receiver.reports import log
 
 _TEXT_BY_CAUSE: Final = {
@@ -55,15 +56,13 @@ _TEXT_BY_CAUSE: Final = {
         " use gather"
     ),
 }
-_logged: Final[dict[tuple[str, str], object]] = {}
 
 
-def warn_once(tasks: list[str], cause: str, *names: str) -> None:
-    """Logs a warning about one of these tasks, unless each has already had one of this cause."""
-    token = object()
-    if token in [_logged.setdefault((task, cause), token) for task in tasks]:
-        log.warning("task %s: %s", " or ".join(tasks), _TEXT_BY_CAUSE[cause] % names)
-
-
-def reset() -> None:
-    _logged.clear()
+def warn_once(messages: list[Any], cause: str, *names: str) -> None:
+    """Warns about the task of one of these messages, unless each has had a warning of this cause."""
+    tasks = sorted({message.subject for message in messages})
+    keys = [f"{cause}: {task}" for task in tasks]
+    if single_warnings.is_first(keys):
+        text = f"task {' or '.join(tasks)}: {_TEXT_BY_CAUSE[cause] % names}"
+        if not messages[0].claim.forward_warning(keys, text):
+            log.warning("%s", text)

@@ -13,8 +13,10 @@ import pytest
 import mqlite
 import postgres
 from contract.test_steps import ask
+from mqlite import testing
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
 from stores.postgres.test_open_transactions import connect, later, mq, own, url
+from tasks.test_step_errors import Calls, run
 
 __all__ = ["mq", "own", "url"]
 
@@ -155,3 +157,38 @@ def test_exactly_one_of_the_concurrent_gathers_of_a_cycle_is_refused(mq) -> None
             ]
         [error] = [call.exception() for call in calls if call.exception()]
         assert "in a cycle" in str(error)
+
+
+def test_a_session_without_triggers_locks_the_lease_of_its_step(mq, own) -> None:
+    own.execute("SET session_replication_role = replica")
+    ask(mq.join(own), SaveCheckpoint, running(mq), kind="step", name="pay")
+    with pytest.raises(psycopg.errors.LockNotAvailable):
+        postgres.rows(mq.opened.reopen_target, "SELECT 1 FROM mqlite_messages FOR UPDATE NOWAIT")
+    later(mq, 3_600_000)
+    assert mq.receive("q") == []
+    own.commit()
+
+
+@pytest.mark.parametrize("mode", ["READ ONLY", "ISOLATION LEVEL SERIALIZABLE"])
+def test_an_unusable_transaction_is_refused_before_the_step_runs(mq, own, mode) -> None:
+    app, calls = mqlite.App(), Calls()
+    own.execute(f"SET TRANSACTION {mode}")
+    with testing.open_app(app, mq), pytest.raises(mqlite.JobFailed, match=r"read-only|isolation"):
+        run(app, lambda: calls.step("pay", on=own))
+    assert calls == []
+
+
+def test_the_error_of_a_step_survives_its_aborted_transaction(mq, own) -> None:
+    app, calls = mqlite.App(), Calls()
+
+    def flow():
+        task = mqlite.current_task().using(on=own)
+        with pytest.raises(psycopg.errors.DivisionByZero), own.transaction():
+            task.step("first", lambda: [calls.append("first"), own.execute("SELECT 1 / 0")])
+        with own.transaction():
+            calls.step("second", on=own)
+        task.sleep("nap", 1)
+
+    with testing.open_app(app, mq):
+        run(app, flow)
+    assert calls == ["first", "second"]

@@ -34,7 +34,8 @@ from mqlite.engine.steps import (
     Statement,
     operation,
 )
-from mqlite.errors import InvalidArgument, Unavailable
+from mqlite.errors import InvalidArgument, MessageTooLarge, Unavailable
+from mqlite.types.job_steps import MAX_STEPS
 from mqlite.types.jobs import Job
 
 _SAVED_STATE_BY_KIND: Final = {
@@ -110,6 +111,23 @@ by another transaction.
 On PostgreSQL, an earlier run of the job may still have a transaction open that blocks the
 insert. The `set_config` call limits the wait for that transaction to 50 ms.
 """
+COUNT_RECORDS: Final = Sql.no_lock(
+    "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind <> 'signal' AND id + 0 > 0"
+)
+
+
+def too_many_steps_error(limit: int) -> MessageTooLarge:
+    return MessageTooLarge(
+        f"the job already has {limit} steps, which is the limit; in a long loop, overwrite one"
+        " checkpoint instead"
+    )
+
+
+def check_record_count(job_id: str) -> OperationSteps[None]:
+    """Raises MessageTooLarge, which undoes the new record, if the job now has too many."""
+    [(count,)] = yield Statement(COUNT_RECORDS, (job_id,))
+    if count > MAX_STEPS:
+        raise too_many_steps_error(MAX_STEPS)
 
 
 def not_a_job_error(seq: int) -> InvalidArgument:
@@ -118,7 +136,14 @@ def not_a_job_error(seq: int) -> InvalidArgument:
 
 @operation(is_settlement=True, is_quick=True)
 def save(
-    queue_name: str, seq: int, token: str, kind: str, name: str, value: bytes | None, fatal: bool
+    queue_name: str,
+    seq: int,
+    token: str,
+    kind: str,
+    name: str,
+    value: bytes | None,
+    fatal: bool,
+    must_count: bool,
 ) -> OperationSteps[bool]:
     """Saves a checkpoint for the job of the message `seq`, which is leased with `token`. Also
     clears the job's time to live, so that a job with saved progress does not expire.
@@ -143,7 +168,7 @@ def save(
 
     # Try the single statement that covers the usual case. `FinalStatement` lets the store send the
     # commit in the same round trip.
-    if not in_app_transaction and not must_exist:
+    if not (in_app_transaction or must_exist or must_count):
         saved_rows = yield FinalStatement(
             Statement(SAVE_IF_LEASED, (*checkpoint_params, *lease_params))
         )
@@ -157,6 +182,8 @@ def save(
     )
     if must_exist and not saved_rows:
         raise InvalidArgument(f"job {job_id!r} has no {kind} {name!r}, and a worker cannot add one")
+    if must_count and not must_exist:
+        yield from check_record_count(job_id)
     if expires_at:
         if in_app_transaction:
             # Clearing the time to live would lock the message, which the application's

@@ -193,6 +193,8 @@ def _store_wait(
     started_rows = yield Statement(
         INSERT_WAIT, (job_id, kind, name, now, new_due_at, len(children))
     )
+    if started_rows:
+        yield from checkpoints.check_record_count(job_id)
     may_close_cycle = kind == "gather"
     if started_rows and children:
         [(gather_id,)] = started_rows
