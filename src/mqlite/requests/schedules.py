@@ -153,7 +153,7 @@ def create_schedule(
         existing = (yield from find_schedule(name, request.queue)) if job else None
         if existing is None or not matches_config(existing, config):
             raise
-        return existing
+        schedule = existing
     return schedule
 
 

@@ -21,8 +21,9 @@ from mqlite.requests import checks
 from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
 from mqlite.types.limits import MAX_ERROR_BYTES
+from mqlite.types.queues import UNLIMITED_DELIVERIES
 
-MAX_ATTEMPTS: Final = 1_000_000
+MAX_ATTEMPTS: Final = UNLIMITED_DELIVERIES
 DEFAULT_RETRIES: Final = 9
 DEFAULT_BACKOFF: Final = "2s"
 """The delay before the first retry. The delay doubles for each further retry, so the default nine

@@ -22,7 +22,8 @@ from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
 from mqlite.requests.base import Request
 from mqlite.tasks.app import App
-from mqlite.tasks.connection import AppConnection, create_missing_queues, refuse_async_connection
+from mqlite.tasks.connection import AppConnection, refuse_async_connection
+from mqlite.tasks.queue_setup import create_missing_queues
 from mqlite.tasks.task import Task
 from mqlite.tasks.transactions import test_request_holder
 from mqlite.testing.delays import skip_next_delay

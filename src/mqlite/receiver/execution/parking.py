@@ -10,9 +10,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
+from mqlite.errors import InvalidArgument, LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import attach_attempt_report
-from mqlite.receiver.outcomes import RELEASE, Outcome, ParkOutcome, release_with_reason
+from mqlite.receiver.outcomes import RELEASE, Outcome, ParkOutcome, Reject, release_with_reason
 from mqlite.receiver.state import Claim
 from mqlite.requests.base import RequestGenerator
 
@@ -28,6 +28,11 @@ def park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
     except (Unavailable, OutcomeUnknown, LockLost) as error:
         # Return the job to its queue. The job will run again, and be parked at the same point.
         return release_with_reason(f"not parked: {error}", delay=1)
+    except InvalidArgument as error:
+        if "gather would wait forever" not in str(error):
+            raise
+        # Every retry would find the same cycle, and its other jobs would stay blocked meanwhile.
+        return Reject("InvalidArgument", str(error))
     # The caller expects an outcome. `RELEASE` normally returns a message to its queue. Here it has
     # no effect, because parking has already ended the lease.
     return RELEASE
