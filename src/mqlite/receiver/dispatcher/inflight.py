@@ -25,8 +25,10 @@ from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.last_deliveries import choose_batch_to_start_first
 from mqlite.receiver.dispatcher.slots import (
+    PREFETCH_WINDOW_MS,
     count_idle_handlers,
     count_reservable_slots,
+    discount_wait,
     partial_batch_deadline,
     refresh_capacity,
     select_prefetched,
@@ -87,6 +89,10 @@ class InFlight:
         """A *partial* batch is a list of messages that is not full yet, and waits for more."""
         self._unsettled: dict[Claim, None] = {}
         """The claims whose handlers have ended, but which are not settled yet."""
+        self._latest_request: tuple[QueueLane, int] | None = None
+        """The lane whose receive request is in progress, and when the request began."""
+        self._starved_since: dict[QueueLane, int] = {}
+        """The lanes that have run out of batches, and wait for their turn to receive more."""
 
     def reserve_slots(self) -> SlotReservation | None:
         """Reserves slots for the next receive request, or returns None if no lane can send one.
@@ -131,6 +137,8 @@ class InFlight:
         """
         ready_lanes = [group.lanes[queue] for queue in self._ready_queues]
         for lane in sorted(ready_lanes, key=_BY_RANK):
+            now = self._clock.elapsed()
+            discount_wait(lane, now - self._starved_since.pop(lane, now))
             total_slots = refresh_capacity(lane, self._clock)
             idle_handlers = count_idle_handlers(lane)
             # If the handler takes a list of messages, one request fills only one batch.
@@ -141,6 +149,7 @@ class InFlight:
                 # message arrives during the request, `mark_queues_ready` adds the queue again.
                 # Removing the queue after the request would lose that notification.
                 del self._ready_queues[lane.queue]
+                self._latest_request = lane, now
                 group.last_chosen_rank = lane.rank
                 self._add_slots_in_use(lane, slots)
                 return SlotReservation(lane, slots, min(idle_handlers, slots))
@@ -160,6 +169,9 @@ class InFlight:
         """Assigns the reserved slots to the received batches, and frees the slots left over."""
         lane = reservation.lane
         with self._lock:
+            self._latest_request = None
+            if not batches:  # The lanes now wait for messages, and no longer for their turn.
+                self._starved_since.clear()
             lane.group.batches.update(dict.fromkeys(batches))
             unused_slots = reservation.slots - len(batches)
             self._add_slots_in_use(lane, -unused_slots)
@@ -256,8 +268,10 @@ class InFlight:
                     lane.recent_end_times.clear()
                 else:
                     lane.recent_end_times.append(now)
-                    if lane.queue in self._ready_queues:
+                    if lane.queue in self._ready_queues or self._other_lane_receives(lane, now):
                         lane.queue_seems_empty = False  # allows prefetching again
+                        if not lane.slots_in_use:
+                            self._starved_since[lane] = now
 
                 # The freed slot may let this lane receive, or another lane of the same process.
                 needs_refill = lane.slots_in_use <= lane.refill_threshold
@@ -267,6 +281,14 @@ class InFlight:
             if can_receive_again or self.stopped:
                 self._notify_change()
         return newly_ended
+
+    def _other_lane_receives(self, lane: QueueLane, now: int) -> bool:
+        """Whether the lane's queue is not marked as ready only because another process's request is
+        in progress. An older request is probably a long poll on an empty queue."""
+        other, began_at = self._latest_request or (lane, now)
+        return (
+            other is not lane and other.queue == lane.queue and now - began_at < PREFETCH_WINDOW_MS
+        )
 
     def forget_claims(self, claims: Iterable[Claim]) -> None:
         """Stops tracking claims that need no further work, usually because they are settled."""

@@ -30,6 +30,7 @@ stops receiving when it has about this many unsettled messages."""
 PREFETCH_WINDOW_MS: Final = 50
 """A lane that prefetches gets one slot for each handler call that ended in the last
 `PREFETCH_WINDOW_MS`. So the lane holds only as many batches as it can finish in about that time."""
+_MAX_DISCOUNTED_WAIT_MS: Final = 2_000
 
 
 def count_idle_handlers(lane: QueueLane) -> int:
@@ -51,6 +52,18 @@ def refresh_capacity(lane: QueueLane, clock: Clock) -> int:
     # Receive again once half of the slots are free, or as soon as a handler would be idle.
     lane.refill_threshold = max(capacity // 2, lane.concurrency - 1)
     return capacity
+
+
+def discount_wait(lane: QueueLane, waited_ms: int) -> None:
+    """Keeps a lane's wait for its turn to receive from counting as slowness of its handlers.
+
+    With many processes that wait exceeds `PREFETCH_WINDOW_MS`. No lane would then ever prefetch, and
+    the worker would claim each message separately.
+    """
+    if 0 < waited_ms <= _MAX_DISCOUNTED_WAIT_MS:
+        end_times = [ended_at + waited_ms for ended_at in lane.recent_end_times]
+        lane.recent_end_times.clear()
+        lane.recent_end_times.extend(end_times)
 
 
 def _may_prefetch(lane: QueueLane) -> bool:
