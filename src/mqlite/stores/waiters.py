@@ -90,10 +90,11 @@ class Waiters:
         if woken_count < message_count and self.notify_other_processes is not None:
             self.notify_other_processes(queue_id)
 
-    def wake_one_receiver(self, queue_id: int) -> None:
-        """Wakes one receiver, because another process may have added a message."""
+    def wake_one_receiver(self, queue_id: int, *, all_processes_know: bool = False) -> None:
+        """Wakes one receiver, because another process may have added a message. With
+        `all_processes_know`, an unused wake-up is passed on only within this process."""
         with self._lock:
-            self._wake_under_lock(queue_id, max_receivers=1)
+            self._wake_under_lock(queue_id, 1, all_processes_know=all_processes_know)
 
     def wake_channel(self, channel: int) -> None:
         """Wakes all waiters on the channel, for example because its queue was deleted."""
@@ -165,7 +166,9 @@ class Waiters:
             self._remove_sleeping(waiter)
             must_pass_on_wakeup = waiter.woken or (failed and waiter.has_resumed_from_wakeup)
             waiter.woken = waiter.has_resumed_from_wakeup = False
-        if must_pass_on_wakeup:
+        if must_pass_on_wakeup and waiter.all_processes_know:
+            self.wake_one_receiver(waiter.queue_id, all_processes_know=True)
+        elif must_pass_on_wakeup:
             self.wake_for_new_messages(waiter.queue_id, message_count=1)
 
     def _insert_sleeping(self, waiter: _BaseWaiter) -> None:
@@ -186,12 +189,15 @@ class Waiters:
             if not receivers:
                 del self._sleeping[waiter.queue_id]
 
-    def _wake_under_lock(self, channel: int, max_receivers: int | None) -> int:
+    def _wake_under_lock(
+        self, channel: int, max_receivers: int | None, *, all_processes_know: bool = False
+    ) -> int:
         """Wakes the channel's watchers and its first `max_receivers` receivers, or all for None.
         Returns how many receivers it woke. The caller holds the lock."""
         receivers = self._sleeping.get(channel, [])
         tasks_by_loop: dict[asyncio.AbstractEventLoop, list[_BaseWaiter]] = {}
         for waiter in (*receivers[:max_receivers], *self._watchers.get(channel, ())):
+            waiter.all_processes_know = all_processes_know
             waiter.woken = True
             if waiter.loop is None:
                 waiter.event.set()
@@ -220,6 +226,8 @@ class _BaseWaiter:
     """The event loop of a waiting task, or None for a thread."""
     watched_channels: Collection[int] = ()
     """The channels of a watcher. It is empty for a receiver."""
+    all_processes_know = False
+    """Whether the other processes have also learned of the cause of the last wake-up."""
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:
         self.queue_id = queue_id

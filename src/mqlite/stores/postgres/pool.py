@@ -33,7 +33,7 @@ from mqlite.stores.postgres.connections import Connection
 T = TypeVar("T")
 
 _MAX_IDLE_S: Final = 10.0
-"""A connection that has been idle for this long is closed when another one is returned."""
+"""A connection that has been idle for this long is closed."""
 
 _PoolEntry = tuple[float, Connection]
 """A connection with the monotonic time of its last use. The two constants below are its indexes."""
@@ -179,10 +179,7 @@ class ConnectionPool:
         now = monotonic()
         # `went_silent` means that the server stopped responding on this connection. The idle
         # connections are then probably dead too. Close them all, to avoid a timeout on each.
-        cutoff = now if getattr(connection, "went_silent", False) else now - _MAX_IDLE_S
-        with suppress(IndexError):
-            while self._idle and self._idle[0][_LAST_USED_AT] < cutoff:
-                self._idle.popleft()[_CONNECTION].close()
+        self.close_idle(0 if getattr(connection, "went_silent", False) else None)
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):
                 connection.rollback()
@@ -190,6 +187,13 @@ class ConnectionPool:
         if connection.pgconn.transaction_status != TransactionStatus.IDLE or self._closed:
             return None
         return partial(self._idle.append, (now, connection))
+
+    def close_idle(self, idle_s: float | None = None) -> None:
+        """Closes the connections that have been idle for `idle_s`, or by default for too long."""
+        cutoff = monotonic() - (_MAX_IDLE_S if idle_s is None else idle_s)
+        with suppress(IndexError):
+            while self._idle and self._idle[0][_LAST_USED_AT] < cutoff:
+                self._idle.popleft()[_CONNECTION].close()
 
     def close(self) -> None:
         """Closes the idle connections now, and the others when they are returned."""

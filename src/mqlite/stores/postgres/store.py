@@ -145,6 +145,7 @@ class PostgresStore(RemoteStore):
             self.location.schema,
             connect=self._connect,
             run_on_pooled_connection=self._run_on_spare_connection,
+            close_idle_connections=self._close_idle_connections,
             poller=poller,
             waiters=self.waiters,
             logger=self._logger,
@@ -189,6 +190,12 @@ class PostgresStore(RemoteStore):
         if pool.in_use_count >= pool.size:
             pool = self._settlement_connections
         pool.run(work, _SHORT_POOL_WAIT_S)
+
+    def _close_idle_connections(self) -> None:
+        """A worker's child keeps no idle connection. Other processes keep one, for their next call."""
+        self._settlement_connections.close_idle()
+        if not self._wakeups.keeps_cache_current:
+            self._main_connections.close_idle()
 
     def start(self, *, prefer_for_maintenance: bool = False) -> None:
         # Receives use cached queue settings, which another process may change.

@@ -83,7 +83,7 @@ def build_notify_parameters(
     # A payload keeps only its first codes. Sort by length, so that `FOLLOW_UP_WAKE_CODE` ("0") is
     # always among them.
     for code in sorted(wake_codes, key=len):
-        id_ = abs(int(code))
+        id_ = int(code.lstrip("-?="))
         codes_by_channel[channel_for(common_channel_name, id_)].append(code)
     payload_by_channel = {
         channel: ",".join(codes[:_MAX_CODES_PER_NOTIFICATION])

@@ -20,7 +20,7 @@ There are two kinds of poll. Each is a single statement, which keeps the load on
 from __future__ import annotations
 
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 
 from mqlite.engine.maintenance import due_times
 from mqlite.stores.due_times import MaintenanceDueTimes
@@ -32,14 +32,16 @@ from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.waiters import Waiters
 
 _QUICK_POLL: Final = """
-    SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE EXISTS (
-                SELECT 1 FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1)),
+    SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE (
+                SELECT true FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1
+                 ORDER BY priority DESC, sort_at, seq LIMIT 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
 """Takes the channels that have waiters as `$1`, and selects two values:
 
 - The ids of the queues in `$1` that have a message ready. `head = 1` means that the message does
-  not have to wait for an earlier message of its FIFO group.
+  not have to wait for an earlier message of its FIFO group. With EXISTS instead of ORDER BY, the
+  server may read the whole backlog.
 - Whether any follow-up should run immediately.
 """
 _FULL_POLL: Final = f"""{_QUICK_POLL},
@@ -76,9 +78,8 @@ class Poller:
         self._last_full_poll_at = self._clock_synced_at = monotonic()
 
     @property
-    def is_clock_sync_due(self) -> bool:
-        """Whether the next full poll will also measure the server's time."""
-        return monotonic() - self._clock_synced_at >= SYNC_EVERY_S
+    def seconds_since_clock_sync(self) -> float:
+        return monotonic() - self._clock_synced_at
 
     def make_next_poll_full(self) -> None:
         self._last_full_poll_at = float("-inf")
@@ -87,21 +88,25 @@ class Poller:
         """Makes maintenance run the follow-ups now."""
         self._maintenance_due_times.record_due_time(FOLLOW_UP_DUE, self._clock.now())
 
-    def poll(self, connection: Connection, *, full_poll_interval_s: float) -> None:
-        """Runs a full poll if one is due. Otherwise it runs a quick poll, if there are waiters."""
+    def poll(self, connection: Connection, *, full_poll_interval_s: float) -> list[int]:
+        """Runs a full poll if one is due. Otherwise it runs a quick poll, if there are waiters.
+        Returns the ids of the queues that have a message for a waiter."""
         channels = self._waiters.active_channels()
         is_full_poll = monotonic() - self._last_full_poll_at >= full_poll_interval_s
         if not (channels or is_full_poll):
-            return
+            return []
         sql = qualify_tables(self._schema, _FULL_POLL if is_full_poll else _QUICK_POLL)
         [row] = connection.execute(sql, (channels,)).fetchall()
         ready_queue_ids, has_due_follow_ups, *full_poll_columns = row
         for queue_id in ready_queue_ids:
-            self._waiters.wake_one_receiver(queue_id)
+            self._waiters.wake_one_receiver(queue_id, all_processes_know=True)
         if has_due_follow_ups:
             self.schedule_follow_ups()
-        if not is_full_poll:
-            return
+        if is_full_poll:
+            self._apply_full_poll(connection, full_poll_columns)
+        return [*ready_queue_ids]
+
+    def _apply_full_poll(self, connection: Connection, full_poll_columns: list[Any]) -> None:
         self._last_full_poll_at = monotonic()
         non_queue_channels, catalog_version, *due_columns = full_poll_columns
         self._name_cache.advance_to(catalog_version)  # drops cached queues and topics if stale
@@ -111,6 +116,6 @@ class Poller:
             self._waiters.wake_channel(channel)
         for due in due_times.due_work_from_row(due_columns, self._clock.now()):
             self._maintenance_due_times.record_due_time(due.kind, due.at)
-        if self.is_clock_sync_due:
+        if self.seconds_since_clock_sync >= SYNC_EVERY_S:
             self._clock_synced_at = monotonic()
             self._clock.measure(connection)

@@ -3,7 +3,8 @@
 A *waiter* is a blocked thread or task. It waits on a *channel*, which is a number. A receiver uses
 the id of its queue. Other channels stand for events, such as the end of a job.
 
-The code "7" wakes one receiver of queue 7. The code "-7" wakes all waiters on channel 7.
+The code "7" wakes one receiver of queue 7. The code "-7" wakes all waiters on channel 7. For
+`contention.py`, "?7" requests announcements for queue 7, and "=7" is one.
 """
 
 from __future__ import annotations
@@ -24,10 +25,8 @@ def wake_all_codes_for(effects: Iterable[Effect]) -> Iterator[str]:
             yield str(-effect.channel)
 
 
-def wake_matching_waiters(waiters: Waiters, codes: Collection[str]) -> None:
-    """Wakes the waiters of this process that the received codes name."""
+def wake_whole_channels(waiters: Waiters, codes: Collection[str]) -> None:
+    """Acts on the received codes that concern all of a channel's waiters."""
     for channel in waiters.active_channels():
         if f"-{channel}" in codes:
             waiters.wake_channel(channel)
-        elif str(channel) in codes:
-            waiters.wake_one_receiver(channel)

@@ -37,12 +37,13 @@ from mqlite.stores.postgres.notifications.channels import (
     channel_for,
     common_channel,
 )
+from mqlite.stores.postgres.notifications.contention import ClaimContention
 from mqlite.stores.postgres.notifications.outages import OutageTracker
 from mqlite.stores.postgres.notifications.poller import Poller
 from mqlite.stores.postgres.notifications.sender import NotificationSender
 from mqlite.stores.postgres.notifications.wake_codes import (
     wake_all_codes_for,
-    wake_matching_waiters,
+    wake_whole_channels,
 )
 from mqlite.stores.postgres.silence import is_direct_connection
 from mqlite.stores.waiters import Waiters
@@ -51,6 +52,8 @@ _POLL_S: Final = 1.0
 """The normal interval between polls."""
 _FALLBACK_POLL_S: Final = 0.1
 """The interval between polls if notifications do not arrive."""
+_IDLE_CLOCK_SYNC_S: Final = 300.0
+"""How often a process that does not poll reads the server's time. It needs no connection between."""
 _TEST_NOTIFICATION_TIMEOUT_S: Final = 1.0
 _CONNECT_TIMEOUT_S: Final = 10.0
 
@@ -75,6 +78,7 @@ class Wakeups:
         *,
         connect: Callable[[float], Connection],
         run_on_pooled_connection: Callable[[Callable[[Connection], object]], object],
+        close_idle_connections: Callable[[], None],
         poller: Poller,
         waiters: Waiters,
         logger: logging.Logger | InterruptSafeLogger,
@@ -84,6 +88,7 @@ class Wakeups:
         settings if another process has changed them."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
+        self._close_idle_connections = close_idle_connections
         self._poller = poller
         self._waiters = waiters
         self._logger = logger
@@ -110,6 +115,7 @@ class Wakeups:
             self._outages,
             self._stopped,
         )
+        self._contention = ClaimContention(waiters, self._sender.send_soon, monotonic)
         waiters.notify_other_processes = self._sender.wake_one_receiver
         waiters.on_wait = self._subscribe_for_waiter
         self._threads = [
@@ -149,6 +155,7 @@ class Wakeups:
         """
         for wake_code in wake_all_codes_for(effects):
             self._sender.send_soon(wake_code)
+        self._contention.on_commit(effects)
 
     def _subscribe_for_waiter(self, id_: int) -> None:
         """Asks the listener to subscribe to the channel for a new waiter's id.
@@ -171,11 +178,13 @@ class Wakeups:
     def _poll_until_first_waiter(self) -> None:
         while not self._first_waiter_arrived.wait(_POLL_S):
             # Some polls also compare the local clock with the server's. Never skip those.
-            if self.keeps_cache_current or self._poller.is_clock_sync_due:
+            is_sync_due = self._poller.seconds_since_clock_sync >= _IDLE_CLOCK_SYNC_S
+            if self.keeps_cache_current or is_sync_due:
                 # Do not log a failed poll. If the server is down, the application's own calls fail
                 # too, and report the outage.
                 with suppress(psycopg.Error, Unavailable):
                     self._run_on_pooled_connection(self._poll)
+            self._close_idle_connections()
 
     def _listen_and_reconnect(self) -> None:
         while not self._stopped.is_set():
@@ -207,6 +216,7 @@ class Wakeups:
                 self._poller.make_next_poll_full()
             self._poll(connection)
             self._has_polled_since_connect = True
+            self._close_idle_connections()
             if gets_notifications:
                 self._receive_until(connection, monotonic() + _POLL_S)
             else:
@@ -226,7 +236,7 @@ class Wakeups:
         return gets_notifications
 
     def _poll(self, connection: Connection) -> None:
-        self._poller.poll(connection, full_poll_interval_s=_POLL_S)
+        self._contention.after_poll(self._poller.poll(connection, full_poll_interval_s=_POLL_S))
 
     def _can_receive_notifications(self, connection: Connection) -> bool:
         """Whether notifications reach this connection.
@@ -249,9 +259,12 @@ class Wakeups:
         """Wakes the waiters whose ids arrive in notifications. Returns True as soon as a
         notification arrives on the private channel, or False at the deadline or after `stop`."""
         while (remaining_s := deadline - monotonic()) > 0 and not self._stopped.is_set():
-            notifications = [*connection.notifies(timeout=remaining_s, stop_after=1)]
-            wake_codes = {code for each in notifications for code in each.payload.split(",")}
-            self._handle_wake_codes(wake_codes)
+            timeout_s = max(min(remaining_s, self._contention.next_poll_at - monotonic()), 0)
+            notifications = [*connection.notifies(timeout=timeout_s, stop_after=1)]
+            for notification in notifications:
+                self._handle_wake_codes({*notification.payload.split(",")})
+            if self._contention.next_poll_at <= monotonic():
+                self._poll(connection)
             if any(each.channel == self._private_channel for each in notifications):
                 return True
         return False
@@ -262,7 +275,8 @@ class Wakeups:
             # This special code wakes no waiter. It announces a *follow-up*: work that a
             # transaction has left for background maintenance to do.
             self._poller.schedule_follow_ups()
-        wake_matching_waiters(self._waiters, wake_codes)
+        wake_whole_channels(self._waiters, wake_codes)
+        self._contention.on_notification(wake_codes)
 
     def _fall_back_to_polling(self, connection: Connection) -> None:
         # The proxy will lend this session to other clients, which must not get our notifications.
