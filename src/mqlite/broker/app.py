@@ -57,6 +57,7 @@ from mqlite.broker.routes import (
 )
 from mqlite.durations import to_ms
 from mqlite.errors import Closed, MqliteError, NotFound, PermissionDenied, Unsupported
+from mqlite.requests.checks import validate_bool
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.types.times import Duration
 from mqlite.wire.responses import NO_SUCH_PATH
@@ -90,6 +91,7 @@ class Broker:
         limits: Limits | None = None,
         metrics: MetricsSetting = False,
         ui: bool = True,
+        read_only: bool = False,
         allowed_hosts: Sequence[str] = (),
         retain_completed: Duration = DEFAULT_RETAIN_COMPLETED_MS / 1000,
         apis: Sequence[HttpApi] = (),
@@ -113,6 +115,7 @@ class Broker:
         self._retain_completed_ms = to_ms(retain_completed, "retain_completed")
         self.log = RequestLog()
         self._serves_console = ui
+        self._read_only = validate_bool(read_only, "read_only")
         if ui:
             # Load the web console's files now, because an upgrade of mqlite may replace the files
             # while the broker runs.
@@ -229,7 +232,11 @@ class Broker:
 
         if route is None:  # Health checks, metrics and unknown paths.
             return await discovery.handle(
-                call, auth=self.auth.is_enabled, ui=self._serves_console, stopping=self.stopping
+                call,
+                auth=self.auth.is_enabled,
+                ui=self._serves_console,
+                stopping=self.stopping,
+                read_only=self._read_only,
             )
         share = self.admit_request(call, route)
         body = await read_body(call, share, self.limits.request_bytes) if route.takes_body else b""
@@ -248,6 +255,8 @@ class Broker:
             and route.required_permission not in call.permissions
         ):
             raise PermissionDenied(denial_message(route.required_permission, call.permissions))
+        if self._read_only and not route.only_reads:
+            raise PermissionDenied("this server is read-only")
         if route.method and call.scope["method"] != route.method:
             raise Unsupported(f"this path accepts only {route.method}")
         if self.stopping:

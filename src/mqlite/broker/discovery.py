@@ -32,14 +32,19 @@ OPENAPI_CONTENT_TYPE: Final[Header] = (
 HEALTHY_BODY: Final = b"ok"
 
 
-async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> HttpResponse:
+async def handle(
+    call: ServerCall, *, auth: bool, ui: bool, stopping: bool, read_only: bool
+) -> HttpResponse:
     """Returns the response for one of these paths. Raises NotFound for an unknown path. The
     readiness check raises the error that makes the broker unready."""
     monitoring = call.monitoring
     if call.path == "/":
         prefix = call.scope.get("root_path", "").rstrip("/")
         return HttpResponse(
-            200, _discovery_card(prefix, auth=auth, ui=ui, metrics=monitoring.serves_metrics)
+            200,
+            _discovery_card(
+                prefix, auth=auth, ui=ui, metrics=monitoring.serves_metrics, read_only=read_only
+            ),
         )
     if call.path == METRICS_PATH and monitoring.serves_metrics:
         if "observe" not in call.permissions:
@@ -67,7 +72,7 @@ async def handle(call: ServerCall, *, auth: bool, ui: bool, stopping: bool) -> H
     raise NotFound(f"{NO_SUCH_PATH}: {call.path}")
 
 
-def _discovery_card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> bytes:
+def _discovery_card(prefix: str, *, auth: bool, ui: bool, metrics: bool, read_only: bool) -> bytes:
     """Returns the discovery card. Clients resolve its paths against the origin, so the paths
     include the prefix of a mounted application."""
     return encode(
@@ -82,5 +87,6 @@ def _discovery_card(prefix: str, *, auth: bool, ui: bool, metrics: bool) -> byte
             health=prefix + HEALTH_PATH,
             ui=prefix + console.CONSOLE_PATH if ui else None,
             metrics=prefix + METRICS_PATH if metrics else None,
+            read_only=read_only,
         )
     )

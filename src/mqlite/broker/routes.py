@@ -17,13 +17,14 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 import msgspec
 
-from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header, Receive, Scope
+from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header, Receive, Scope, client_address
 from mqlite.broker.auth import GrantedPermissions
 from mqlite.broker.budget import RequestBudget, ResponseReservation
 from mqlite.broker.monitoring import Monitoring
 from mqlite.broker.polls import LongPollRunner
 from mqlite.broker.requestlog import LogFields
 from mqlite.embedded.long_poll_stopper import LongPollStopper
+from mqlite.engine.admin import keys
 from mqlite.engine.messages import receive as claims, undo_claims
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError, Unavailable
@@ -58,6 +59,8 @@ class HttpRoute(msgspec.Struct, frozen=True):
     """Whether the operation acts on *leased* messages, which a client has received and is still
     working on. Completing a message is an example. The broker keeps part of the budget free for
     such requests."""
+    only_reads: bool = False
+    """Whether a read-only broker accepts the operation."""
 
 
 class FastPathRoute(HttpRoute, frozen=True, kw_only=True):
@@ -155,6 +158,14 @@ class ServerCall(msgspec.Struct):
         if self.cached_reservation is None:
             self.cached_reservation = ResponseReservation(self.budget)
         return self.cached_reservation
+
+    async def identify_operator(self) -> str:
+        """Describes the client for the log of changes."""
+        if self.key_id:
+            return f"key {await self.core.store.run_async(keys.name_of(self.key_id))}"
+        role = "administrator" if "keys" in self.permissions else "anonymous"
+        address = client_address(self.scope)
+        return f"{role} at {address}" if address else role
 
     def release_request_budget(self) -> None:
         """Removes the request from the budget once its handler has finished."""

@@ -31,6 +31,7 @@ from mqlite.broker.routes import (
     ServerCall,
     retry_after_header,
 )
+from mqlite.embedded import operator_log
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.dispatch import dispatch_async, try_submit
 from mqlite.embedded.receiving import set_visible_times
@@ -56,7 +57,7 @@ from mqlite.types.jobs import Job
 from mqlite.types.messages import MoveResult
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
-from mqlite.wire.contract import PREFIX, RPCS, Rpc
+from mqlite.wire.contract import PREFIX, READ, RPCS, Rpc
 
 
 def _restrict(request: Request[Any], call: ServerCall) -> Request[Any]:
@@ -118,6 +119,7 @@ def _hide_arguments_unless_permitted(job: Job, call: ServerCall) -> None:
     read messages. A client that can only send may look up any job."""
     if "listen" not in call.permissions:
         job.arguments, job.arguments_cut, job.properties = "", False, {}
+        job.canceled_by = job.updated_by = ""
 
 
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:
@@ -251,6 +253,11 @@ async def _run_and_encode(rpc: Rpc, call: ServerCall, request: Request[Any]) -> 
     return HttpResponse(200, encode(await _run_request(rpc, call, request)))
 
 
+async def _run_as_operator(rpc: Rpc, call: ServerCall, request: Request[Any]) -> HttpResponse:
+    with operator_log.acting_as(await call.identify_operator()):
+        return await _run_and_encode(rpc, call, request)
+
+
 def _decode_request(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
     """Decodes the request from the body. If the method takes no fields, the body is ignored."""
     return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request_type()
@@ -263,13 +270,15 @@ def _error_response(error: MqliteError, path: str) -> HttpResponse:
 
 def _build_route(rpc: Rpc) -> HttpRoute:
     """Returns the route of a method, with a fast path if the method has one."""
+    is_logged = rpc.request_type in operator_log.LOGGED_FIELDS
     route_fields: dict[str, Any] = {
         "label": rpc.name,
         "required_permission": rpc.permission,
         "decode_body": partial(_decode_request, rpc),
-        "handle": partial(_run_and_encode, rpc),
+        "handle": partial(_run_as_operator if is_logged else _run_and_encode, rpc),
         "takes_body": rpc.takes_fields,
         "is_settlement": rpc.settles,
+        "only_reads": rpc.safety is READ,
     }
     if rpc.request_type is Receive:
         return FastPathRoute(

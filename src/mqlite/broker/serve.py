@@ -59,6 +59,8 @@ class BrokerOptions(TypedDict, total=False):
     limits: Limits | None
     metrics: MetricsSetting
     ui: bool
+    read_only: bool
+    """Whether to refuse every change, whatever the client's permissions."""
     retain_completed: Duration
 
 

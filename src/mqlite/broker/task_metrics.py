@@ -10,6 +10,7 @@ from typing import Final, NamedTuple, get_args
 
 from mqlite.broker.exposition import counter, gauge, histogram
 from mqlite.embedded.core import OpenDatabase
+from mqlite.engine import catalog
 from mqlite.engine.activity import task_counts, task_history, workers
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.schedules import run_counts
@@ -54,6 +55,7 @@ class TaskReadings(NamedTuple):
     """The number of jobs and messages in each state, for each queue and task."""
     workers: list[WorkerInfo]
     schedule_runs_by_status: dict[str, int]
+    paused_by_queue: dict[str, bool]
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
@@ -64,7 +66,11 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     attempt_totals = yield task_history.totals()
     known_workers = yield workers.list_workers()
     schedule_runs_by_status = yield run_counts.count_recent()
-    return TaskReadings(attempt_totals, state_counts, known_workers, schedule_runs_by_status)
+    queues: list[catalog.Queue] = yield catalog.all_queues()
+    paused = {queue.name: queue.paused or queue.topic_paused for queue in queues}
+    return TaskReadings(
+        attempt_totals, state_counts, known_workers, schedule_runs_by_status, paused
+    )
 
 
 def _group_by_label(
@@ -113,6 +119,13 @@ def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
             for outcome in ("succeeded", "failed")
         ],
     )
+    yield counter(
+        "mqlite_task_snoozes_total",
+        "Runs that postponed their job, and are not counted as attempts.",
+        _LABELS,
+        [(label, attempts.snoozed) for label, attempts in attempts_by_label.items()],
+    )
+    yield from _format_queue_families(readings)
     yield histogram(
         "mqlite_task_waiting_seconds",
         "Time from when a message was due until its handler started.",
@@ -146,6 +159,25 @@ def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
             ((status,), readings.schedule_runs_by_status.get(status, 0))
             for status in get_args(RunStatus)
         ],
+    )
+
+
+def _format_queue_families(readings: TaskReadings) -> Iterator[list[str]]:
+    backlog: Counter[str] = Counter()
+    for (queue, _), counts in readings.state_counts.items():
+        backlog[queue] += counts["queued"] + counts["limited"] + counts["running"]
+    queues = sorted(readings.paused_by_queue.items())
+    yield gauge(
+        "mqlite_queue_backlog",
+        "Jobs and messages that are queued, limited or running.",
+        ("queue",),
+        [((queue,), backlog[queue]) for queue, _ in queues],
+    )
+    yield gauge(
+        "mqlite_queue_paused",
+        "1 if the queue or its topic is paused.",
+        ("queue",),
+        [((queue,), int(paused)) for queue, paused in queues],
     )
 
 

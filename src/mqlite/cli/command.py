@@ -52,6 +52,7 @@ _READING_COMMANDS: Final = (
         "test-filter",
         "failures",
         "jobs show",
+        "jobs stack",
         "jobs wait",
         "attempts",
     ),

@@ -7,6 +7,7 @@ that opens the database itself is called *embedded*.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
@@ -26,6 +27,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.errors import Unavailable
 from mqlite.queue import MQ
 from mqlite.requests.checks import validate_bearer_token
+from mqlite.runtime.safe_logging import LineHandler
 from mqlite.transport.endpoint import holds_token, is_same_endpoint, without_credentials
 
 if TYPE_CHECKING:
@@ -79,13 +81,16 @@ class CommandSession(NamedTuple):
             if self.uses_broker
             else embedded_handle(self._database_to_open())
         )
-        with connection as mq:
+        with connection as mq, printing_changes():
             yield mq
 
-    def connect_existing(self) -> AbstractContextManager[MQ]:
+    @contextmanager
+    def connect_existing(self) -> Iterator[MQ]:
         """Like `connect`, for a command that inspects a running application: a missing database
         file is an error."""
-        return self.connect() if self.uses_broker else open_existing_database()
+        connection = self.connect() if self.uses_broker else open_existing_database()
+        with connection as mq, printing_changes():
+            yield mq
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
         """Like `connect`, for a command that needs no stored data: without a broker, it uses an
@@ -215,3 +220,19 @@ def _missing_file_message(database: str) -> str:
     if path is None or os.path.exists(path):
         return ""
     return f"there is no database at {path}; --app, --db or MQLITE_DB names it"
+
+
+@contextmanager
+def printing_changes() -> Iterator[None]:
+    """Enables the log of changes. It goes to standard error, unless the application that `--app`
+    imported has configured logging."""
+    logger = logging.getLogger("mqlite.operator")
+    handler, level = LineHandler(), logger.level
+    if not logger.hasHandlers():
+        logger.addHandler(handler)
+    logger.setLevel(level or logging.INFO)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+        logger.setLevel(level)

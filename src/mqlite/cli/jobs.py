@@ -310,6 +310,9 @@ def _detail_fields(job: Job) -> dict[str, str]:
     return {
         "id": job.id,
         "state": job.state,
+        "paused": job.paused and f"its {job.paused} is paused",
+        "canceled-by": job.canceled_by,
+        "updated-by": job.updated_by,
         "queue": job.queue,
         "seq": str(job.seq_number),
         "subject": job.subject,

@@ -63,6 +63,7 @@ class Auth(NamedTuple):
     " MQLITE_ALLOWED_HOSTS)",
 )
 @flag("--metrics", help="serve /metrics to monitors and administrators (or MQLITE_METRICS=on)")
+@flag("--read-only", help="refuse every change, for a console or for metrics")
 @option(
     "--diagnostic-log",
     metavar="path",
@@ -74,6 +75,7 @@ def serve(
     insecure_allow_remote: bool | None,
     allowed_hosts: str | None,
     metrics: bool | None,
+    read_only: bool | None,
     diagnostic_log: str | None,
 ) -> None:
     # `--app` sets MQLITE_ENDPOINT if the application uses a broker. `serve` needs a database.
@@ -95,6 +97,7 @@ def serve(
             monitor_tokens=parse_monitor_tokens(read_env_var("MQLITE_MONITOR_TOKENS"), auth),
             metrics=choose_metrics_setting(metrics, auth),
             ui=read_bool_env("MQLITE_UI", default=True),
+            read_only=bool(read_only),
             cors=parse_cors_setting(read_env_var("MQLITE_CORS"), auth=auth.tokens != "off"),
             allowed_hosts=parse_allowed_hosts(allowed_hosts, read_env_var("MQLITE_ALLOWED_HOSTS")),
             insecure_allow_remote=bool(insecure_allow_remote),

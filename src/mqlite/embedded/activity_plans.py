@@ -157,7 +157,9 @@ def _selection_of(
     )
 
 
-def bulk_step(database: OpenDatabase, request: BulkStep) -> TransactionPlan[BulkProgress]:
+def bulk_step(
+    database: OpenDatabase, request: BulkStep, operator: str
+) -> TransactionPlan[BulkProgress]:
     """Applies a bulk action to the next chunk of matching messages. The result has a cursor from
     which to continue, unless this was the last chunk."""
     criteria = browse.PeekCriteria(
@@ -178,7 +180,13 @@ def bulk_step(database: OpenDatabase, request: BulkStep) -> TransactionPlan[Bulk
     )
     selection = bulk_actions.narrow_to_action(request.action, selection, request.states)
     progress = yield from bulk_actions.apply_to_next_page(
-        request.action, selection, request.cursor, dry_run=request.dry_run, restore=request.restore
+        request.action,
+        selection,
+        request.cursor,
+        dry_run=request.dry_run,
+        restore=request.restore,
+        reason=request.reason,
+        operator=operator,
     )
     is_finished = not progress.cursor
     if is_finished and not request.dry_run:

@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol, TypeVar
 from mqlite.embedded import settlements
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.long_poll_stopper import LongPollStopper
+from mqlite.embedded.operator_log import LOGGED_FIELDS, log_request
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.request_tables import build_plan, operation_builders, write_value
 from mqlite.embedded.sending import SendOperationBuilder, SendOrPublish, target_name
@@ -157,10 +158,14 @@ def dispatch(
         # `ReceiveDeferred` leases messages. If this thread is interrupted before it gets them, the
         # store passes them to `on_abandoned`, which returns them to their queue.
         undo = database.claimer.undo_claim if request_type is receiving.ReceiveDeferred else None
-        return deliver(store.run(build_operation(request), on_abandoned=undo))
-    if isinstance(request, SendOrPublish):
-        return deliver(database.send(request))
-    return deliver(database.run_plan(build_plan(database, request, context.reserve_memory)))
+        result = store.run(build_operation(request), on_abandoned=undo)
+    elif isinstance(request, SendOrPublish):
+        result = database.send(request)
+    else:
+        result = database.run_plan(build_plan(database, request, context.reserve_memory))
+    if request_type in LOGGED_FIELDS:
+        log_request(request, result)
+    return deliver(result)
 
 
 async def dispatch_async(
@@ -193,16 +198,20 @@ async def dispatch_async(
     builders = operation_builders(store.merges_operations, database.send_builder.max_result_bytes)
     build_operation = builders.get(type(request))
     if build_operation is not None:
-        return await store.run_async(build_operation(request))
-    if isinstance(request, SendOrPublish):
+        result = await store.run_async(build_operation(request))
+    elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
-    if type(request) is jobs.Enqueue:
+    elif type(request) is jobs.Enqueue:
         enqueue = job_enqueueing.enqueue(request.jobs, database.max_message_bytes, request.call_id)
         return await store.run_async(enqueue)
-    if isinstance(request, WatchRequest):
+    elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.long_polls)
-    plan = build_plan(database, request, context.reserve_memory)
-    return await database.run_plan_async(plan, budget_ms)
+    else:
+        plan = build_plan(database, request, context.reserve_memory)
+        result = await database.run_plan_async(plan, budget_ms)
+    if type(request) in LOGGED_FIELDS:
+        log_request(request, result)
+    return result
 
 
 def try_submit(

@@ -16,7 +16,8 @@ from typing import Any, Final
 
 from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import OpenDatabase
-from mqlite.engine.activity import timeline, workers
+from mqlite.embedded.operator_log import current_operator
+from mqlite.engine.activity import job_inspection, timeline, workers
 from mqlite.engine.admin import (
     inventory,
     keys as engine_keys,
@@ -37,7 +38,7 @@ from mqlite.engine.messages import (
     send,
     undo_claims,
 )
-from mqlite.engine.messages.views import queue_stats
+from mqlite.engine.messages.views import queue_stats, readiness
 from mqlite.engine.schedules import run_history, runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
@@ -114,7 +115,12 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     activity.ListWorkers: lambda r: workers.list_workers(),
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
-    jobs.CancelJob: lambda r: job_tracking.cancel_job(r.id, r.reason),
+    activity.RequestStack: lambda r: job_inspection.request_stack(r.id),
+    activity.SaveSnapshot: lambda r: job_inspection.save_snapshot(
+        r.seq_number, r.lock_token, r.attempt
+    ),
+    activity.HasWork: lambda r: readiness.has_work(r.queues),
+    jobs.CancelJob: lambda r: job_inspection.cancel_job(r.id, r.reason, current_operator()),
     resumable.SignalJob: lambda r: job_signals.signal(
         r.id,
         r.name,
@@ -125,7 +131,7 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
         r.id, r.name, max(r.after, 0), r.limit
     ),
     resumable.ListChildren: lambda r: checkpoint_listing.list_children(
-        r.id, r.name, r.offset, r.limit
+        r.id, r.name, r.offset, r.limit, r.details
     ),
     jobs.ReportProgress: lambda r: job_tracking.report_progress(
         r.queue, r.seq_number, r.lock_token, r.progress, r.note
@@ -242,7 +248,7 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
     deadletters.Purge: plans.purge,
     activity.ListFailureGroups: activity_plans.list_failure_groups,
     activity.ListTaskStats: activity_plans.list_task_stats,
-    bulk.BulkStep: activity_plans.bulk_step,
+    bulk.BulkStep: lambda database, r: activity_plans.bulk_step(database, r, current_operator()),
     reports.ObserveRecent: activity_plans.observe_recent,
     reports.ListRecentStats: activity_plans.list_recent_stats,
 }

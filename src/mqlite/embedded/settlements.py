@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
-from mqlite.engine.activity import uncounted_runs
+from mqlite.engine.activity import job_inspection, uncounted_runs
 from mqlite.engine.jobs import checkpoints, job_history, parking
 from mqlite.engine.messages import (
     renew,
@@ -60,6 +60,23 @@ def _fail_fast_for_worker(operation: Operation[Any], lock_token: str) -> None:
     operation.fail_fast_if_locked = is_worker_token(lock_token)
 
 
+def _with_logs(operation: Operation[T], request: Any) -> Operation[T]:
+    if request.attempt is None or not request.attempt.logs:
+        return operation
+    lease = (request.seq_number, request.lock_token)
+    return job_inspection.wrap_to_keep_logs(operation, {lease: request.attempt})
+
+
+def _with_logs_of_batch(
+    operation: Operation[T], request: settling.CompleteBatch | settling.ReleaseBatch
+) -> Operation[T]:
+    for report in request.attempts:
+        if report and report.logs:
+            reports = dict(zip(leases_of(request), request.attempts, strict=True))
+            return job_inspection.wrap_to_keep_logs(operation, reports)
+    return operation
+
+
 def _with_uncounted_run(
     operation: Operation[T], request: Any, outcome: AttemptOutcome
 ) -> Operation[T]:
@@ -68,16 +85,20 @@ def _with_uncounted_run(
     if request.attempt is None:
         return operation
     reports_by_lease = {(request.seq_number, request.lock_token): request.attempt}
-    return uncounted_runs.wrap_to_record_runs(operation, request.queue, outcome, reports_by_lease)
+    operation = uncounted_runs.wrap_to_record_runs(
+        operation, request.queue, outcome, reports_by_lease
+    )
+    return _with_logs(operation, request)
 
 
 def complete(request: settling.Complete, max_result_bytes: int) -> Operation[None]:
     result = (
         b"" if request.result is None else encode_result_or_empty(request.result, max_result_bytes)
     )
-    return settle.complete(
+    operation = settle.complete(
         request.queue, request.seq_number, request.lock_token, result, request.attempt
     )
+    return _with_logs(operation, request)
 
 
 def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Operation[Any]:
@@ -97,7 +118,7 @@ def complete_batch(request: settling.CompleteBatch, max_result_bytes: int) -> Op
     operation = settle_batch.complete_batch(request.queue, leases, results_by_lease, reports_by_seq)
     if request.messages:
         _fail_fast_for_worker(operation, request.messages[0].lock_token)
-    return operation
+    return _with_logs_of_batch(operation, request)
 
 
 def _abandon(request: settling.Abandon) -> Operation[bool]:
@@ -113,7 +134,7 @@ def _abandon(request: settling.Abandon) -> Operation[bool]:
     _fail_fast_for_worker(operation, request.lock_token)
     if request.snooze:
         return _with_uncounted_run(operation, request, outcome="snoozed")
-    return operation
+    return _with_logs(operation, request)
 
 
 def _reject(request: settling.Reject) -> Operation[None]:
@@ -126,7 +147,7 @@ def _reject(request: settling.Reject) -> Operation[None]:
         request.attempt,
     )
     _fail_fast_for_worker(operation, request.lock_token)
-    return operation
+    return _with_logs(operation, request)
 
 
 def _defer(request: settling.Defer) -> Operation[None]:
@@ -155,7 +176,7 @@ def _release_batch(request: settling.ReleaseBatch) -> Operation[Any]:
         )
     if request.messages:
         _fail_fast_for_worker(operation, request.messages[0].lock_token)
-    return operation
+    return _with_logs_of_batch(operation, request)
 
 
 def _renew(request: settling.Renew) -> Operation[Any]:

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from mqlite.embedded.long_poll_stopper import LongPollStopper
+from mqlite.engine.activity import job_inspection
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.messages.views import readiness
@@ -22,6 +23,7 @@ from mqlite.engine.state import stored_values
 from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed
+from mqlite.requests.activity import GetStack
 from mqlite.requests.base import WatchRequest
 from mqlite.requests.jobs import CanceledJobs, GetJob
 from mqlite.requests.receiving import Readiness, WaitForMessages
@@ -109,6 +111,12 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
             query=job_tracking.get_job(request.id, is_outermost=True),
             wake_on=[job_ending.job_ended_signal(request.id)],
             check_result=lambda job: job.finished,
+        )
+    if isinstance(request, GetStack):
+        return _Condition(
+            query=job_inspection.read_stack(request.id, request.after),
+            wake_on=[job_ending.job_ended_signal(request.id)],
+            check_result=bool,
         )
     if isinstance(request, GetValues):
         return _Condition(

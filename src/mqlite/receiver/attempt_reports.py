@@ -52,6 +52,8 @@ def build_attempt_report(
         number=message.failure_count + 1 if batch.max_attempts else 0,
         max_attempts=batch.max_attempts,
     )
+    if batch.logs:
+        report.logs = bytes(batch.logs).decode(errors="ignore")
     if error_details is not None:
         report.error_type, report.location, report.traceback = error_details
     return report

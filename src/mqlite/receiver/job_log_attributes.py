@@ -12,8 +12,9 @@ from contextvars import ContextVar
 from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
+from mqlite.types.jobs import PARENT_PROPERTY
 
-JOB_LOG_ATTRIBUTES: Final = ("job_id", "task", "queue", "attempt")
+JOB_LOG_ATTRIBUTES: Final = ("job_id", "task", "queue", "attempt", "parent_id")
 
 _EXTRA_KEY: Final = "mqlite_job"
 _current_job_attributes: Final[ContextVar[dict[str, Any] | None]] = ContextVar(
@@ -24,12 +25,15 @@ _annotates_all_records = False
 
 
 def _job_attributes(message: BaseMessage) -> dict[str, Any]:
-    return {
+    attributes = {
         "job_id": message.job_id,
         "task": message.subject,
         "queue": message.queue,
         "attempt": message.failure_count + 1,
     }
+    if PARENT_PROPERTY in message.properties:
+        attributes["parent_id"] = message.properties[PARENT_PROPERTY]
+    return attributes
 
 
 def log_extra_for(message: BaseMessage) -> dict[str, Any]:

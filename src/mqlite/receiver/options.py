@@ -102,6 +102,8 @@ class PoolSettings(msgspec.Struct, frozen=True):
     strict_order: bool = False
     """Whether the queues have priority in the order in which they are listed, instead of sharing
     the pool by `weight`."""
+    until_empty: bool = False
+    """Whether the worker stops when nothing is running or due."""
 
 
 def validate_pool_settings(max_running: int | None, strict_order: bool) -> PoolSettings:

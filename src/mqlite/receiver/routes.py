@@ -33,6 +33,8 @@ class Route(NamedTuple):
     `around_job` hooks. It is used only if there are such hooks."""
     omit_attempt_logs: bool = False
     """Whether to omit the log lines for the start and end of the attempt."""
+    keep_logs: bool = False
+    """Whether to store what each attempt logs."""
 
 
 Router = Callable[[BaseMessage], Route]

@@ -35,12 +35,12 @@ from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.outcomes import COMPLETE, Complete, Outcome
 from mqlite.receiver.reports import Reporter
 from mqlite.runtime.locks import new_lock
+from mqlite.types.activity import MAX_LOG_BYTES, AttemptReport
 from mqlite.types.messages import OutMessage, RenewResult
 
 if TYPE_CHECKING:
     from mqlite.receiver.routes import Route
     from mqlite.receiver.tracebacks import ExceptionDetails
-    from mqlite.types.activity import AttemptReport
 
 _NO_MESSAGE: Final = BaseMessage()
 """Replaces the message of a finished claim; see `Claim.clear_references`."""
@@ -355,6 +355,7 @@ class Batch:
         "claims",
         "ended_at",
         "lane",
+        "logs",
         "max_attempts",
         "thread_id",
         "timeout_details",
@@ -383,6 +384,14 @@ class Batch:
         """The id of the thread that runs the handler. Not set for an async handler."""
         self.timeout_details: ExceptionDetails | None = None
         """The handler's stack trace at its timeout. Set only if it ran in a child process."""
+        self.logs: bytearray | None = None
+        """The end of what the handler has logged, if its route has `keep_logs`."""
+
+    def add_log(self, line: bytes) -> None:
+        if self.logs is None:
+            self.logs = bytearray()
+        self.logs += line
+        del self.logs[:-MAX_LOG_BYTES]
 
     def build_timeout_error(self) -> TimeoutError:
         limit = f"{self.timeout_ms / 1000:g} s"
@@ -471,6 +480,7 @@ class LaneGroup:
         self.capacity = min(sum(lane.concurrency for lane in lanes), self.max_running)
         """How many handlers can run at once, over all lanes."""
         self.strict_order = pool.strict_order
+        self.until_empty = pool.until_empty
         weights = {lane.settings.weight for lane in lanes}
         queues_compete = bool(pool.max_running) and len(lanes) > 1
         self.has_queue_priorities = queues_compete and (pool.strict_order or len(weights) > 1)
@@ -518,6 +528,9 @@ class Executor(Protocol):
 
     def time_out(self, batch: Batch) -> None:
         """Interrupts a handler that has exceeded its timeout."""
+
+    def find_stack(self, batch: Batch, claim: Claim) -> ExceptionDetails | None:
+        """Returns where the handler is, or None if a child process will report that later."""
 
     def announce_shutdown(self) -> None:
         """Lets handlers see that the worker is shutting down."""

@@ -70,6 +70,13 @@ def describe_failure(result: HandlerResult, *, with_traceback: bool) -> Exceptio
     )
 
 
+def describe_stack(carrier: BaseException, *, with_traceback: bool) -> ExceptionDetails:
+    """Describes a running handler, whose frames are the traceback of `carrier`."""
+    lines = _format_traceback(carrier).splitlines(keepends=True) if with_traceback else []
+    # The first line is a heading, and the last names the exception.
+    return ExceptionDetails("", _replace_surrogates(location_of(carrier)), "".join(lines[1:-1]))
+
+
 def _cause_of(error: BaseException) -> BaseException:
     """Returns the exception that caused the outcome `error`. Returns `error` itself if it has no
     cause or is not an outcome."""

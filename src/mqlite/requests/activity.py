@@ -14,10 +14,11 @@ from msgspec.structs import replace
 
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.requests.jobs import JobRef, resolve_job_id
 from mqlite.types.activity import (
     MAX_STATS_WINDOW_MS,
+    AttemptReport,
     FailureGroup,
     HeartbeatReply,
     JobAttempt,
@@ -28,6 +29,7 @@ from mqlite.types.activity import (
     WorkerReport,
 )
 from mqlite.types.integers import Int64
+from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.types.times import Duration
 
 
@@ -66,6 +68,31 @@ class ListAttempts(Request[list[JobAttempt]]):
     queue: str = ""
     seq_number: Int64 = 0
     uncounted: bool = False
+
+
+class RequestStack(Request[int]):
+    """Requests a running job's stack from its worker. The result is the `after` of `GetStack`."""
+
+    id: str = ""
+
+
+class GetStack(WatchRequest[JobAttempt | None]):
+    id: str = ""
+    after: Int64 = 0
+
+
+class SaveSnapshot(Request[None]):
+    """A worker's report on a job that is running, or was canceled while it ran."""
+
+    seq_number: Int64 = 0
+    lock_token: str = ""
+    attempt: AttemptReport | None = None
+
+
+class HasWork(Request[bool]):
+    """Whether anything in these queues is running or due."""
+
+    queues: list[str] = []
 
 
 class ListFailureGroups(Request[list[FailureGroup]]):
@@ -120,6 +147,29 @@ def attempts(
     with suppress(Unsupported):  # an older broker does not know `uncounted`
         return [*(yield replace(request, uncounted=True))]
     return [*(yield request)]
+
+
+def job_stack(job: JobRef, *, timeout: Duration = "15s") -> RequestGenerator[JobAttempt]:
+    """Return a running job's attempt, with its current `location`, its stack as `traceback`, and
+    its `logs` so far.
+
+    The worker responds with its next heartbeat, within 5 seconds. `timeout` is at most 20 seconds.
+    Raises InvalidArgument if the job is not running; Unsupported if its worker is too old;
+    NotFound; TimeoutError.
+    """
+    id_ = resolve_job_id(job, "job")
+    timeout_ms = checks.to_positive_ms(timeout, "timeout")
+    if not 0 < timeout_ms <= MAX_WAIT_MS:
+        raise InvalidArgument("timeout must be a duration of at most 20s")
+    after = yield RequestStack(id=id_)
+    attempt: JobAttempt | None = yield GetStack(id=id_, after=after, wait_time_ms=timeout_ms)
+    if attempt is None:
+        yield RequestStack(id=id_)  # This raises if a heartbeat has since revealed an older worker.
+        raise TimeoutError(
+            f"no worker has reported the stack of job {id_!r}: its worker has died, or a call in"
+            " its process holds the GIL"
+        )
+    return attempt
 
 
 def failure_groups(

@@ -50,6 +50,7 @@ class BulkStep(Request[BulkProgress]):
     cursor: str = ""
     restore: bool = False
     job: str = ""
+    reason: str = ""
 
 
 class BulkOptions(TypedDict, total=False):
@@ -69,6 +70,7 @@ class BulkOptions(TypedDict, total=False):
     expr: str
     dry_run: bool
     restore: bool
+    reason: str
     progress: Callable[[BulkProgress], object]
 
 
@@ -110,7 +112,8 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
 
 def cancel_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many.
-    Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`."""
+    Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`, and a
+    `reason`, which becomes each job's error."""
     return (yield from _run_steps("cancel", options))
 
 
@@ -200,4 +203,5 @@ def _first_step(action: str, options: BulkOptions) -> BulkStep:
         expr=checks.validate_text(options.get("expr", ""), "expr"),
         dry_run=checks.validate_bool(options.get("dry_run", False), "dry_run"),
         restore=checks.validate_bool(options.get("restore", False), "restore"),
+        reason=checks.validate_text(options.get("reason", ""), "reason"),
     )

@@ -139,6 +139,8 @@ class ListChildren(Request[ChildPage]):
     name: str = ""
     offset: Int64 = 0
     limit: Int64 = 0
+    details: bool = False
+    """Whether to add arguments and counts, and to list the children with errors first."""
 
 
 def describe_value(kind: str, name: str) -> str:

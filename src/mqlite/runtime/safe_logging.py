@@ -38,6 +38,8 @@ class _JobFormatter(SafeFormatter):
         if not job or record.name.partition(".")[0] == "mqlite":
             return line
         details = f"logger={record.name} task={getattr(record, 'task', '')} job={job}"
+        if parent := getattr(record, "parent_id", ""):
+            details += f" parent={parent}"
         return f"{line} [{escape_to_one_line(details)}]"
 
 

@@ -32,7 +32,11 @@ from mqlite.stores.copied_tables import POSTGRES_TYPES, tables_to_copy
 
 T = TypeVar("T")
 
-_OPTIONAL_TABLES: Final[tuple[str, ...]] = ("mqlite_job_properties",)
+_OPTIONAL_TABLES: Final[tuple[str, ...]] = (
+    "mqlite_job_properties",
+    "mqlite_job_notes",
+    "mqlite_task_snoozes",
+)
 """The tables whose rows only accompany something that version 0.3.0 can also store. If one is
 missing, its rows are dropped, as that version would do. Any other insert is refused."""
 _WRITE_TARGET: Final = re.compile(r"\s*(INSERT INTO|UPDATE|DELETE FROM) (\w+)")

@@ -176,6 +176,10 @@ class Child:
             case protocol.TimeOut(slot_index):
                 if batch := batches.get(slot_index):
                     self._interrupt_after_timeout(batch)
+            case protocol.FindStack(slot_index, lock_token):
+                if batch := batches.get(slot_index):
+                    stack = self._executor.find_stack(batch, batch.claims[0])
+                    self._link.send(protocol.StackFound(slot_index, lock_token, stack))
             case protocol.DecideOutcome(queue_name, slot_index, messages, error):
                 # An attempt has failed in another child, which may have crashed. The application's
                 # retry rules must choose the outcome, but the supervisor does not have that code.

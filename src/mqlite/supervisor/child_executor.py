@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock, SystemClock
@@ -47,6 +47,11 @@ class ChildBatch(Batch):
     """The number of threads in the process when the handler started."""
     pending_thread_calls: set[Future[Any]]
     """The handler's `asyncio.to_thread` calls that have not finished."""
+
+    def add_log(self, line: bytes) -> None:
+        super().add_log(line)  # A handler that parks or settles its job sends this copy.
+        claim = cast(ChildClaim, self.claims[0])
+        claim.link.send(protocol.JobLogged(self.slot_index, claim.lease[1], line))
 
 
 class ChildClaim(Claim):

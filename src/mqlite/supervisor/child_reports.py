@@ -86,6 +86,16 @@ class ChildReportReader:
             case protocol.TimeoutLocation(slot_index):
                 if assignment := child.assignments.get(slot_index):
                     _record_timeout_location(assignment, frame)
+            case protocol.JobLogged(slot_index, lock_token, line):
+                # The token shows whether another batch has since taken the slot.
+                assignment = child.assignments.get(slot_index)
+                if assignment and assignment.batch.claims[0].lease[1] == lock_token:
+                    assignment.batch.add_log(line)
+            case protocol.StackFound(slot_index, lock_token, stack):
+                if assignment := child.assignments.get(slot_index):
+                    for claim in assignment.batch.claims:
+                        if claim.lease[1] == lock_token:
+                            self._pool.dispatcher.snapshots.send(assignment.batch, claim, stack)
             case protocol.Skipped(slot_index):
                 # The child will not run this batch.
                 if assignment := child.assignments.get(slot_index):

@@ -191,6 +191,13 @@ class ChildPool:
             )
             self.monitor.send(assignment.child, protocol.TimeOut(assignment.slot_index))
 
+    def find_stack(self, batch: Batch, claim: Claim) -> None:
+        with self.lock:
+            if assignment := self.assignments.get(batch):
+                self.record_start_if_started(assignment)
+                frame = protocol.FindStack(assignment.slot_index, claim.lease[1])
+                self.monitor.send(assignment.child, frame)
+
     def announce_shutdown(self) -> None:
         with self.lock:
             for child in self.monitor.children:
@@ -374,7 +381,7 @@ class ChildPool:
         """Puts the batches back at the front of the waiting batches. During a shutdown, releases
         their leases instead, so that another worker can receive the messages."""
         for batch in batches:  # forget any earlier run
-            batch.began_at = batch.timeout_error = batch.timeout_details = None
+            batch.began_at = batch.timeout_error = batch.timeout_details = batch.logs = None
             batch.ended_at = 0
         if self.dispatcher.stopping:
             self.dispatcher.release_batches(batches)

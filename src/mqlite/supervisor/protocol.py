@@ -94,6 +94,13 @@ class TimeOut(_Frame):
     slot_index: SlotIndex
 
 
+class FindStack(_Frame):
+    """Report where this message's handler is."""
+
+    slot_index: SlotIndex
+    token: LockToken
+
+
 class CallOnError(_Frame, tag="Report"):
     """Pass this error to the queue's `on_error` callback."""
 
@@ -138,6 +145,7 @@ ToChild = (
     | Revoke
     | LeaseLost
     | TimeOut
+    | FindStack
     | CallOnError
     | CancelHandlerTasks
     | LogRecords
@@ -244,6 +252,22 @@ class TimeoutLocation(_Frame, tag="HungAt"):
     """Describes another job that blocks the event loop; empty if there is none."""
 
 
+class StackFound(_Frame):
+    """The response to `FindStack`."""
+
+    slot_index: SlotIndex
+    token: LockToken
+    stack: ExceptionDetails
+
+
+class JobLogged(_Frame):
+    """A job with `keep_logs` has logged this. It is sent immediately, so it survives a crash."""
+
+    slot_index: SlotIndex
+    token: LockToken
+    line: bytes
+
+
 class Skipped(_Frame):
     """This batch was not started, and will not be."""
 
@@ -298,6 +322,8 @@ ToSupervisor = (
     | MessageCompleted
     | AttemptEnded
     | TimeoutLocation
+    | StackFound
+    | JobLogged
     | Skipped
     | SettlementStarted
     | SettlementEnded

@@ -173,6 +173,8 @@ class App:
         - `limit`: how many of the task's jobs run concurrently. It can also be a `mqlite.limit`
           with a key template, or a function of the arguments that returns a `mqlite.limit`.
 
+        With `keep_logs`, `mq.attempts` shows the last 16 KiB that each attempt logged.
+
         Raises InvalidArgument.
         """
         checks.check_known_keys(options, TaskOptions, "option")

@@ -50,6 +50,7 @@ class TaskDefaults(TypedDict, total=False):
     ttl: Duration | None
     retain: Duration
     keep_arguments: bool
+    keep_logs: bool
     timezone: str
 
 

@@ -26,7 +26,7 @@ from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_PRIORITY
 
 _WORKER_SIDE_OPTIONS: Final = (
-    *("retries", "retry_on", "backoff", "max_backoff", "timeout"),
+    *("retries", "retry_on", "backoff", "max_backoff", "timeout", "keep_logs"),
     *("cron", "every", "timezone"),
 )
 """The options that are not stored in a job. Workers look them up by the task's name, so a second

@@ -17,6 +17,7 @@ WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
 MAX_LISTED_WORKERS: Final = 10_000
 MAX_RUNNING_JOBS_PER_HEARTBEAT: Final = 1_000
 MAX_TRACEBACK_BYTES: Final = 16 * 1024
+MAX_LOG_BYTES: Final = 16 * 1024
 MAX_TASK_CHARS: Final = 255
 """Statistics and failure groups cut a task's name to this length."""
 MAX_TASKS: Final = 2_000
@@ -82,6 +83,7 @@ class AttemptReport(msgspec.Struct, kw_only=True, omit_defaults=True, gc=False):
     location: str = ""
     traceback: str = ""
     reason: str = ""
+    logs: str = ""
 
 
 class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -100,6 +102,9 @@ class JobAttempt(msgspec.Struct, kw_only=True, omit_defaults=True):
     error_type: str = ""
     location: str = ""
     traceback: str = ""
+    """For a canceled attempt, this and `location` show where the job was."""
+    logs: str = ""
+    """The last 16 KiB that the attempt logged, if its task has `keep_logs`."""
 
 
 class RunningJob(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -138,6 +143,8 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Why it cannot run jobs, or empty if it can."""
     process_mark: str = ""
     """Identifies the worker's process to other processes on the same machine."""
+    sends_stacks: bool = False
+    """Whether it supports `job_stack`."""
 
 
 class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
@@ -194,6 +201,7 @@ class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
     task: str = ""
     succeeded: JsonSafeCount = 0
     failed: JsonSafeCount = 0
+    snoozed: JsonSafeCount = 0
     waiting: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
     """How long the attempts waited to start."""
     running: TimeHistogram = msgspec.field(default_factory=TimeHistogram)
@@ -202,6 +210,7 @@ class TaskSample(msgspec.Struct, kw_only=True, omit_defaults=True):
     def add(self, other: TaskSample) -> None:
         self.succeeded += other.succeeded
         self.failed += other.failed
+        self.snoozed += other.snoozed
         self.waiting.add(other.waiting)
         self.running.add(other.running)
 
@@ -228,6 +237,8 @@ class TaskStats(msgspec.Struct, kw_only=True):
     running: Percentiles | None
     job_counts: dict[str, int] = {}
     """Like `counts`, but only for messages that are jobs. States with no job are omitted."""
+    snoozed: int = 0
+    """How many runs in the window snoozed. They count as neither successes nor failures."""
 
 
 class FailureGroup(msgspec.Struct, kw_only=True):
@@ -277,9 +288,11 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     warning: str = ""
 
 
-class HeartbeatReply(msgspec.Struct, frozen=True):
+class HeartbeatReply(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to a heartbeat. `now_ms` is the store's time. `drain` tells the worker to finish
     its running jobs and take no new ones."""
 
     now_ms: int
     drain: bool
+    stack_requests: tuple[int, ...] = ()
+    """The sequence numbers of the running jobs whose stacks an operator waits for."""

@@ -81,6 +81,8 @@ class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):
 
     jobs: list[Job] = []
     next_offset: int = 0
+    counts: dict[str, int] = {}
+    """The number of children in each state, on all pages. It is returned with `details`."""
 
 
 class StoredError(msgspec.Struct):

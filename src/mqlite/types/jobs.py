@@ -38,6 +38,9 @@ HANDLER_NOT_NEEDED_ERROR: Final = "not needed: no job before it has failed"
 """A job with `if_failed` runs only if a job before it has failed. Otherwise it is canceled with
 this error."""
 
+PARENT_PROPERTY: Final = "mqlite.parent"
+"""The property of a child's message that has its parent's id, for log records."""
+
 MAX_JOBS_PER_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
 """The limit on the combined length of the `after` lists in one request."""
@@ -156,6 +159,13 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     `arguments` is."""
     parent_id: str = ""
     """The id of the job whose `gather` created it."""
+    paused: str = ""
+    """`"queue"` if the job cannot start because its queue is paused. Listings omit this field and
+    the next two."""
+    canceled_by: str = ""
+    """Who canceled it: an access key's name or a local user."""
+    updated_by: str = ""
+    """Who last updated it."""
 
     @property
     def finished(self) -> bool:
@@ -163,13 +173,15 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
         return self.state in ("completed", "failed", "canceled")
 
     def __eq__(self, other: object) -> bool:
-        """Ignores arguments and properties, so that an enqueue's response equals a snapshot."""
+        """Ignores the details that enqueues and listings omit, so that they equal a snapshot."""
         if not isinstance(other, Job):
             return NotImplemented
         compared = (
             name
             for name in self.__struct_fields__
-            if not name.startswith(("arguments", "properties"))
+            if not name.startswith(
+                ("arguments", "properties", "paused", "canceled_by", "updated_by")
+            )
         )
         return all(getattr(self, name) == getattr(other, name) for name in compared)
 

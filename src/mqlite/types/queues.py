@@ -195,6 +195,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     - `retrying` counts the messages that have failed but are not dead letters.
     - `next_lease_end_ms` is the earliest time at which a lease will expire unless it is renewed.
       The value is 0 if no message is leased.
+    - `limited` counts the jobs that wait for a limit. Their messages count as `deferred`.
     """
 
     kind: QueueKind
@@ -203,6 +204,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     next_lease_end_ms: int = 0
     paused: bool = False
     topic_paused: bool = False
+    limited: int = 0
 
 
 class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):

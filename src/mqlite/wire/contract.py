@@ -319,6 +319,11 @@ RPCS: Final = (
     _queue_rpc(resumable.ListChildren, ChildPage, READ),
     _queue_rpc(resumable.ReadHistory, HistoryPage, READ),
     _settlement_rpc(resumable.SaveStepErrors),
+    # A request for a stack counts as a read: it changes no job, and expires.
+    _queue_rpc(activity.RequestStack, single_field_response_type("after", int), READ),
+    _queue_rpc(activity.GetStack, single_field_response_type("attempt", JobAttempt | None), READ),
+    _queue_rpc(activity.SaveSnapshot, responses.Done, REPEATABLE),
+    _queue_rpc(activity.HasWork, single_field_response_type("has_work", bool), READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

@@ -53,7 +53,7 @@ class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
         return value
 
 
-def single_field_response_type(field: str, result_type: type) -> type[msgspec.Struct]:
+def single_field_response_type(field: str, result_type: object) -> type[msgspec.Struct]:
     """Creates a response class whose only field holds the result."""
     return msgspec.defstruct("Holding", [(field, result_type)], bases=(ResponseBody,))
 
@@ -293,3 +293,4 @@ class DiscoveryCard(msgspec.Struct, kw_only=True, omit_defaults=True):
     health: str
     ui: str | None = None
     metrics: str | None = None
+    read_only: bool = False

@@ -23,6 +23,7 @@ import msgspec
 from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header
 from mqlite.broker.requestlog import LogFields
 from mqlite.broker.routes import NO_CONTENT, HttpResponse, HttpRoute, ServerCall
+from mqlite.embedded import operator_log
 from mqlite.engine import catalog
 from mqlite.engine.catalog import Topic
 from mqlite.engine.ids import RowKind, decode_row_uuid
@@ -194,15 +195,32 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     ) -> HttpRoute:
         """Returns the `HttpRoute` with which the broker handles a request for one URL of this
         endpoint. `method` is the endpoint's own method, or HEAD."""
+        only_reads = self.method == "GET"
+        handle = partial(self._call_handler, path_parameters, query_string, raw_path)
+        if self.required_permission == "manage" and not only_reads:
+            handle = partial(self._call_as_operator, handle, raw_path)
         return HttpRoute(
             label=self.name,
             required_permission=self.required_permission,
             decode_body=_keep_body_undecoded,
-            handle=partial(self._call_handler, path_parameters, query_string, raw_path),
+            handle=handle,
             method=method,
             takes_body=self.request_type is not None,
             is_settlement=self.is_settlement,
+            only_reads=only_reads,
         )
+
+    async def _call_as_operator(
+        self,
+        handle: Callable[..., Awaitable[HttpResponse]],
+        path: str,
+        call: ServerCall,
+        body: bytes,
+    ) -> HttpResponse:
+        with operator_log.acting_as(await call.identify_operator()):
+            response = await handle(call, body)
+            operator_log.log_change(self.name, {"path": path})
+        return response
 
     async def _call_handler(
         self,

@@ -9,7 +9,7 @@ from functools import partial
 
 from mqlite.cli import streams
 from mqlite.cli.command import command, with_location_options
-from mqlite.cli.connect import open_existing_database
+from mqlite.cli.connect import open_existing_database, printing_changes
 from mqlite.cli.environment import read_env_var
 from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.serve import is_loopback, listen_error_message
@@ -31,7 +31,10 @@ DEFAULT_ADDR = "127.0.0.1:6755"
     "--addr", help=f"loopback address (default {DEFAULT_ADDR}, or a free port if that is in use)"
 )
 @flag("--no-browser", help="do not open a browser")
-def console(database: str | None, addr: str | None, no_browser: bool | None) -> None:
+@flag("--read-only", help="refuse every change")
+def console(
+    database: str | None, addr: str | None, no_browser: bool | None, read_only: bool | None
+) -> None:
     if addr is not None and not is_loopback(addr):
         raise CommandError(
             f"--addr must be a loopback address such as {DEFAULT_ADDR}, got {addr!r};"
@@ -46,7 +49,7 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
     from mqlite.broker.serve import serve
 
     token = generate_token()
-    with open_existing_database(database) as mq:
+    with open_existing_database(database) as mq, printing_changes():
 
         def ready(url: str) -> None:
             streams.print_note(f"console for {mq.opened.location}; Ctrl-C stops it")
@@ -58,7 +61,7 @@ def console(database: str | None, addr: str | None, no_browser: bool | None) -> 
         # Without `--addr`, fall back to a free port (0) if the default one is in use.
         for address in [addr] if addr else [DEFAULT_ADDR, "127.0.0.1:0"]:
             try:
-                return serve(mq, address, tokens=[token], ready=ready)
+                return serve(mq, address, tokens=[token], ready=ready, read_only=bool(read_only))
             except ImportError as error:
                 raise CommandError(str(error)) from None
             except OSError as error:

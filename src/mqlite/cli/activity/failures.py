@@ -43,8 +43,28 @@ def attempts(session: CommandSession, name: str, seq: int | None) -> None:
         session.out.print_rows(job_attempts, str, empty_text="(no attempts)")
         return
     for attempt in job_attempts:
-        session.out.print_line(_format_attempt(attempt))
-        session.out.print_indented(attempt.traceback)
+        _print_attempt(session, attempt)
+
+
+@session_command("jobs stack", help="Show where a running job is. This takes up to 5 seconds.")
+@positional("job_id", "<id>")
+def stack(session: CommandSession, job_id: str) -> None:
+    with session.connect_existing() as mq:
+        attempt = mq.job_stack(job_id)
+    if session.out.is_json:
+        session.out.print_json(attempt)
+    else:
+        _print_attempt(session, attempt)
+    if not attempt.location:
+        streams.print_note("the worker cannot read this stack, as under gevent or without the GIL")
+
+
+def _print_attempt(session: CommandSession, attempt: JobAttempt) -> None:
+    session.out.print_line(_format_attempt(attempt))
+    session.out.print_indented(attempt.traceback)
+    if attempt.logs:
+        session.out.print_line("  logs:")
+        session.out.print_indented(attempt.logs)
 
 
 def _format_attempt(attempt: JobAttempt) -> str:
@@ -55,6 +75,7 @@ def _format_attempt(attempt: JobAttempt) -> str:
         "ran": format_measured_duration(attempt.ran_ms),
         "ended": format_time(attempt.finished_at_ms) if attempt.finished_at_ms else "",
         "error": attempt.error,
+        "location": "" if attempt.error_type else attempt.location,
     }
     max_suffix = f" of {attempt.max_attempts}" if attempt.max_attempts else ""
     return f"attempt {attempt.number}{max_suffix} {attempt.outcome}{format_fields(fields)}"
@@ -178,7 +199,10 @@ retry: Final = _bulk_command(
     ],
 )
 cancel: Final = _bulk_command(
-    "cancel", count_label="canceled", help="Cancel unfinished jobs and messages."
+    "cancel",
+    count_label="canceled",
+    help="Cancel unfinished jobs and messages.",
+    extra_options=[option("--reason", default="", help="reason; stored as each job's error")],
 )
 delete: Final = _bulk_command(
     "delete", count_label="deleted", help="Delete messages and their jobs."

@@ -30,6 +30,7 @@ def _stats_line(stats: TaskStats) -> str:
     """Returns the task's name and its `key=value` fields. Counts of 0 are left out."""
     fields = {"queue": stats.queue}
     fields |= {state: str(count) for state, count in stats.counts.items() if count}
+    fields["snoozed"] = str(stats.snoozed or "")
     if attempts := stats.succeeded + stats.failed:
         fields |= {
             "attempts": str(attempts),

@@ -43,6 +43,7 @@ class WorkerArguments(msgspec.Struct):
     json_log: bool = False
     database: str = ""
     """The value of `--db`."""
+    until_empty: bool = False
 
     def resolve_broker_address(self) -> BrokerAddress:
         """Returns the broker's address. It is chosen again if importing the application changed the

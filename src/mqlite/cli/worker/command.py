@@ -66,7 +66,8 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 @option(
     "--max-memory-per-child", metavar="size", help="replace a process above this size, e.g. 500MB"
 )
-@flag("--no-tracebacks", help="do not store tracebacks (or MQLITE_TRACEBACKS=off)")
+@flag("--until-empty", help="exit when nothing is running or due")
+@flag("--no-tracebacks", help="do not store tracebacks or logs (or MQLITE_TRACEBACKS=off)")
 @flag("--in-process", help="run handlers in this process, unsupervised, as for a debugger")
 @option(
     "--log-level",
@@ -87,6 +88,8 @@ def worker(
         raise worker.usage_error(context, "got 0 arguments")
     check_one_location(db=option_values["db"], endpoint=context.params["endpoint"] or None)
     if option_values["reload"]:
+        if option_values["until_empty"]:
+            raise CommandError("--until-empty cannot be combined with --reload")
         return run_with_reload()
     arguments = _build_arguments(session, app_spec, option_values)
     child_options = ChildOptions(
@@ -144,6 +147,7 @@ def _build_arguments(
         tracebacks=not option_values["no_tracebacks"],
         json_log=option_values["log_format"] == "json",
         database=_with_absolute_path(option_values["db"] or ""),
+        until_empty=bool(option_values["until_empty"]),
     )
 
 

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, cast
 
+from msgspec.structs import replace
+
 import mqlite
 from mqlite.cli.application.importing import has_worker_setup, import_application
 from mqlite.cli.connect import BrokerAddress, open_embedded
@@ -83,6 +85,7 @@ def _apply_options(workers: Workers, arguments: WorkerArguments, *, is_app: bool
         max_running or workers.pool.max_running or None,
         arguments.strict_order or workers.pool.strict_order,
     )
+    workers.pool = replace(workers.pool, until_empty=arguments.until_empty)
 
 
 def _apply_weights(workers: Workers, arguments: WorkerArguments) -> None:

@@ -9,6 +9,7 @@ if not TYPE_CHECKING:
         __name__,
         "bulk_actions",
         "failure_groups",
+        "job_inspection",
         "task_counts",
         "task_history",
         "timeline",

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mqlite.engine import filters
-from mqlite.engine.activity import bulk_selection
+from mqlite.engine.activity import bulk_selection, job_inspection
 from mqlite.engine.activity.bulk_changes import apply_to_messages
 from mqlite.engine.activity.bulk_cursor import BulkCursor
 from mqlite.engine.jobs import job_retry, job_search, job_selection
@@ -105,12 +105,21 @@ def narrow_to_action(action: str, selection: JobSelection, states: Sequence[str]
 
 
 def apply_to_next_page(
-    action: str, selection: JobSelection, cursor_text: str, *, dry_run: bool, restore: bool
+    action: str,
+    selection: JobSelection,
+    cursor_text: str,
+    *,
+    dry_run: bool,
+    restore: bool,
+    reason: str = "",
+    operator: str = "",
 ) -> TransactionPlan[BulkProgress]:
     """Runs the step at `cursor_text`, or the first if that is empty. Raises InvalidArgument,
     NotFound."""
     if restore and action != "retry":
         raise InvalidArgument(f"restore is an option of retry, not of {action}")
+    if reason and action != "cancel":
+        raise InvalidArgument(f"reason is an option of cancel, not of {action}")
     if cursor_text:
         cursor, warning = BulkCursor.decode(cursor_text), ""
     else:
@@ -130,7 +139,12 @@ def apply_to_next_page(
             tally = yield _preview_retry(chosen, restore)
         else:
             tally.count = len(chosen)
-    yield from _change_next_page(action, selection, cursor, restore, tally)
+    change = (
+        partial(_delete, selection)
+        if action == "delete"
+        else partial(_change, action, selection, restore, reason, operator)
+    )
+    yield from _change_next_page(change, selection, cursor, restore, tally)
     return tally.to_progress(cursor, examined, warning)
 
 
@@ -162,18 +176,17 @@ def _preview_retry(chosen: Sequence[Candidate], restore: bool) -> OperationSteps
 
 
 def _change_next_page(
-    action: str, selection: JobSelection, cursor: BulkCursor, restore: bool, tally: _ProgressTally
+    change: Callable[[list[int]], OperationSteps[_ProgressTally]],
+    selection: JobSelection,
+    cursor: BulkCursor,
+    restore: bool,
+    tally: _ProgressTally,
 ) -> TransactionPlan[None]:
     seqs, cursor.pending = cursor.pending[:PAGE_SIZE], cursor.pending[PAGE_SIZE:]
     if seqs and restore:
         # A retry can restore only dependents that are already canceled. Their cancellation may
         # still be waiting as background work, so run that work first.
         yield job_retry.run_pending_follow_ups()
-    change = (
-        partial(_delete, selection)
-        if action == "delete"
-        else partial(_change, action, selection, restore)
-    )
     for done in (yield from _run_in_chunks(change, seqs)):
         tally.count += done.count
         tally.restore_outcomes += done.restore_outcomes
@@ -186,7 +199,7 @@ def _change_next_page(
 
 
 def _change(
-    action: str, selection: JobSelection, restore: bool, seqs: list[int]
+    action: str, selection: JobSelection, restore: bool, reason: str, operator: str, seqs: list[int]
 ) -> OperationSteps[_ProgressTally]:
     """Applies an action other than "delete" to those of `seqs` that are still in a selected state."""
     tally = _ProgressTally()
@@ -201,9 +214,14 @@ def _change(
     linked = {each.seq for each in chosen if each.is_linked}
     for queue_id, in_queue in _by_queue(chosen).items():
         current = yield from job_selection.read_candidates(linked.intersection(in_queue))
-        count, outcome = yield from apply_to_messages(action, queue_id, states, in_queue, restore)
+        count, outcome = yield from apply_to_messages(
+            action, queue_id, states, in_queue, restore, reason
+        )
         tally.count += count + sum(job.state in reached for job in current)
         tally.restore_outcomes.append(outcome)
+    if action == "cancel":
+        job_seqs = [each.seq for each in chosen if each.job_id and each.state != "canceled"]
+        yield from job_inspection.record_cancellations(job_seqs, operator)
     return tally
 
 

@@ -20,7 +20,7 @@ from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs import job_retry
 from mqlite.engine.messages import dependents, redriving
-from mqlite.engine.state import delayed, message_refs, removal
+from mqlite.engine.state import delayed, message_refs, removal, text_truncation
 from mqlite.engine.state.jobs import job_retention
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GetQueueById, OperationSteps, Statement, operation
@@ -44,6 +44,7 @@ def apply_to_messages(
     states: Sequence[str],
     seqs: Sequence[int],
     restore_dependents: bool = False,
+    reason: str = "",
 ) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
     """Locks the messages, and applies the action to those that are still in one of `states`.
     Returns how many it changed, and what became of the dependents of retried jobs."""
@@ -67,7 +68,7 @@ def apply_to_messages(
     if action == "retry":
         # For a retry, the only unfinished state in `states` is "scheduled".
         return (yield from _retry(queue, dead_letters, unfinished, restore_dependents))
-    yield from _cancel_or_delete(queue, dead_letters, unfinished, delete=action == "delete")
+    yield from _cancel_or_delete(queue, dead_letters, unfinished, reason, delete=action == "delete")
     return len(dead_letters) + len(unfinished), no_dependents
 
 
@@ -110,17 +111,19 @@ def _cancel_or_delete(
     queue: Queue,
     dead_letters: list[message_refs.MessageRef],
     unfinished: list[message_refs.MessageRef],
+    reason: str,
     *,
     delete: bool,
 ) -> OperationSteps[None]:
     """Cancels the unfinished messages, and deletes the dead letters. If `delete` is true, also
     deletes the jobs of all these messages."""
     if unfinished:
+        reason = yield from text_truncation.truncate_to_fit_disk(reason or _CANCEL_REASON)
         # A queue may be configured to keep a copy of each canceled message. A delete should leave
         # no copy. The exception is a message with an idempotency key: its copy is needed to
         # recognize a repeated send of the same message.
         yield from removal.finish_messages(
-            queue, unfinished, "canceled", _CANCEL_REASON, retain_only_with_idempotency_key=delete
+            queue, unfinished, "canceled", reason, retain_only_with_idempotency_key=delete
         )
         yield CountMessageEvent("canceled", queue.id, len(unfinished))
     if dead_letters:

@@ -20,6 +20,7 @@ from msgspec.structs import replace
 
 from mqlite.engine.messages.views.paging import FAILED_CONDITIONS
 from mqlite.engine.state import failure_causes
+from mqlite.engine.state.failure_history import IS_COUNTED_FAILURE_SQL
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     BlockingCall,
@@ -48,7 +49,10 @@ SELECT_FAILING_QUEUES: Final = Sql.no_lock(
 """Selects the id and name of each queue that has a failed message."""
 SELECT_FAILING: Final = {
     kind: Sql.no_lock(f"""
-    SELECT m.seq, m.job_id, substr(m.subject, 1, {MAX_TASK_CHARS}), {failure_causes.CAUSE_COLUMNS}
+    SELECT m.seq, m.job_id, substr(m.subject, 1, {MAX_TASK_CHARS}), {failure_causes.CAUSE_COLUMNS},
+           (SELECT min(e.failed_at) FROM mqlite_failures AS e
+             WHERE e.seq = m.seq AND e.{IS_COUNTED_FAILURE_SQL} AND e.error_type = f.error_type
+               AND e.location = f.location AND (f.error_type <> '' OR e.error = f.error))
       FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
      WHERE m.queue_id = ? AND {condition.replace("failure_count", "m.failure_count")} AND m.seq > ?
      ORDER BY m.seq LIMIT ?
@@ -56,8 +60,8 @@ SELECT_FAILING: Final = {
     for kind, condition in FAILED_CONDITIONS.items()
 }
 """One statement for dead letters, and one for retrying messages. Each selects a batch of messages,
-together with each message's latest failure. Parameters: the queue id, the sequence number to start
-after, and the row limit."""
+together with each message's latest failure, and when it first failed in that way. Parameters: the
+queue id, the sequence number to start after, and the row limit."""
 
 
 def collect_failure_groups() -> TransactionPlan[tuple[list[FailureGroup], int]]:
@@ -110,7 +114,7 @@ def _read(sql: Sql, *values: int) -> OperationSteps[list[Row]]:
 def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
     """Adds each row of `SELECT_FAILING` to the counts of its group. Each group also keeps the
     details of its latest failure, as an example."""
-    for seq, job_id, task, state, *failure_columns in rows:
+    for seq, job_id, task, state, *failure_columns, first_at in rows:
         cause = failure_causes.cause_from_row((state, *failure_columns))
         if cause is None:
             continue
@@ -120,6 +124,8 @@ def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row])
         else:
             group.retrying += 1
         group.first_at_ms = min(group.first_at_ms, cause.failed_at_ms)
+        if first_at and cause.is_in_history:
+            group.first_at_ms = min(group.first_at_ms, first_at)
         if cause.failed_at_ms >= group.last_at_ms:
             group.last_at_ms = cause.failed_at_ms
             group.error = cause.error

@@ -145,6 +145,7 @@ def build_task_stats(
                 window_ms=window_ms,
                 succeeded=attempts.succeeded,
                 failed=attempts.failed,
+                snoozed=attempts.snoozed,
                 per_second=1000 * attempts.succeeded / covered_ms,
                 failure_rate=attempts.failed / max(attempts.succeeded + attempts.failed, 1),
                 waiting=attempts.waiting.percentiles(),

@@ -62,6 +62,20 @@ SELECT_PERIODS_BETWEEN: Final = Sql.no_lock("""
     SELECT start_at, task_id, totals FROM mqlite_task_periods
      WHERE span_ms = ? AND start_at >= ? AND start_at < ?
 """)
+ADD_SNOOZES: Final = Sql.write(f"""
+    INSERT INTO mqlite_task_snoozes (span_ms, start_at, task_id, snoozed) VALUES (?, ?, ?, ?)
+    ON CONFLICT (span_ms, start_at, task_id)
+    DO UPDATE SET snoozed = (mqlite_task_snoozes.snoozed + excluded.snoozed) & {2**53 - 1}
+""")
+SELECT_SNOOZES_SINCE: Final = Sql.no_lock(
+    "SELECT task_id, snoozed FROM mqlite_task_snoozes WHERE span_ms = ? AND start_at >= ?"
+)
+DELETE_SNOOZES_UNTIL: Final = Sql.write(
+    "DELETE FROM mqlite_task_snoozes WHERE span_ms = ? AND start_at <= ?"
+)
+DELETE_LIFETIME_SNOOZES: Final = Sql.write(
+    "DELETE FROM mqlite_task_snoozes WHERE span_ms = 0 AND start_at = 0 AND task_id = ?"
+)
 SAVE_TASK: Final = Sql.write("""
     INSERT INTO mqlite_tasks (task_id, name, first_at, last_at, totals) VALUES (?, ?, ?, ?, ?)
     ON CONFLICT (task_id) DO UPDATE SET last_at = excluded.last_at, totals = excluded.totals
@@ -156,6 +170,14 @@ def add_samples(samples: Sequence[TaskSample], now: int) -> OperationSteps[None]
             SAVE_PERIOD,
             [(span_ms, start, id_, totals_json) for id_, totals_json in updated.items()],
         )
+    periods = [(0, 0), *((span, _period_start(now, span)) for span in _RETENTION_MS_BY_SPAN)]
+    if snoozes := [
+        (*period, id_, min(sample.snoozed, 2**53))
+        for id_, sample in sample_by_id.items()
+        for period in periods
+        if sample.snoozed
+    ]:
+        yield ExecuteMany(ADD_SNOOZES, snoozes)
 
 
 def _read_lifetime_totals(keys: Sequence[TaskKey]) -> OperationSteps[dict[str, str]]:
@@ -192,14 +214,18 @@ def recent(window_ms: int) -> OperationSteps[tuple[int, dict[TaskKey, RecentTota
     now: int = yield GET_TIME
     span_ms = _MINUTE_MS if window_ms <= _RETENTION_MS_BY_SPAN[_MINUTE_MS] else _HOUR_MS
     start = _period_start(now - window_ms, span_ms)
-    task_rows, period_rows = yield (
+    task_rows, period_rows, snooze_rows = yield (
         Statement(SELECT_TASKS),
         Statement(SELECT_PERIODS_SINCE, (span_ms, start)),
+        Statement(SELECT_SNOOZES_SINCE, (span_ms, start)),
     )
     totals_by_id = {id_: TaskSample() for id_, _, _ in task_rows}
     for id_, totals_json in period_rows:
         if id_ in totals_by_id:
             totals_by_id[id_].add(_decode_totals(totals_json))
+    for id_, snoozed in snooze_rows:
+        if id_ in totals_by_id:
+            totals_by_id[id_].snoozed += snoozed
     extended_window_ms = now - start
     recent_by_task = {}
     for id_, key_json, first_ran_at in task_rows:
@@ -212,9 +238,12 @@ def recent(window_ms: int) -> OperationSteps[tuple[int, dict[TaskKey, RecentTota
 def totals() -> OperationSteps[list[TaskSample]]:
     """Returns the lifetime totals of each task, oldest task first."""
     all_totals = []
-    for key_json, totals_json in (yield Statement(SELECT_TOTALS)):
+    rows, snooze_rows = yield Statement(SELECT_TOTALS), Statement(SELECT_SNOOZES_SINCE, (0, 0))
+    snoozes_by_id = dict(snooze_rows)
+    for key_json, totals_json in rows:
         task_totals = _decode_totals(totals_json)
         task_totals.queue, task_totals.task = _decode_key(key_json)
+        task_totals.snoozed = snoozes_by_id.get(_task_id((task_totals.queue, task_totals.task)), 0)
         all_totals.append(task_totals)
     return all_totals
 
@@ -305,8 +334,11 @@ def forget_history(limit: int = MAX_PERIODS_PER_DELETE) -> OperationSteps[int]:
     old_periods = [*old_minutes, *old_hours]
     if old_periods:
         yield ExecuteMany(DELETE_PERIOD, old_periods)
+        ends = [(span, now - span - kept) for span, kept in _RETENTION_MS_BY_SPAN.items()]
+        yield ExecuteMany(DELETE_SNOOZES_UNTIL, ends)
     if idle_tasks:
         yield ExecuteMany(DELETE_TASK, idle_tasks)
+        yield ExecuteMany(DELETE_LIFETIME_SNOOZES, idle_tasks)
     return len(old_periods)
 
 

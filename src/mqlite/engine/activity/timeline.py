@@ -16,9 +16,11 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+import msgspec
+
 from mqlite.engine.activity.attempt_numbering import AttemptTimeline
 from mqlite.engine.activity.uncounted_runs import UNCOUNTED_OUTCOME_BY_CODE
-from mqlite.engine.activity.workers import list_workers
+from mqlite.engine.activity.workers import running_jobs
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs.job_tracking import job_not_found_error
 from mqlite.engine.names import check_name
@@ -31,6 +33,8 @@ from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 _AUTOMATIC_DEAD_LETTER_REASONS: Final = (removal.REASON_MAX_DELIVERIES, removal.REASON_TTL_EXPIRED)
 """The reasons for which mqlite itself makes a message a dead letter. Any other reason means that a
 worker rejected the message."""
+_NOTE_DELAY_MS: Final = 60_000
+"""A delayed settlement makes its attempt seem to have started later than its own notes."""
 _SELECT_FROM_JOBS: Final = """
     SELECT seq, queue_id, subject, phase, attempts, finished_at, lease_until, last_attempt
       FROM mqlite_jobs
@@ -47,8 +51,12 @@ SELECT_MESSAGE: Final = Sql.no_lock("""
 """)
 SELECT_FAILURES: Final = Sql.no_lock("""
     SELECT rejected, delivery_count, failure_count, failed_at, attempt, error, error_type, location,
-           traceback
+           traceback, id
       FROM mqlite_failures WHERE seq = ? ORDER BY id
+""")
+SELECT_NOTES: Final = Sql.no_lock("""
+    SELECT id, kind, run, saved_at, data FROM mqlite_job_notes
+     WHERE seq = ? AND kind IN ('logs', 'stack', 'canceled')
 """)
 
 
@@ -99,6 +107,7 @@ class _HistoryRow(NamedTuple):
     error_type: str
     location: str
     traceback: str
+    id: int
 
 
 @operation(read_only=True)
@@ -123,19 +132,43 @@ def attempts(
         queue_id = queue.id
         job_rows = yield Statement(SELECT_JOB_OF_MESSAGE, (seq, queue_id))
         job = _JobRow(*job_rows[0]) if job_rows else None
-    message_rows, history_rows = yield (
+    message_rows, history_rows, notes = yield (
         Statement(SELECT_MESSAGE, (seq, queue_id)),
         Statement(SELECT_FAILURES, (seq,)),
+        Statement(SELECT_NOTES, (seq,)),
     )
     if job is None and not message_rows:
         raise NotFound(f"queue {queue_name!r} has no message {seq}")
     history = [_HistoryRow(*row) for row in history_rows]
 
     timeline = AttemptTimeline(queue, _initial_max_attempts(queue, job, history))
-    _add_history(timeline, history, include_uncounted)
+    _add_history(timeline, history)
     message = _MessageRow(*message_rows[0]) if message_rows else None
     yield from _add_latest_attempt(timeline, queue, seq, job, message, history)
-    return timeline.attempts
+    attempt_by_run = dict(zip([0, *(row.id for row in history)], timeline.attempts, strict=False))
+    for _, kind, run, saved_at, data in sorted(notes):
+        attempt = attempt_by_run.get(run)
+        # An earlier note is that of a run which the history lacks.
+        if attempt and saved_at >= attempt.started_at_ms - _NOTE_DELAY_MS:
+            _apply_note(attempt, kind, saved_at, msgspec.json.decode(data, type=AttemptReport))
+    hidden = () if include_uncounted else UNCOUNTED_OUTCOME_BY_CODE.values()
+    return [attempt for attempt in timeline.attempts if attempt.outcome not in hidden]
+
+
+def _apply_note(attempt: JobAttempt, kind: str, saved_at: int, report: AttemptReport) -> None:
+    """Adds a note's logs to an attempt. A canceled attempt also gets its place and its start."""
+    if kind == "canceled":
+        if attempt.outcome != "canceled":  # A retry has since restored the job.
+            return
+        attempt.location = report.location or attempt.location
+        attempt.traceback = report.traceback or attempt.traceback
+        if not attempt.worker and report.ran_ms is not None:
+            attempt.worker, attempt.waited_ms = report.worker, report.waited_ms
+            attempt.started_at_ms = min(saved_at - report.ran_ms, attempt.finished_at_ms)
+            attempt.ran_ms = attempt.finished_at_ms - attempt.started_at_ms
+            if report.max_attempts >= attempt.number:
+                attempt.max_attempts = report.max_attempts
+    attempt.logs = report.logs or attempt.logs
 
 
 def _require_job(job_id: str) -> OperationSteps[_JobRow]:
@@ -168,14 +201,10 @@ def _initial_max_attempts(
     return queue.config.max_delivery_count
 
 
-def _add_history(
-    timeline: AttemptTimeline, history: list[_HistoryRow], include_uncounted: bool
-) -> None:
+def _add_history(timeline: AttemptTimeline, history: list[_HistoryRow]) -> None:
     for row in history:
         outcome = _outcome_of(row)
         is_uncounted = row.outcome_code in UNCOUNTED_OUTCOME_BY_CODE
-        if is_uncounted and not include_uncounted:
-            continue
         attempt = timeline.add(
             outcome,
             failure_history.report_from_json(row.report_json),
@@ -237,7 +266,8 @@ def _add_running_attempt(
     timeline: AttemptTimeline, seq: int, message: _MessageRow
 ) -> OperationSteps[None]:
     now: int = yield GET_TIME
-    report = yield from _report_from_heartbeats(seq, message.delivery_count, now)
+    running = yield from running_jobs()
+    _, report = running.get((seq, message.delivery_count), (None, AttemptReport()))
     timeline.add(
         "running",
         report,
@@ -280,22 +310,3 @@ def _ends_with_rejection(history: list[_HistoryRow], error: str) -> bool:
     if not counted or _outcome_of(counted[-1]) != "rejected":
         return False
     return counted[-1].error == text_truncation.truncate_for_storage(error)
-
-
-def _report_from_heartbeats(
-    seq: int, delivery_count: int, now: int
-) -> OperationSteps[AttemptReport]:
-    """Builds the report of a running attempt from the workers' heartbeats, in which each worker
-    regularly lists what it is running. The report is empty if no worker lists this attempt."""
-    # `create_steps` lets `list_workers` run inside the current transaction.
-    for worker in (yield from list_workers().create_steps()):
-        for job in worker.running:
-            if (job.seq_number, job.delivery_count) == (seq, delivery_count):
-                return AttemptReport(
-                    worker=worker.id,
-                    waited_ms=job.waited_ms,
-                    ran_ms=max(now - job.started_at_ms, 0),
-                    number=job.number,
-                    max_attempts=job.max_attempts,
-                )
-    return AttemptReport()

@@ -38,12 +38,14 @@ from mqlite.types.activity import (
     MAX_TASKS,
     WORKER_DEAD_AFTER_MS,
     WORKER_REMOVED_AFTER_MS,
+    AttemptReport,
     HeartbeatReply,
     TaskSample,
     WorkerInfo,
     WorkerReport,
     WorkerState,
 )
+from mqlite.types.limits import MAX_WAIT_MS
 
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
 
@@ -86,6 +88,10 @@ SELECT_SILENT_WORKERS: Final = Sql.skip_locked(
     "SELECT worker_id FROM mqlite_workers WHERE seen_at <= ?"
 )
 DELETE_WORKER: Final = Sql.write("DELETE FROM mqlite_workers WHERE worker_id = ?")
+SELECT_STACK_REQUESTS: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_job_notes
+     WHERE seq IN (SELECT value FROM json_each(?)) AND kind = 'stack_request' AND saved_at > ?
+""")
 
 
 @operation()
@@ -119,6 +125,10 @@ def heartbeat(
     yield MARK_SAFE_TO_RETRY
     now: int = yield GET_TIME
     report_json = _encode_report(worker, sent_at, now)
+    requests = []
+    if seqs := [job.seq_number for job in worker.running if job.job_id]:
+        listed = json.dumps(seqs[:MAX_RUNNING_JOBS_PER_HEARTBEAT])
+        requests = yield Statement(SELECT_STACK_REQUESTS, (listed, now - MAX_WAIT_MS))
     register = Statement(
         REGISTER_WORKER, (worker.id, key_id, now, int(draining), int(stopped), report_json)
     )
@@ -136,7 +146,9 @@ def heartbeat(
     if samples and batch_number > last_counted_batch:
         yield ExecuteMany(SET_LAST_COUNTED_BATCH, [(batch_number, worker.id)])
         yield from task_history.add_samples(samples, now)
-    return HeartbeatReply(now_ms=now, drain=bool(drain_requested))
+    return HeartbeatReply(
+        now_ms=now, drain=bool(drain_requested), stack_requests=tuple(seq for (seq,) in requests)
+    )
 
 
 def _encode_report(worker: WorkerReport, sent_at: int, now: int) -> str:
@@ -185,6 +197,24 @@ def list_workers() -> OperationSteps[list[WorkerInfo]]:
             )
         )
     return sorted(workers, key=lambda worker: (worker.host, worker.pid, worker.id))
+
+
+def running_jobs() -> OperationSteps[dict[tuple[int, int], tuple[WorkerInfo, AttemptReport]]]:
+    """Returns the attempts that heartbeats list, by sequence number and delivery count."""
+    now: int = yield GET_TIME
+    found = {}
+    listed = yield from list_workers().create_steps()
+    for worker in sorted(listed, key=lambda each: each.last_heartbeat_ms):
+        for job in worker.running:
+            report = AttemptReport(
+                worker=worker.id,
+                waited_ms=job.waited_ms,
+                ran_ms=max(now - job.started_at_ms, 0),
+                number=job.number,
+                max_attempts=job.max_attempts,
+            )
+            found[job.seq_number, job.delivery_count] = worker, report
+    return found
 
 
 @operation()

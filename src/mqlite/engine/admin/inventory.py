@@ -55,6 +55,9 @@ SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
 """)
 """Selects the next page of queues after a given id, with their message counts. Locked messages are
 counted by `COUNT_LOCKED` instead. `_counts_from_row` names the columns."""
+COUNT_LIMITED: Final = Sql.no_lock(
+    "SELECT queue_id + 0, count(*) FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0"
+)
 SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused
       FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -122,17 +125,20 @@ def count_messages() -> OperationSteps[Inventory]:
 def list_stats() -> OperationSteps[list[QueueOverview]]:
     """Returns the counts and pause flags of all queues, sorted by name."""
     now: int = yield GET_TIME
-    topic_rows = yield Statement(SELECT_TOPICS)
+    topic_rows, limited_rows = yield Statement(SELECT_TOPICS), Statement(COUNT_LIMITED)
+    limited = dict(limited_rows)
     topic_by_queue_id = {queue_id: (name, paused) for queue_id, name, paused in topic_rows}
     overviews = []
     for queue in (yield from _count_all_queues()):
         # Only the queue of a subscription has a topic.
         topic, topic_paused = topic_by_queue_id.get(queue.id, ("", False))
-        overviews.append(_overview(queue, now, topic, bool(topic_paused)))
+        overviews.append(_overview(queue, now, topic, bool(topic_paused), limited.get(queue.id, 0)))
     return overviews
 
 
-def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: bool) -> QueueOverview:
+def _overview(
+    queue: QueueCounts, now: int, topic: str, topic_paused: bool, limited: int
+) -> QueueOverview:
     count_by_state = {state: getattr(queue, state) for state in MESSAGE_STATES}
     oldest_at = queue.oldest_enqueued_at
     return QueueOverview(
@@ -142,6 +148,7 @@ def _overview(queue: QueueCounts, now: int, topic: str, topic_paused: bool) -> Q
         paused=queue.paused,
         topic_paused=topic_paused,
         retrying=queue.retrying,
+        limited=limited,
         total=sum(count_by_state.values()),
         next_lease_end_ms=queue.lease_ends_at,
         oldest_message_age_ms=0 if oldest_at is None else max(now - oldest_at, 0),

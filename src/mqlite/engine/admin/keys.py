@@ -60,6 +60,7 @@ SELECT_OLDER_KEYS: Final = Sql.no_lock(f"""
      WHERE (created_at, id) < (?, ?) ORDER BY created_at DESC, id DESC LIMIT ?
 """)
 SELECT_KEY_TIMES: Final = Sql.no_lock("SELECT created_at, revoked_at FROM mqlite_keys WHERE id = ?")
+SELECT_NAME: Final = Sql.no_lock("SELECT name FROM mqlite_keys WHERE id = ?")
 SET_REVOKED: Final = Sql.write("UPDATE mqlite_keys SET revoked_at = ? WHERE id = ?")
 
 _KEY_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
@@ -214,3 +215,9 @@ def _key_from_row(row: Row) -> AccessKey:
         expires_at_ms=expires_at,
         revoked_at_ms=revoked_at,
     )
+
+
+@operation(read_only=True)
+def name_of(key_id: str) -> OperationSteps[str]:
+    rows = yield Statement(SELECT_NAME, (key_id,))
+    return str(rows[0][0]) if rows else key_id

@@ -19,13 +19,15 @@ the rows. `OperationSteps[T]` is the type of such a generator that returns a `T`
 from __future__ import annotations
 
 import json
+from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 
-from mqlite.engine.jobs import job_tracking
+from mqlite.engine.jobs import job_arguments, job_tracking
 from mqlite.engine.names import check_name, check_range
+from mqlite.engine.state import job_states
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -39,6 +41,7 @@ from mqlite.engine.steps import (
 from mqlite.types.job_steps import ChildPage, JobStep, StepPage
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
+_MAX_CHILDREN_WITH_DETAILS: Final = 100
 _FULL_PAGE_BYTES: Final = 2 * 1024 * 1024
 """A page ends once its values add up to this size."""
 
@@ -92,6 +95,14 @@ Each child has a row in `mqlite_dependencies`, where `job_id` is the parent and 
 child. The children of one gather have consecutive numbers in the column `place`. The ranges of two
 gathers never overlap, so the query can select a gather's children by their range.
 """
+_CHILD_STATE: Final = job_states.state_sql(
+    "(SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq)"
+)
+SELECT_CHILD_STATES: Final = Sql.no_lock(f"""
+    SELECT j.seq, {_CHILD_STATE}, length(j.error), coalesce(length(j.result), 0)
+      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.after_id
+     WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place
+""")
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
      WHERE j.seq IN (SELECT value FROM json_each(?))
@@ -165,7 +176,9 @@ def _step_from_row(row: Row, last_wait_id: int, now: int) -> JobStep:
 
 
 @operation(read_only=True)
-def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationSteps[ChildPage]:
+def list_children(
+    job_id: str, name: str, offset: int, limit: int, details: bool = False
+) -> OperationSteps[ChildPage]:
     """Returns a page of the child jobs of the gather called `name`. Deleted children are left out.
     Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
@@ -181,9 +194,22 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationS
 
     first_place = waits.first_child_place(gather_id)
     limit = _page_size(limit)
-    size_rows = yield Statement(
-        SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
-    )
+    counts: Counter[str] = Counter()
+    if details:
+        limit = min(limit, _MAX_CHILDREN_WITH_DETAILS)
+        rows = yield Statement(
+            SELECT_CHILD_STATES, (job_id, first_place, first_place + child_count)
+        )
+        rows = [row for row in rows if row[1]]  # An erased job has no state.
+        counts.update(state for _, state, _, _ in rows)
+        rows.sort(key=lambda row: (row[1] != "failed", not row[2]))
+        size_rows = [(row[0], row[3], place) for place, row in enumerate(rows, first_place)][
+            offset:
+        ]
+    else:
+        size_rows = yield Statement(
+            SELECT_CHILD_SIZES, (job_id, first_place + offset, first_place + child_count, limit + 1)
+        )
     page_seqs = ids_on_page(size_rows, limit)
     next_offset = 0
     if len(page_seqs) < len(size_rows):
@@ -191,9 +217,12 @@ def list_children(job_id: str, name: str, offset: int, limit: int) -> OperationS
         next_offset = next_place - first_place
 
     child_by_seq = yield from load_children(page_seqs)
+    if details:
+        yield from job_arguments.load_arguments([*child_by_seq.values()])
     return ChildPage(
         jobs=[child_by_seq[seq] for seq in page_seqs if seq in child_by_seq],
         next_offset=next_offset,
+        counts=dict(counts),
     )
 
 

@@ -26,7 +26,7 @@ from mqlite.engine.steps import (
     Statement,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, Job, OutJob
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, PARENT_PROPERTY, Job, OutJob
 
 _FIFO_SEARCH_DEPTH: Final = 1000
 """How many messages at the front of a FIFO group are searched for a cycle. A parked job is at the
@@ -77,13 +77,12 @@ def enqueue_children(
 ) -> OperationSteps[bool]:
     """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
     have to wait for another job. Raises the errors of an ordinary enqueue."""
-    if inherited := (yield from job_properties.read_of_unfinished(parent_id)):
-        requested = [
-            replace(
-                job, message=replace(job.message, properties=inherited | job.message.properties)
-            )
-            for job in requested
-        ]
+    inherited = yield from job_properties.read_of_unfinished(parent_id)
+    inherited[PARENT_PROPERTY] = parent_id
+    requested = [
+        replace(job, message=replace(job.message, properties=inherited | job.message.properties))
+        for job in requested
+    ]
     # `create_steps` runs the enqueue within the current transaction.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job

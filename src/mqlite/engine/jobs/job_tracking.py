@@ -26,7 +26,7 @@ from mqlite.engine.messages.deliveries import cancel_unfinished_message
 from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
 from mqlite.engine.state import job_states, message_refs, removal, text_truncation
-from mqlite.engine.state.jobs import canceled_dependents, job_properties
+from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -63,8 +63,12 @@ _FIELD_SQL: Final = {
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
 JOBS_WITH_MESSAGES: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
 
+_OPERATOR_COLUMNS: Final = f"""
+    CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
+    CASE WHEN j.phase = 'canceled' THEN {job_notes.latest_sql("canceled_by")} END,
+    {job_notes.latest_sql("updated_by")}"""
 SELECT_JOB: Final = Sql.no_lock(
-    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
+    f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS}, {_OPERATOR_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id IN (SELECT value FROM json_each(?))
@@ -142,9 +146,12 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     rows = yield (FinalStatement(select) if is_outermost else select)
     if not rows:
         raise job_not_found_error(job_id)
-    [(full_error, result, arguments, properties, *job_columns)] = rows
+    [(full_error, result, arguments, properties, *job_columns, paused, canceler, updater)] = rows
     job = job_from_row(tuple(job_columns))
     job.error = full_error
+    job.paused = "queue" if paused and job.state != "running" else ""
+    job.canceled_by = msgspec.json.decode(canceler) if canceler else ""
+    job.updated_by = msgspec.json.decode(updater) if updater else ""
     job_arguments.set_arguments(job, arguments)
     job.properties = job_properties.decode(properties)
     if result is not None:

@@ -19,7 +19,7 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, finished, removal
-from mqlite.engine.state.jobs import canceled_dependents, job_properties
+from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
@@ -222,6 +222,7 @@ _IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_payloads": content.IS_UNREFERENCED_SQL,
     "mqlite_failures": failure_history.IS_ORPHANED_SQL,
     "mqlite_runs": _RUN_HAS_NO_SCHEDULE,
+    "mqlite_job_notes": job_notes.IS_ORPHANED_SQL,
 }
 """For each table, the SQL condition that a row's message or schedule no longer exists."""
 DELETE_ORPHANS: Final = {

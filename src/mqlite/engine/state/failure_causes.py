@@ -71,6 +71,7 @@ class FailureCause(NamedTuple):
     location: str
     error: str
     failed_at_ms: int
+    is_in_history: bool = False
 
     def group_id(self, queue: str, subject: str) -> str:
         """Returns the id of the failure group."""
@@ -109,6 +110,7 @@ def _cause_from_latest_failure(message: _CauseRow, failed_at_ms: int) -> Failure
         location=message.location or "",
         error=error or reason,
         failed_at_ms=failed_at_ms,
+        is_in_history=True,
     )
 
 

@@ -28,6 +28,7 @@ from mqlite import __version__
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import Closed, MqliteError, PermissionDenied, Unsupported
 from mqlite.receiver.attempt_reports import build_attempt_report, waited_ms
+from mqlite.receiver.dispatcher.snapshots import SnapshotSender
 from mqlite.receiver.dispatcher.task_samples import SampleBuffer
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.logins import LoginRefusalTracker
@@ -62,6 +63,7 @@ class ReportedDispatcher(Protocol):
     serves, and the number of handlers that the process can run concurrently."""
     lanes: dict[str, QueueLane]
     """The lanes, by queue name."""
+    snapshots: SnapshotSender
 
     @property
     def stopping(self) -> bool: ...
@@ -165,8 +167,10 @@ class Heartbeats:
         message = claim.message
         ended_at = batch.ended_at or self._clock.elapsed()
         # Some attempts neither succeed nor fail: for example, the worker may just return the
-        # message to its queue. `failed` is then None, and the statistics omit the attempt.
+        # message to its queue. `failed` is then None, and the statistics count only a snooze.
         if failed is None:
+            if claim.outcome.counted_as == "snoozed":
+                self._samples.new_attempts.append((claim.queue, message.subject, None, None, None))
             if message.job_id:
                 claim.attempt_report = build_attempt_report(
                     batch, message, ended_at, error_details=None
@@ -263,6 +267,7 @@ class Heartbeats:
             running=running_jobs,
             problem=self._unavailable_reason(),
             process_mark=self._process_mark,
+            sends_stacks=True,
         )
         requested_at = self._clock.elapsed()
         reply = self._mq.do(
@@ -282,6 +287,8 @@ class Heartbeats:
         max_offset = reply.now_ms - requested_at
         stamp = self._worker_stamp
         stamp.epoch_ms = min(max(stamp.epoch_ms, min_offset), max_offset)
+        if reply.stack_requests:
+            self._dispatcher.snapshots.take_requested(reply.stack_requests)
         if reply.drain and not draining:
             log.info("stopping: a drain of this worker was requested")
             self._dispatcher.stop()

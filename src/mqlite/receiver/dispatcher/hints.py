@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 from mqlite.receiver.dispatcher.inflight import InFlight
@@ -38,6 +38,8 @@ class QueueHints(ABC):
 
     claim_handle: BaseMQ
     """A second handle on the same database or broker, which is used only for receive requests."""
+    before_cancel: Callable[[Claim], None]
+    """Called before a handler learns that its job is canceled."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight) -> None:
         self._mq = mq
@@ -79,7 +81,11 @@ class QueueHints(ABC):
         """Marks and reports the claims whose jobs are known to be canceled."""
         for claim in claims:
             message = claim.message
-            if message.job_id in self._canceled_job_ids and claim.cancel():
+            if message.job_id not in self._canceled_job_ids:
+                continue
+            if not claim.canceled:
+                self.before_cancel(claim)
+            if claim.cancel():
                 claim.lane.reporter.report_canceled(message)
 
     def _read_cancellations(self, mq: BaseMQ, wait_ms: int) -> None:

@@ -44,8 +44,10 @@ from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.receiver.dispatcher.settling import Settler
 from mqlite.receiver.dispatcher.skipped_runs import SkippedRunLogger
 from mqlite.receiver.dispatcher.slots import has_prefetched
+from mqlite.receiver.dispatcher.snapshots import SnapshotSender
 from mqlite.receiver.dispatcher.store_hints import StoreHints
 from mqlite.receiver.dispatcher.timers import ThreadWakeupEvent, TimerScheduler
+from mqlite.receiver.dispatcher.until_empty import stop_when_empty
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, DeadlineWatch
 from mqlite.receiver.logins import LoginRefusalTracker
 from mqlite.receiver.outcomes import COMPLETE, RELEASE_AT_SHUTDOWN, Outcome, Reject
@@ -136,6 +138,10 @@ class Dispatcher:
         """Logs a warning when a periodic job skips a run because this worker is still busy with the
         previous run."""
         self._heartbeats = Heartbeats(mq, self, self._heartbeat_scheduler, login_refusals)
+        self.snapshots = SnapshotSender(mq, inflight, self._heartbeat_scheduler)
+        self._queue_hints.before_cancel = partial(self.snapshots.take, is_canceled=True)
+        if groups[0].until_empty:
+            stop_when_empty(mq, self, self._heartbeat_scheduler)
         self._deadlines = DeadlineWatch(
             inflight, self.watchdog, self._report_lost, self._release_unstarted
         )
@@ -312,6 +318,8 @@ class Dispatcher:
         if will_resubmit_later:
             return
         if not claim.settled and claim.lost:
+            if claim.canceled and batch.logs:
+                self.snapshots.send(batch, claim, stack=None)
             self._report_lost([claim], "expired")
             self._settler.drop_without_settling(claim)
         else:  # The handler's own settlement has just ended, so there is no need to wait.

@@ -27,9 +27,9 @@ class SampleBuffer:
     """Holds statistics in three stages: `new_attempts`, then `unsent`, then `unconfirmed`."""
 
     def __init__(self) -> None:
-        self.new_attempts: deque[tuple[str, str, bool, int | None, int | None]] = deque()
+        self.new_attempts: deque[tuple[str, str, bool | None, int | None, int | None]] = deque()
         """The handler calls that have ended but are not counted yet. Any thread may append a tuple
-        (queue, task, failed, waited_ms, ran_ms). Plain tuples are used because they are fast."""
+        (queue, task, failed, waited_ms, ran_ms). `failed` is None for a snooze."""
         self.unsent: dict[tuple[str, str], TaskSample] = {}
         """The samples that are still being summed up, by queue and task."""
         self.unconfirmed: list[TaskSample] = []
@@ -46,7 +46,9 @@ class SampleBuffer:
             sample = self.unsent.get((queue, task))
             if sample is None:
                 sample = self._find_or_add_sample(queue, task[:MAX_TASK_CHARS])
-            if failed:
+            if failed is None:
+                sample.snoozed += count
+            elif failed:
                 sample.failed += count
             else:
                 sample.succeeded += count

@@ -19,6 +19,7 @@ from typing import Any
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
+from mqlite.receiver.execution import log_capture
 from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
 from mqlite.receiver.execution.parking import park
 from mqlite.receiver.execution.payloads import make_call_preparer
@@ -118,6 +119,7 @@ class QueueHandler:
         # `args` is empty if no message could be decoded. The handler is then not called.
         # `to_results` turns the handler's return value or exception into a result for each message.
         args, to_results = self._prepare_call(messages)
+        capture = log_capture.start(batch)
         try:
             returned = None
             try:
@@ -139,6 +141,9 @@ class QueueHandler:
             return to_results(returned)
         except BaseException as error:
             return to_results(error)
+        finally:
+            if capture:
+                log_capture.stop(capture)
 
     async def call_async(
         self, batch: Batch, error_to_result: Callable[[BaseException], HandlerResult]
@@ -157,6 +162,7 @@ class QueueHandler:
                 return [outcome_if_failed]
         handler, messages = self._begin_attempt(batch)
         args, to_results = self._prepare_call(messages)
+        capture = log_capture.start(batch)
         try:
             returned = None
             try:
@@ -178,6 +184,9 @@ class QueueHandler:
             return to_results(returned)
         except BaseException as error:
             return to_results(error_to_result(error))
+        finally:
+            if capture:
+                log_capture.stop(capture)
 
     def _begin_attempt(self, batch: Batch) -> tuple[Handler, list[BaseMessage]]:
         """Records and logs the start of an attempt. Returns the handler and the messages."""

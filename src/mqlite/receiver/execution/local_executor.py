@@ -31,6 +31,7 @@ from mqlite.receiver.execution.thread_pool import HandlerThreadPool
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import HandlerResult
 from mqlite.receiver.state import Batch, Claim, QueueLane
+from mqlite.receiver.tracebacks import ExceptionDetails, describe_stack
 from mqlite.runtime.locks import new_lock
 
 MAX_HUNG_THREADS: Final = 20
@@ -220,6 +221,11 @@ class LocalExecutor:
         else:
             traceback = self._task_runner.traceback_of(batch)
         return batch.build_timeout_error().with_traceback(traceback)
+
+    def find_stack(self, batch: Batch, claim: Claim) -> ExceptionDetails:
+        return describe_stack(
+            self.build_timeout_error(batch), with_traceback=batch.lane.settings.tracebacks
+        )
 
     def time_out(self, batch: Batch) -> None:
         """Fails the batch immediately, without waiting for its handler to end.

@@ -30,6 +30,25 @@ SELECT_NEXT: Final = Sql.no_lock("""
 """Selects each named queue, whether it or its topic is paused, and its next ready message as
 "<sequence number>.<delivery count>". `head = 1` excludes messages that wait behind another in a
 FIFO group. Parameters: the current time and the names."""
+SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock("""
+    SELECT q.id FROM mqlite_queues AS q
+     WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL AND q.paused = 0
+       AND coalesce((SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+                      WHERE s.queue_id = q.id), 0) = 0
+       AND coalesce(
+        (SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND head = 1
+          ORDER BY priority DESC, sort_at, seq LIMIT 1),
+        (SELECT seq FROM mqlite_messages WHERE state = 'locked' AND locked_until > 0 AND queue_id = q.id
+          ORDER BY locked_until LIMIT 1),
+        (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= ? AND queue_id + 0 = q.id
+          ORDER BY visible_at LIMIT 1),
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id LIMIT 1),
+        (SELECT id FROM mqlite_schedules
+          WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= ? AND target || '' = q.name LIMIT 1),
+        (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)) IS NOT NULL
+     LIMIT 1
+""")
+"""This is one statement, so that a job cannot be missed while it changes its state."""
 
 
 class QueueState(NamedTuple):
@@ -62,3 +81,12 @@ def queue_states(names: Sequence[str]) -> OperationSteps[list[QueueState]]:
         )
         for id_, name, max_deliveries, paused, topic_paused, next_delivery in rows
     ]
+
+
+@operation(read_only=True)
+def has_work(names: Sequence[str]) -> OperationSteps[bool]:
+    """Whether anything is running, due or limited in those of the queues that are not paused.
+    Raises InvalidArgument."""
+    check_queue_names(names)
+    now: int = yield GET_TIME
+    return bool((yield Statement(SELECT_QUEUE_WITH_WORK, (json.dumps(names), now, now, now))))

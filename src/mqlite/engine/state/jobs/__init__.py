@@ -10,6 +10,7 @@ if not TYPE_CHECKING:
         "canceled_dependents",
         "job_dependents",
         "job_ending",
+        "job_notes",
         "job_phases",
         "job_propagation",
         "job_properties",

@@ -17,7 +17,7 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, job_states
-from mqlite.engine.state.jobs import canceled_dependents, job_properties
+from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.types.limits import MAX_WAIT_MS
@@ -129,6 +129,7 @@ def erase(job_ids: Sequence[str]) -> OperationSteps[None]:
     if job_ids and (erased := dict((yield Statement(ERASE_CANCELED, (json.dumps(job_ids),))))):
         yield Statement(DELETE_CHECKPOINTS, (json.dumps([*erased.values()]),))
         yield from job_properties.delete(erased)
+        yield from job_notes.delete(erased)
         yield from _delete_traces([*erased])
 
 
@@ -176,4 +177,5 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
     yield from canceled_dependents.delete_kept_messages(linked_seqs)
     yield from failure_history.delete_history([seq for seq, _ in deleted_jobs])
     yield from job_properties.delete(seq for seq, _ in deleted_jobs)
+    yield from job_notes.delete(seq for seq, _ in deleted_jobs)
     return [seq for seq, _ in deleted_jobs]

@@ -1,0 +1,123 @@
+"""Logs each change by an operator, and identifies the operator.
+
+A request is logged if it has a line in `LOGGED_FIELDS`. A request that also records the operator
+on a job passes `current_operator()` to its operation.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from operator import attrgetter
+from typing import Any, Final
+
+from mqlite.requests import (
+    activity,
+    bulk,
+    deadletters,
+    jobs,
+    keys,
+    maintenance,
+    publishing,
+    queues,
+    resumable,
+    schedules,
+    sending,
+    topics,
+)
+from mqlite.requests.base import Request
+from mqlite.runtime.quoting import escape_to_one_line, quote
+from mqlite.runtime.safe_logging import get_logger
+
+LOGGER: Final = get_logger("mqlite.operator")
+_MAX_VALUE_CHARS: Final = 256
+
+LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
+    jobs.CancelJob: "id reason",
+    jobs.RetryJob: "id",
+    resumable.SignalJob: "id name",
+    bulk.BulkStep: "action queue group task error states jobs_only job workflow message_id group_id"
+    " properties expr restore reason",
+    activity.DrainWorker: "id",
+    queues.CreateQueue: "name",
+    queues.DeleteQueue: "name",
+    queues.PauseQueue: "name",
+    queues.ResumeQueue: "name",
+    deadletters.Redrive: "queue",
+    deadletters.Purge: "queue",
+    sending.Cancel: "queue seq_number",
+    sending.ForceCancel: "queue seq_number reason",
+    sending.DeliverNow: "queue seq_numbers",
+    publishing.CancelMessage: "topic message_id reason",
+    topics.CreateTopic: "name",
+    topics.DeleteTopic: "name",
+    topics.PauseTopic: "name",
+    topics.ResumeTopic: "name",
+    topics.Subscribe: "topic name",
+    topics.Unsubscribe: "topic name",
+    schedules.CreateSchedule: "queue schedule.name",
+    schedules.UpdateSchedule: "queue name",
+    schedules.DeleteSchedule: "queue name",
+    schedules.PauseSchedule: "queue name",
+    schedules.ResumeSchedule: "queue name",
+    schedules.RunSchedule: "queue name",
+    keys.CreateKey: "id name permissions",
+    keys.RevokeKey: "id",
+    maintenance.Repair: "",
+}
+"""The fields that name each change's target. Never list arguments, bodies or signals' values."""
+_SETUP_REQUESTS: Final = (
+    queues.CreateQueue,
+    topics.CreateTopic,
+    topics.Subscribe,
+    schedules.CreateSchedule,
+)
+"""Applications send these at every start, so they are logged only if they come over HTTP."""
+
+_remote_operator: Final = ContextVar("mqlite operator", default="")
+
+
+@contextmanager
+def acting_as(operator: str) -> Iterator[None]:
+    """Attributes the block's requests to a broker's client."""
+    token = _remote_operator.set(operator)
+    try:
+        yield
+    finally:
+        _remote_operator.reset(token)
+
+
+def current_operator() -> str:
+    """Returns a description such as "key deploy-bot" or "user ada"."""
+    if operator := _remote_operator.get():
+        return operator
+    import getpass  # Most programs never need it.
+
+    try:
+        user = getpass.getuser()
+    except (KeyError, OSError, ImportError):  # A container's user may have no name.
+        user = str(os.getuid()) if hasattr(os, "getuid") else "unknown"
+    return f"user {escape_to_one_line(user)}".encode(errors="replace").decode()
+
+
+def log_request(request: Request[Any], result: Any) -> None:
+    """Logs a request of `LOGGED_FIELDS` that has succeeded."""
+    if isinstance(request, _SETUP_REQUESTS) and not _remote_operator.get():
+        return
+    count = getattr(result, "count", None)
+    if isinstance(request, bulk.BulkStep) and (request.dry_run or not count):
+        return
+    fields = {name: attrgetter(name)(request) for name in LOGGED_FIELDS[type(request)].split()}
+    log_change(type(request).__name__, fields | ({"count": count} if type(count) is int else {}))
+
+
+def log_change(action: str, fields: Mapping[str, object]) -> None:
+    operator = current_operator()
+    target = "".join(
+        f" {name}={value if isinstance(value, int) else quote(str(value)[:_MAX_VALUE_CHARS])}"
+        for name, value in fields.items()
+        if value
+    )
+    LOGGER.info("%s%s by=%s", action, target, quote(operator))

@@ -1,0 +1,166 @@
+"""Stores what a job's runs have logged, where a running job is, and who canceled it.
+
+Logs arrive with a run's settlement. A stack is requested with a note, which the response to the
+worker's next heartbeat reports. The worker then sends a *snapshot*: an `AttemptReport` with the
+stack and the logs so far. It also sends one when it learns that a running job was canceled.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.engine.activity import timeline, workers
+from mqlite.engine.jobs import job_tracking
+from mqlite.engine.names import check_name
+from mqlite.engine.state import job_states
+from mqlite.engine.state.jobs import job_ending, job_notes
+from mqlite.engine.state.text_truncation import truncate_for_storage
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    Operation,
+    OperationSteps,
+    Statement,
+    operation,
+)
+from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.types.activity import MAX_LOG_BYTES, MAX_TRACEBACK_BYTES, AttemptReport, JobAttempt
+from mqlite.types.jobs import Job
+from mqlite.types.limits import MAX_NAME_BYTES
+from mqlite.types.messages import Lease
+
+T = TypeVar("T")
+
+SELECT_LEASES: Final = Sql.no_lock("""
+    SELECT seq, lock_token, job_id FROM mqlite_messages
+     WHERE seq IN (SELECT value FROM json_each(?)) AND job_id <> '' AND locked_until > ?
+""")
+LOCK_CANCELED: Final = Sql.for_update(f"""
+    SELECT seq, attempts, lease_until FROM mqlite_jobs
+     WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
+       AND retain_ms <> {job_states.ERASED_RETAIN_MS}
+""")
+SELECT_STACK: Final = Sql.no_lock(f"""
+    SELECT coalesce({job_notes.latest_sql("stack", "id")}, 0), {job_notes.latest_sql("stack")}
+      FROM mqlite_jobs AS j WHERE j.job_id = ?
+""")
+
+
+def wrap_to_keep_logs(
+    settlement: Operation[T], reports: Mapping[Lease, AttemptReport | None]
+) -> Operation[T]:
+    """Returns an operation that first stores the logs of the runs that still hold their leases."""
+    logs = {lease: report.logs for lease, report in reports.items() if report and report.logs}
+
+    def store_and_settle() -> OperationSteps[T]:
+        now: int = yield GET_TIME
+        rows = yield Statement(SELECT_LEASES, (json.dumps([seq for seq, _ in logs]), now))
+        notes = [
+            (seq, _bounded(AttemptReport(logs=logs[seq, token])))
+            for seq, token, _ in rows
+            if (seq, token) in logs
+        ]
+        yield from job_notes.add("logs", notes)
+        return (yield from settlement.create_steps())
+
+    return replace(settlement, create_steps=store_and_settle, is_quick=False, merge_spec=None)
+
+
+def _bounded(report: AttemptReport) -> AttemptReport:
+    return replace(
+        report,
+        worker=truncate_for_storage(report.worker, MAX_NAME_BYTES),
+        location=truncate_for_storage(report.location, MAX_NAME_BYTES),
+        traceback=truncate_for_storage(report.traceback, MAX_TRACEBACK_BYTES),
+        logs=report.logs.encode(errors="replace")[-MAX_LOG_BYTES:].decode(errors="ignore"),
+        error_type="",
+        reason="",
+    )
+
+
+def _require_running(job_id: str) -> OperationSteps[Job]:
+    check_name(job_id, "id")
+    job = (yield from job_tracking.find_jobs([job_id])).get(job_id)
+    if job is None:
+        raise job_tracking.job_not_found_error(job_id)
+    if job.state != "running":
+        raise InvalidArgument(f"job {job_id!r} is {job.state}; only a running job has a stack")
+    return job
+
+
+@operation()
+def request_stack(job_id: str) -> OperationSteps[int]:
+    """Requests a snapshot, and returns the `after` for `read_stack`. Raises InvalidArgument,
+    NotFound, Unsupported."""
+    job = yield from _require_running(job_id)
+    running = yield from workers.running_jobs()
+    if found := running.get((job.seq_number, job.attempts)):
+        worker, _ = found
+        if not worker.sends_stacks:
+            raise Unsupported(
+                f"job {job_id!r} runs on worker {worker.id}, whose mqlite {worker.version} cannot"
+                " report a stack; upgrade it"
+            )
+    rows = yield Statement(SELECT_STACK, (job_id,))
+    yield from job_notes.add("stack_request", [(job.seq_number, None)])
+    return int(rows[0][0]) if rows else 0
+
+
+@operation(read_only=True)
+def read_stack(job_id: str, after: int) -> OperationSteps[JobAttempt | None]:
+    """Returns the running attempt, once it has a snapshot that is newer than `after`. Raises
+    InvalidArgument, NotFound."""
+    yield from _require_running(job_id)
+    for note_id, data in (yield Statement(SELECT_STACK, (job_id,))):
+        if note_id > max(after, 0):
+            snapshot = msgspec.json.decode(data, type=AttemptReport)
+            for attempt in (yield from timeline.attempts(job_id, "", 0).create_steps())[-1:]:
+                return replace(attempt, location=snapshot.location, traceback=snapshot.traceback)
+    return None
+
+
+@operation()
+def save_snapshot(seq: int, token: str, report: AttemptReport | None) -> OperationSteps[None]:
+    """Stores a snapshot of a job that has this lease, or was canceled while it ran. Any other
+    snapshot is out of date, and is ignored. Raises InvalidArgument."""
+    if report is None:
+        raise InvalidArgument("attempt must be given")
+    now: int = yield GET_TIME
+    note = [(seq, _bounded(report))]
+    for _, lock_token, job_id in (yield Statement(SELECT_LEASES, (json.dumps([seq]), now))):
+        if lock_token == token:
+            yield ExecuteMany(job_notes.KEEP_NEWEST, [(seq, "stack_request", 0)])
+            yield from job_notes.add("stack", note)
+            yield job_ending.job_ended_signal(job_id)  # Readers of the stack wait on this too.
+    for _, _, lease_until in (yield Statement(LOCK_CANCELED, (json.dumps([seq]),))):
+        if lease_until:
+            yield from job_notes.add("canceled", note)
+
+
+@operation(is_settlement=True)
+def cancel_job(job_id: str, reason: str, operator: str) -> OperationSteps[Job]:
+    """Cancels a job, and records the operator unless the job had already ended."""
+    check_name(job_id, "id")
+    was_unfinished = yield Statement(job_tracking.LOCK_UNFINISHED_MESSAGE, (job_id,))
+    job = yield from job_tracking.cancel_job(job_id, reason).create_steps()
+    if was_unfinished:
+        yield from record_cancellations([job.seq_number], operator)
+        job.canceled_by = operator
+    return job
+
+
+def record_cancellations(seqs: Sequence[int], operator: str) -> OperationSteps[None]:
+    """Records who has just canceled these jobs. It also copies each running job's entry from the
+    heartbeats, because a dead or older worker sends no snapshot."""
+    rows = (yield Statement(LOCK_CANCELED, (json.dumps(seqs),))) if seqs else []
+    yield from job_notes.add("canceled_by", [(seq, operator) for seq, _, _ in rows])
+    if interrupted := [(seq, deliveries) for seq, deliveries, lease_until in rows if lease_until]:
+        running = yield from workers.running_jobs()
+        notes = [(key[0], running[key][1]) for key in interrupted if key in running]
+        yield from job_notes.add("canceled", notes)

@@ -1,0 +1,56 @@
+"""Stores notes for operators about a job. They are deleted with the job."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from typing import Final, Literal
+
+import msgspec
+
+from mqlite.engine.state.failure_history import MAX_FAILURES_PER_MESSAGE
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps
+
+OperatorNoteKind = Literal["canceled_by", "updated_by"]
+NoteKind = Literal["logs", "stack", "stack_request", "canceled", OperatorNoteKind]
+
+_NOTES_KEPT: Final = {"logs": MAX_FAILURES_PER_MESSAGE, "canceled": 4}
+"""How many notes of a kind each job keeps; 1 by default. A canceled run is reported in up to four
+parts: its last heartbeat, its start, its stack and its final logs."""
+
+IS_ORPHANED_SQL: Final = (
+    "NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_job_notes.seq)"
+)
+INSERT: Final = Sql.write("""
+    INSERT INTO mqlite_job_notes (seq, kind, run, saved_at, data) VALUES (?1, ?2, coalesce((
+        SELECT id FROM mqlite_failures WHERE seq = ?1 ORDER BY id DESC LIMIT 1), 0), ?3, ?4)
+""")
+"""A run has no id until it ends, so a note identifies it by the history row that precedes it."""
+KEEP_NEWEST: Final = Sql.write("""
+    DELETE FROM mqlite_job_notes WHERE seq = ?1 AND kind = ?2 AND id + 0 <= (
+        SELECT id FROM mqlite_job_notes WHERE seq = ?1 AND kind = ?2 ORDER BY id DESC LIMIT 1 OFFSET ?3)
+""")
+DELETE: Final = Sql.write(
+    "DELETE FROM mqlite_job_notes WHERE seq IN (SELECT value FROM json_each(?))"
+)
+
+
+def latest_sql(kind: NoteKind, column: str = "data") -> str:
+    """Returns SQL for a column of the job `j`'s latest note of this kind."""
+    return f"""(SELECT note.{column} FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = '{kind}' ORDER BY note.id DESC LIMIT 1)"""
+
+
+def add(kind: NoteKind, values_by_seq: Sequence[tuple[int, object]]) -> OperationSteps[None]:
+    """Adds a note to each job, unless the disk's last space is needed to drain the queue."""
+    notes = [(seq, msgspec.json.encode(value)) for seq, value in values_by_seq]
+    if notes and (yield HasDiskSpace(sum(len(data) for _, data in notes))):
+        now: int = yield GET_TIME
+        yield ExecuteMany(INSERT, [(seq, kind, now, data) for seq, data in notes])
+        yield ExecuteMany(KEEP_NEWEST, [(seq, kind, _NOTES_KEPT.get(kind, 1)) for seq, _ in notes])
+
+
+def delete(seqs: Iterable[int]) -> OperationSteps[None]:
+    if seq_list := [*seqs]:
+        yield ExecuteMany(DELETE, [(json.dumps(seq_list),)])
