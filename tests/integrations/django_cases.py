@@ -109,6 +109,21 @@ async def export_all() -> int:
     return await mqlite.current_task().arestore("row")
 
 
+@base.task
+def fall_back() -> None:
+    task = mqlite.current_task()
+    with transaction.atomic():
+        Group.objects.get_or_create(name="locked")
+        with pytest.raises(ZeroDivisionError):
+            task.using(on=connection).step("first", lambda: [seen.append("first"), 1 / 0])
+        task.using(on=connection).step("second", seen.append, "second")
+        if connection.vendor == "sqlite":
+            with pytest.raises(mqlite.InTransaction):
+                task.step("outside", seen.append, "outside")
+    task.sleep("nap", 0)
+    raise ExceptionGroup("group", [mqlite.Reject("Declined")])
+
+
 def classes(result: Any) -> list[type]:
     return [error.exception_class for error in result.errors]
 
@@ -175,6 +190,10 @@ class Cases(SimpleTestCase):
     def test_a_task_that_is_called_directly_does_not_share_the_callers_checkpoints(self) -> None:
         assert self.worked(export_all.enqueue()).return_value == 1
         assert seen == ["a0", "a1", "b0", "b1"]
+
+    def test_a_handled_error_is_replayed_and_a_group_has_its_outcome(self) -> None:
+        result = self.worked(fall_back.enqueue())
+        assert (self.mq.get_job(result.id).error, seen) == ("Declined", ["first", "second"])
 
     def test_a_task_is_part_of_the_transaction(self) -> None:
         with transaction.atomic():

@@ -81,6 +81,13 @@ def make_app(location, database="", folder="."):
             time.sleep(0.005)
         return row
 
+    @app.task(name="warns")
+    def warns() -> int:
+        task = current_task()
+        task.restore("rows")
+        task.checkpoint("rows", {1: 2})
+        return os.getpid()
+
     @app.task(name="blocks", retries=0)
     def blocks() -> str:
         return label.enqueue(0, 0).result()

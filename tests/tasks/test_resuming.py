@@ -10,12 +10,14 @@ import pytest
 
 import mqlite
 from mqlite import Reject, Retry, Snooze, current_task, testing
+from mqlite.requests.activity import Heartbeat
 from mqlite.requests.resumable import (
     Park,
     ReadHistory,
     SaveCheckpoint,
     SaveStepErrors,
 )
+from mqlite.types.activity import WorkerReport
 from tasks.test_step_errors import Calls, run, throw
 
 
@@ -339,3 +341,11 @@ def test_a_listen_key_cannot_exceed_the_limit_of_steps(app, monkeypatch):
         for request in (SaveCheckpoint(*lease, name="b"), Park(*lease, kind="wait", name="b")):
             with pytest.raises(mqlite.MessageTooLarge, match="1 steps"):
                 mq.do(request)
+
+
+def test_a_stored_error_warns_of_a_worker_that_would_ignore_it(app, calls, caplog, monkeypatch):
+    monkeypatch.setattr("mqlite.tasks.step_warnings.__version__", "99.0.0")
+    worker = WorkerReport(id="old", version="0.3.0", queues=["default"])
+    app.mq.do(Heartbeat(worker=worker, sent_at_ms=app.mq.clock.now()))
+    run(app, calls.fall_back)
+    assert "the worker 'old' is too old" in caplog.text

@@ -143,3 +143,12 @@ def test_order_flows_end_correctly_while_workers_are_killed(shop):
     assert sum(each.counts["completed"] for each in mq.task_stats()) == 3 * FLOWS
     assert (kills > 0, mq.examine()) == (True, [])
     print(f"{FLOWS} flows, {kills} kills")
+
+
+@pytest.mark.parametrize("shop", ["file"], indirect=True)
+def test_the_children_of_a_worker_share_one_warning(shop, capfd):
+    worker = shop.worker("--log-level=warning", "--max-jobs-per-child=1")
+    assert len({shop.tasks["warns"].enqueue().result(PATIENCE_S) for _ in range(2)}) == 2
+    worker.terminate()
+    worker.wait(PATIENCE_S)
+    assert capfd.readouterr().err.count("pass type=") == 1

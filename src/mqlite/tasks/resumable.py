@@ -68,7 +68,7 @@ from mqlite.tasks.concurrency import RunConcurrency, current_caller
 from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.record_errors import RecordErrorTracker
 from mqlite.tasks.step_errors import ErrorData, StepError, StepErrorLog
-from mqlite.tasks.step_warnings import warn_once
+from mqlite.tasks.step_warnings import warn_of_old_workers, warn_once
 from mqlite.tasks.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
@@ -379,6 +379,9 @@ class JobRun:
             except Unsupported:
                 for data in filter(None, request.errors.values()):
                     self.warn("old broker", data.step)
+            else:
+                for data in filter(None, request.errors.values()):
+                    yield from warn_of_old_workers(self.message, data.step)
             self.step_errors.confirm(request.errors)
 
     def _confirm_committed_errors(self) -> RequestGenerator[None]:

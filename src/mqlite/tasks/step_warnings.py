@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
+from mqlite import __version__
+from mqlite.errors import MqliteError
 from mqlite.receiver import single_warnings
 from mqlite.receiver.reports import log
+from mqlite.requests.activity import ListWorkers
+from mqlite.requests.base import RequestGenerator
 
 _TEXT_BY_CAUSE: Final = {
     "cleared error": (
@@ -23,6 +28,10 @@ _TEXT_BY_CAUSE: Final = {
     "old broker": (
         "the broker is too old to store the error of step %r, so the step runs again when the job"
         " resumes; upgrade the broker, or catch the error inside the step"
+    ),
+    "old worker": (
+        "the error of step %r is stored, but the worker %r is too old to read it, and would run the"
+        " step again; upgrade all workers"
     ),
     "canceled step": (
         "step %r was canceled in an earlier run, and now runs again; put its timeout inside the step"
@@ -66,3 +75,13 @@ def warn_once(messages: list[Any], cause: str, *names: str) -> None:
         text = f"task {' or '.join(tasks)}: {_TEXT_BY_CAUSE[cause] % names}"
         if not messages[0].claim.forward_warning(keys, text):
             log.warning("%s", text)
+
+
+def warn_of_old_workers(message: Any, step: str) -> RequestGenerator[None]:
+    """Checks, once for each task, for a worker of its queue that ignores the errors of steps."""
+    if single_warnings.is_first([f"checked workers: {message.subject}"]):
+        with suppress(MqliteError):  # The worker's access key may not be allowed to list workers.
+            for worker in (yield ListWorkers()):
+                is_old = worker.version == "0.3.0" and worker.version != __version__
+                if is_old and worker.state == "running" and message.queue in worker.queues:
+                    warn_once([message], "old worker", step, worker.id)
