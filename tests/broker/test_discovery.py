@@ -99,7 +99,16 @@ ENDPOINTS = [
     "/mqlite.v1.QueueService/GetResultLimit",
     *(
         f"/mqlite.v1.QueueService/{name}"
-        for name in ["SaveCheckpoint", "Park", "Gather", "SignalJob", "ListSteps", "ListChildren"]
+        for name in [
+            "SaveCheckpoint",
+            "Park",
+            "Gather",
+            "SignalJob",
+            "ListSteps",
+            "ListChildren",
+            "ReadHistory",
+            "SaveStepErrors",
+        ]
     ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]

@@ -49,7 +49,7 @@ NEEDED: Final = {
         "GetResultLimit",
         "WaitForMessages",
         "ReportProgress",
-        *("SaveCheckpoint", "Park", "ListSteps", "ListChildren"),
+        *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
     ),
     "send or listen": (
         "GetJob",

@@ -70,6 +70,7 @@ HOT: Final[dict[str, list[str]]] = {
     # Steps and waits
     "checkpoints.LOCK_LEASED": [ROWID],
     "checkpoints.CHECK_LEASED": [ROWID],
+    "checkpoints.COUNT_RECORDS": [_STEPS],
     "checkpoints.SAVE": [],
     "job_signals.INSERT_SIGNAL": [],
     "job_signals.REPLACE_SIGNAL": [_STEP],

@@ -118,6 +118,12 @@ SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
       FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 ORDER BY d.place LIMIT nullif($4::bigint, -1);
 
+-- checkpoint_listing.SELECT_CHILD_STATES (no_lock, uses_jobs_table)
+    SELECT j.seq, CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, length(j.error), coalesce(length(j.result), 0)
+      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.after_id
+     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 ORDER BY d.place;
+
 -- checkpoint_listing.SELECT_GATHER (no_lock)
 SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'gather';
 
@@ -167,6 +173,9 @@ SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND 
 -- checkpoints.CHECK_LEASED (no_lock)
 SELECT job_id, expires_at, (set_config('mqlite.lease', seq || ' ' || lock_token, true) <> '' AND current_setting('session_replication_role') = 'replica')::int FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w');
+
+-- checkpoints.COUNT_RECORDS (no_lock)
+SELECT count(*) FROM mqlite_checkpoints WHERE job_id = $1 AND kind <> 'signal' AND id + 0 > 0;
 
 -- checkpoints.LOCK_LEASED (keep, may_wait_for_row_lock)
 SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
@@ -1055,6 +1064,10 @@ UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT j
     THEN regexp_replace(substr(m.dead_letter_description, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.dead_letter_description, 1, 1000) END, f.failed_at, f.rejected,
     CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(f.error) > 1000
     THEN regexp_replace(substr(f.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(f.error, 1, 1000) END, f.error_type, f.location
+,
+           (SELECT min(e.failed_at) FROM mqlite_failures AS e
+             WHERE e.seq = m.seq AND e.rejected < 2 AND e.error_type = f.error_type
+               AND e.location = f.location AND (f.error_type <> '' OR e.error = f.error))
       FROM mqlite_messages AS m
     LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.rejected < 2
@@ -1070,6 +1083,10 @@ UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT j
     THEN regexp_replace(substr(m.dead_letter_description, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.dead_letter_description, 1, 1000) END, f.failed_at, f.rejected,
     CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(f.error) > 1000
     THEN regexp_replace(substr(f.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(f.error, 1, 1000) END, f.error_type, f.location
+,
+           (SELECT min(e.failed_at) FROM mqlite_failures AS e
+             WHERE e.seq = m.seq AND e.rejected < 2 AND e.error_type = f.error_type
+               AND e.location = f.location AND (f.error_type <> '' OR e.error = f.error))
       FROM mqlite_messages AS m
     LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq AND l.rejected < 2
@@ -1289,6 +1306,9 @@ INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, 
 -- insertion.INSERT_MESSAGES_PREFIX + UNGROUPED_PLACEHOLDERS (write, may_wait_for_row_lock)
 INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body, line, head, job_id) VALUES  ($1, $2, $3, $4, $5, $6, $7, nullif($8, ''), $9, $10, $11, $12, $13, $14, $15, nullif($16, 0), $17, $18, NULL, 1, '');
 
+-- inventory.COUNT_LIMITED (no_lock, uses_jobs_table)
+SELECT queue_id + 0, count(*) FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0;
+
 -- inventory.COUNT_LOCKED (no_lock)
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
         SELECT queue_id, count(*) AS number, min(seq) AS first, min(locked_until) AS ends
@@ -1350,6 +1370,9 @@ DELETE FROM mqlite_locks WHERE hash = ANY (ARRAY(SELECT jsonb_array_elements_tex
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq);
 
+-- janitor.DELETE_ORPHANS[mqlite_job_notes] (write, may_wait_for_row_lock, uses_jobs_table)
+    DELETE FROM mqlite_job_notes WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_job_notes.seq);
+
 -- janitor.DELETE_ORPHANS[mqlite_payloads] (write, may_wait_for_row_lock)
     DELETE FROM mqlite_payloads WHERE id > $1 AND id <= $2 AND
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.payload_id = mqlite_payloads.id)
@@ -1380,6 +1403,9 @@ SELECT 1 FROM mqlite_failures WHERE id > $1 AND id <= $2 AND
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq)
  LIMIT 1;
 
+-- janitor.SELECT_ANY_ORPHAN[mqlite_job_notes] (no_lock, uses_jobs_table)
+SELECT 1 FROM mqlite_job_notes WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_job_notes.seq) LIMIT 1;
+
 -- janitor.SELECT_ANY_ORPHAN[mqlite_payloads] (no_lock)
 SELECT 1 FROM mqlite_payloads WHERE id > $1 AND id <= $2 AND
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.payload_id = mqlite_payloads.id)
@@ -1405,6 +1431,9 @@ SELECT 1 FROM mqlite_runs WHERE id > $1 AND id <= $2 AND
 
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_failures] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_failures WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
+
+-- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_job_notes] (no_lock)
+SELECT max(id) FROM (SELECT id FROM mqlite_job_notes WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
 
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_payloads] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_payloads WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
@@ -1544,6 +1573,22 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
     UPDATE mqlite_messages SET expires_at = 0
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND expires_at > 0;
 
+-- job_inspection.LOCK_CANCELED (for_update, may_wait_for_row_lock, uses_jobs_table)
+    SELECT seq, attempts, lease_until FROM mqlite_jobs
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
+       AND retain_ms <> -1
+ FOR UPDATE;
+
+-- job_inspection.SELECT_LEASES (no_lock)
+    SELECT seq, lock_token, job_id FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job_id <> '' AND locked_until > $2;
+
+-- job_inspection.SELECT_STACK (no_lock, uses_jobs_table)
+    SELECT coalesce((SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'stack' ORDER BY note.id DESC LIMIT 1), 0), (SELECT note.data FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'stack' ORDER BY note.id DESC LIMIT 1)
+      FROM mqlite_jobs AS j WHERE j.job_id = $1;
+
 -- job_limits.EXTEND_HOLD (write, may_wait_for_row_lock)
 UPDATE mqlite_slots SET free_at = $1 + per_ms WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL AND free_at + 0 > 0;
 
@@ -1574,6 +1619,17 @@ SELECT seq, limit_key FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_arra
         THEN 0 ELSE per_ms END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL
     RETURNING free_at;
+
+-- job_notes.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- job_notes.INSERT (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_job_notes (seq, kind, run, saved_at, data) VALUES ($1, $2, coalesce((
+        SELECT id FROM mqlite_failures WHERE seq = $1 ORDER BY id DESC LIMIT 1), 0), $3, $4);
+
+-- job_notes.KEEP_NEWEST (write, may_wait_for_row_lock)
+    DELETE FROM mqlite_job_notes WHERE seq = $1 AND kind = $2 AND id + 0 <= (
+        SELECT id FROM mqlite_job_notes WHERE seq = $1 AND kind = $2 ORDER BY id DESC LIMIT 1 OFFSET $3);
 
 -- job_phases.ACTIVATE (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET state = 'active' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' = 'deferred'
@@ -1781,7 +1837,12 @@ SELECT j.error, j.result,
 , CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
     SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id,
+    CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
+    CASE WHEN j.phase = 'canceled' THEN (SELECT note.data FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) END,
+    (SELECT note.data FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'updated_by' ORDER BY note.id DESC LIMIT 1) FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
 
 -- job_tracking.SELECT_JOBS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
@@ -1944,6 +2005,9 @@ SELECT id, name, permissions, created_at, expires_at, revoked_at FROM mqlite_key
 
 -- keys.SELECT_KEY_TIMES (no_lock)
 SELECT created_at, revoked_at FROM mqlite_keys WHERE id = $1;
+
+-- keys.SELECT_NAME (no_lock)
+SELECT name FROM mqlite_keys WHERE id = $1;
 
 -- keys.SELECT_NEWEST_KEYS (no_lock)
 SELECT id, name, permissions, created_at, expires_at, revoked_at FROM mqlite_keys ORDER BY created_at DESC, id DESC LIMIT nullif($1::bigint, -1);
@@ -2316,6 +2380,24 @@ UPDATE mqlite_queues SET paused = $1, updated_at = $2 WHERE id = $3;
              ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1)
       FROM mqlite_queues AS q
      WHERE q.name = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb))) AND q.deleted_at IS NULL;
+
+-- readiness.SELECT_QUEUE_WITH_WORK (no_lock, uses_jobs_table)
+    SELECT q.id FROM mqlite_queues AS q
+     WHERE q.name = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND q.deleted_at IS NULL AND q.paused = 0
+       AND coalesce((SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+                      WHERE s.queue_id = q.id), 0) = 0
+       AND coalesce(
+        (SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND head = 1
+          ORDER BY priority DESC, sort_at, seq LIMIT 1),
+        (SELECT seq FROM mqlite_messages WHERE state = 'locked' AND locked_until > 0 AND queue_id = q.id
+          ORDER BY locked_until LIMIT 1),
+        (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= $2 AND queue_id + 0 = q.id
+          ORDER BY visible_at LIMIT 1),
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id LIMIT 1),
+        (SELECT id FROM mqlite_schedules
+          WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= $3 AND target || '' = q.name LIMIT 1),
+        (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1)) IS NOT NULL
+     LIMIT 1;
 
 -- receipts.INSERT_RECEIPT (write, may_wait_for_row_lock)
     INSERT INTO mqlite_receipts (seq, digest, expires_at) VALUES ($1, $2, $3) ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at;
@@ -2799,8 +2881,19 @@ SELECT key, version, data, items, expires_at FROM mqlite_values WHERE key = ANY 
           FROM mqlite_messages AS m WHERE m.seq > $1 ORDER BY m.seq LIMIT nullif($2::bigint, -1)) AS chunk
      GROUP BY queue_id, subject, state;
 
+-- task_history.ADD_SNOOZES (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_task_snoozes (span_ms, start_at, task_id, snoozed) VALUES ($1, $2, $3, $4)
+    ON CONFLICT (span_ms, start_at, task_id)
+    DO UPDATE SET snoozed = (mqlite_task_snoozes.snoozed + excluded.snoozed) & 9007199254740991;
+
+-- task_history.DELETE_LIFETIME_SNOOZES (write, may_wait_for_row_lock)
+DELETE FROM mqlite_task_snoozes WHERE span_ms = 0 AND start_at = 0 AND task_id = $1;
+
 -- task_history.DELETE_PERIOD (write, may_wait_for_row_lock)
 DELETE FROM mqlite_task_periods WHERE span_ms = $1 AND start_at = $2 AND task_id = $3;
+
+-- task_history.DELETE_SNOOZES_UNTIL (write, may_wait_for_row_lock)
+DELETE FROM mqlite_task_snoozes WHERE span_ms = $1 AND start_at <= $2;
 
 -- task_history.DELETE_TASK (write, may_wait_for_row_lock)
 DELETE FROM mqlite_tasks WHERE task_id = $1;
@@ -2834,6 +2927,9 @@ SELECT task_id FROM mqlite_tasks WHERE last_at < $1 FOR UPDATE SKIP LOCKED;
 -- task_history.SELECT_PERIODS_SINCE (no_lock)
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = $1 AND start_at >= $2;
 
+-- task_history.SELECT_SNOOZES_SINCE (no_lock)
+SELECT task_id, snoozed FROM mqlite_task_snoozes WHERE span_ms = $1 AND start_at >= $2;
+
 -- task_history.SELECT_TASKS (no_lock)
 SELECT task_id, name, first_at FROM mqlite_tasks;
 
@@ -2845,7 +2941,7 @@ SELECT task_id, totals FROM mqlite_tasks WHERE task_id = ANY (ARRAY(SELECT jsonb
 
 -- timeline.SELECT_FAILURES (no_lock)
     SELECT rejected, delivery_count, failure_count, failed_at, attempt, error, error_type, location,
-           traceback
+           traceback, id
       FROM mqlite_failures WHERE seq = $1 ORDER BY id;
 
 -- timeline.SELECT_JOB (no_lock, uses_jobs_table)
@@ -2865,6 +2961,10 @@ SELECT task_id, totals FROM mqlite_tasks WHERE task_id = ANY (ARRAY(SELECT jsonb
     UNION ALL
     SELECT outcome, delivery_count, failure_count, finished_at, NULL, NULL
       FROM mqlite_finished WHERE seq = $1 AND queue_id = $2;
+
+-- timeline.SELECT_NOTES (no_lock)
+    SELECT id, kind, run, saved_at, data FROM mqlite_job_notes
+     WHERE seq = $1 AND kind IN ('logs', 'stack', 'canceled');
 
 -- topics.COUNT_UNFINISHED (no_lock)
     SELECT (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0) + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)) + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'scheduled') + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'deferred'), (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'locked');
@@ -3038,6 +3138,10 @@ DELETE FROM mqlite_workers WHERE worker_id = $1;
 
 -- workers.SELECT_SILENT_WORKERS (skip_locked)
 SELECT worker_id FROM mqlite_workers WHERE seen_at <= $1 FOR UPDATE SKIP LOCKED;
+
+-- workers.SELECT_STACK_REQUESTS (no_lock)
+    SELECT seq FROM mqlite_job_notes
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND kind = 'stack_request' AND saved_at > $2;
 
 -- workers.SELECT_WORKERS (no_lock)
     SELECT started_at, seen_at, drain | draining, report FROM mqlite_workers
