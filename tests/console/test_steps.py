@@ -48,7 +48,7 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     tab.go("#/jobs/order")
     tab.see("sleeps in cool off")
     tab.see('"yes"')
-    expect(tab.page.locator(".heading button")).to_have_text(["Cancel job"])
+    expect(tab.page.locator(".heading button")).to_have_text(["Send signal", "Cancel job"])
 
 
 def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded) -> None:

@@ -29,12 +29,13 @@ export const workerLink = (id) => h("a", { href: href("workers", { find: id }) }
 export function timeline(attempts, title = "Attempts") {
   if (!attempts.length) return null;
   const open = attempts.findLastIndex(({ traceback }) => traceback);
+  const lastLogged = attempts.findLastIndex((attempt) => attempt.logs);
   const entry = (attempt, index) =>
     h(
       "li",
       { key: index, class: TONES[attempt.outcome] },
       h("div", h("h3", `Attempt ${numbered(attempt)}`), badge(TONES[attempt.outcome], attempt.outcome)),
-      h("div.attempt", h("p.quiet", timing(attempt)), failure(attempt, index === open)),
+      h("div.attempt", h("p.quiet", timing(attempt)), failure(attempt, index === open), logs(attempt, index === lastLogged)),
     );
   return card(title, h("ol.steps.timeline", attempts.map(entry).reverse()));
 }
@@ -51,6 +52,7 @@ function timing({ outcome, worker, started_at_ms, finished_at_ms, waited_ms, ran
 
 function failure({ outcome, error, location, traceback }, open) {
   if (UNCOUNTED.includes(outcome)) return h("p.quiet", "Not counted", error ? `: ${error}` : ".");
+  if (outcome === "canceled") return location && h("details", { open }, h("summary", "Canceled at ", h("code", location)), traceback && trace(traceback, "stack"));
   if (outcome !== "failed" && outcome !== "rejected") return null;
   return [
     h("pre.short", { tabindex: 0 }, error || "The receiver gave no reason."),
@@ -58,4 +60,6 @@ function failure({ outcome, error, location, traceback }, open) {
   ];
 }
 
-export const trace = (text) => h("div.attempt", h("pre.trace", { tabindex: 0 }, text), h("div", copyable(text, "Copy traceback")));
+export const logs = (attempt, open) => attempt.logs && h("details", { open, key: "logs" }, h("summary", "Logs"), trace(attempt.logs, "logs"));
+
+export const trace = (text, noun = "traceback") => h("div.attempt", h("pre.trace", { tabindex: 0 }, text), h("div", copyable(text, `Copy ${noun}`)));

@@ -25,7 +25,7 @@ export function actionsFor(state) {
  * "message". */
 export const bulkButtons = (actions, filter, noun, suffix = " matching") =>
   actions.map((action) =>
-    h("button", { type: "button", key: action, onclick: () => confirm(action, filter, noun) }, ACTIONS[action].verb + suffix),
+    h("button.changes", { type: "button", key: action, onclick: () => confirm(action, filter, noun) }, ACTIONS[action].verb + suffix),
   );
 
 /** Repeats a BulkStep request until it is finished or `shouldContinue` returns false, and returns whether it
@@ -50,7 +50,7 @@ async function run({ method, body }, shouldContinue, report, onStep) {
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
   const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
-  const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...more });
+  const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...(state.reason && { reason: state.reason }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
   // Only a dry run without `restore` lists the canceled steps.
@@ -89,6 +89,7 @@ async function confirm(action, filter, noun) {
           h("input", { id: "restore", type: "checkbox", checked: state.restore, onchange: ({ target }) => update({ restore: target.checked }) }),
           h("small", "Otherwise they stay canceled, and failed children are not retried."),
         ),
+      action === "cancel" && h("label.field", h("span", "Reason"), h("input", { name: "reason", autocomplete: "off", oninput: ({ target }) => (state.reason = target.value) })),
       action === "delete" && h("label.field", h("span", "Type ", h("b", "delete"), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
       state.problem && notice("bad", state.problem),
       state.busy && h("progress", { "aria-label": "Progress", ...(state.counted && { max: state.found, value: state.changed }) }),

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, counted, time } from "./format.js";
-import { jobBadge, jobName, statusText } from "./jobs.js";
+import { argumentsOf, jobBadge, jobName, statusText, TONES as JOB_TONES } from "./jobs.js";
 import { badge, card } from "./parts.js";
 import { table } from "./table.js";
 
@@ -29,7 +29,11 @@ export async function loadSteps(page, id) {
   });
   const name = gather ?? [...(found.steps ?? []), found.waiting].findLast((step) => step?.kind === "gather")?.name;
   if (!name) return found;
-  const children = await page.call("QueueService/ListChildren", { id, name, offset: Number(offset) || 0, limit: CHILDREN }, withValuesAsText);
+  const load = (details) => page.call("QueueService/ListChildren", { id, name, offset: Number(offset) || 0, limit: CHILDREN, details }, withValuesAsText);
+  const children = await load(true).catch((problem) => {
+    if (problem.status !== 400) throw problem;
+    return load(); // an older broker has no details
+  });
   return { ...found, children: { name, ...children } };
 }
 
@@ -57,15 +61,17 @@ export function stepsCard(page, { steps = [], next_after }) {
   return card("Steps", list, paging(page, "after", next_after, "steps"));
 }
 
-export function childrenCard(page, { children: { name, jobs = [], next_offset } = {} }) {
+export function childrenCard(page, { children: { name, jobs = [], counts = {}, next_offset } = {} }) {
   if (!name) return null;
   const columns = plain([
-    { label: "Job", width: "28%", cell: jobName },
-    { label: "State", cell: (job) => h("p.clip", jobBadge(job), " ", h("small", statusText(job, jobs))) },
-    { label: "Result", width: "35%", cell: ({ result }) => shortened(result) },
+    { label: "Job", width: "18%", cell: jobName },
+    { label: "Arguments", width: "22%", cell: (job) => shortened(argumentsOf(job)) },
+    { label: "State", width: "28%", cell: (job) => [jobBadge(job), !job.finished_at_ms && h("p.clip", h("small", statusText(job, jobs)))] },
+    { label: "Result or last error", cell: ({ result, error }) => shortened(result ?? error) },
   ]);
   const list = table(page, { id: "children", rows: jobs, key: ({ id }) => id, columns, label: "Children" });
-  return card(`Children in ${name}`, list, paging(page, "offset", next_offset, "children"));
+  const summary = Object.keys(JOB_TONES).filter((state) => counts[state]).map((state) => [badge(JOB_TONES[state], `${count(counts[state])} ${state}`), " "]);
+  return card(`Children in ${name}`, h("p", summary), list, paging(page, "offset", next_offset, "children"));
 }
 
 function shortened(text = "") {

@@ -177,14 +177,15 @@ const COMMANDS = {
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
   FindJobs: ({ queue, state, workflow, task, error, arguments: text, properties, before_seq, limit }) =>
     ["jobs list", [], { queue, state, workflow, task, error, arguments: text, prop: pairs(properties), before: before_seq, limit }],
-  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore }) => [
+  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore, reason }) => [
     `bulk ${action}`,
     [],
-    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore },
+    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore, reason },
   ],
   DrainWorker: ({ id }) => ["workers drain", [id]],
   RetryJob: ({ id }) => ["jobs retry", [id]],
   CancelJob: ({ id, reason }) => ["jobs cancel", [id], { reason }],
+  SignalJob: ({ id, name, value }) => ["jobs signal", value === undefined ? [id, name] : [id, name, JSON.stringify(value)]],
   PauseSchedule: schedule("pause"),
   ResumeSchedule: schedule("resume"),
   DeleteSchedule: schedule("delete"),

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { count, counted, time } from "./format.js";
-import { href } from "./page.js";
+import { href, isPaused } from "./page.js";
 import { badge, clipStart } from "./parts.js";
 
 /** The job states in life-cycle order, each mapped to the message state whose colour it uses. */
@@ -52,9 +52,11 @@ const percent = (share) => Math.round(100 * share);
 /** Describes what a job waits for, what it is doing, or how it ended. `known` is used to name a job that
  * caused its cancellation. */
 export function statusText(job, known) {
+  const paused = job.paused ?? (isPaused(job.queue) && "queue");
+  if (paused && ["queued", "limited", "deferred"].includes(job.state)) return `its ${paused} is paused`;
   switch (job.state) {
     case "scheduled":
-      return [job.attempts ? "will be retried " : "due ", time(job.due_at_ms)];
+      return [job.attempts && job.error ? "will be retried " : "due ", time(job.due_at_ms)];
     case "blocked":
       return `waits for ${job.waiting_for ? counted(job.waiting_for, "job") : "a signal"}`;
     case "limited":

@@ -5,7 +5,7 @@ import { can, RequestError, session, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { time, times } from "./format.js";
 import { ancestors, forget, href, open, redraw, titleOf } from "./page.js";
-import { empty, heading, notice, notify } from "./parts.js";
+import { badge, empty, heading, notice, notify } from "./parts.js";
 import { pages } from "./pages.js";
 
 let page = null;
@@ -51,6 +51,7 @@ function draw() {
 function frame() {
   return h(
     "div.frame",
+    { class: session.card.read_only && "read-only" },
     h("a.skip", { href: "#main", onclick: skip }, "Skip to content"),
     h(
       "aside",
@@ -116,6 +117,7 @@ function settings() {
   const themes = [["", "Auto"], ["light", "Light"], ["dark", "Dark"]];
   return h(
     "footer",
+    session.card.read_only && h("div", badge("warn", "read-only")),
     choice("Times", times.mode, modes, (mode) => (times.mode = mode)),
     choice("Colours", localStorage.getItem("mqlite.theme") ?? "", themes, setTheme),
     session.token && h("div.who", h("span.quiet", ROLES[session.access]), h("button.link", { type: "button", onclick: () => signOut() }, "Sign out")),

@@ -75,7 +75,7 @@ export function messageActions(queue, messages) {
     const many = messages.length > 1 ? ` ${count(numbers.length)}` : "";
     const subject = numbers.length > 1 ? counted(numbers.length, "message") : `Message ${numbers[0]}`;
     const open = () => act({ title: `${word}${many}`, button: `${word}${many}`, ...describe(numbers, subject) });
-    return numbers.length > 0 && h("button", { type: "button", key: word, onclick: open }, `${word}${many}`);
+    return numbers.length > 0 && h("button.changes", { type: "button", key: word, onclick: open }, `${word}${many}`);
   };
   return [
     actionButton("Deliver now", those("scheduled"), (seq_numbers, subject) => ({

@@ -145,6 +145,9 @@ export const titleOf = (page) => page.definition.title?.(page) ?? page.definitio
 /** Reloads the current page's data, for example after an action. */
 export const refresh = () => current?.refresh();
 
+/** Whether a queue is paused, as of the current page's last refresh. */
+export const isPaused = (name) => current?.stats?.queues.some(({ queue, paused, topic_paused }) => queue === name && (paused || topic_paused));
+
 /** Discards the state of all pages after a sign-out. */
 export function forget() {
   current?.stop();

@@ -77,7 +77,7 @@ export function charts(page, latest) {
       format: count,
       series: Object.keys(HISTORY)
         .filter((state) => state in latest)
-        .map((state) => line(STATES[state], state, [...of(HISTORY[state]), latest[state]]))
+        .map((state) => line(state === "deferred" ? "limited or deferred" : STATES[state], state, [...of(HISTORY[state]), latest[state]]))
         .filter(({ tone, values }) => tone === "active" || values.some(Boolean)),
     }),
     chart(page, {

@@ -1,21 +1,22 @@
 // The page for one job: its state, its result and its workflow.
 
-import { request } from "../api.js";
-import { loadAttempts, numbered, timeline, workerLink } from "../attempts.js";
+import { call, request } from "../api.js";
+import { loadAttempts, logs, numbered, timeline, trace, workerLink } from "../attempts.js";
 import { childrenCard, loadSteps, parseExactly, stepsCard, waitsFor } from "../checkpoints.js";
 import { body } from "../content.js";
 import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
-import { form } from "../form.js";
+import { form, readJson } from "../form.js";
 import { count, time } from "../format.js";
 import { jobBadge, jobLink, linkAmong, outcomeOfRetry, progress, statusText, steps } from "../jobs.js";
 import { messageActions, lookUp, why } from "../messages.js";
-import { href } from "../page.js";
+import { href, redraw } from "../page.js";
 import { card, copyable, empty, facts, heading, notice, notify } from "../parts.js";
 import { filled } from "../send.js";
 
 const MAX_DRAWN = 1000;
 const MAX_NAMED = 3;
+const STACK_WAIT_MS = 15000;
 
 export const job = {
   path: "jobs/:id",
@@ -47,8 +48,10 @@ export const job = {
       heading(
         job.subject ?? job.id,
         message && !waiting && messageActions(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
-        canRetry(page.data) && h("button.primary", { type: "button", onclick: () => retry(job, workflow) }, "Retry"),
-        !job.finished_at_ms && h("button", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
+        canRetry(page.data) && h("button.changes.primary", { type: "button", onclick: () => retry(job, workflow) }, "Retry"),
+        job.state === "running" && h("button", { type: "button", onclick: () => showStack(job) }, "Show stack"),
+        job.state !== "completed" && job.state !== "canceled" && saved.steps && h("button.changes", { type: "button", onclick: () => signal(job, saved.waiting) }, "Send signal"),
+        !job.finished_at_ms && h("button.changes", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
       ),
       h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : statusText(job, workflow)),
       progress(job),
@@ -82,6 +85,9 @@ const details = ({ job, workflow, message, attempts }) =>
     Attempts: attempts.length && job.attempts ? numbered(attempts.at(-1)) : count(job.attempts ?? 0),
     Worker: job.state === "running" && attempts.at(-1)?.worker ? workerLink(attempts.at(-1).worker) : undefined,
     Failure: message?.failure_group && h("a", { href: href("failures", message.failure_group) }, "Similar"),
+    Paused: job.paused && `its ${job.paused}`,
+    "Canceled by": job.canceled_by,
+    "Updated by": job.updated_by,
     "Limit key": job.limit_key,
     "Last note": job.state === "running" ? undefined : job.note,
     After: job.after && [
@@ -134,6 +140,45 @@ function cancel({ id, step = 0 }, workflow) {
         close();
         if (state === "canceled") return "Canceled";
         notify(`Too late: it has already ${state}`, "warn");
+      },
+    }),
+  );
+}
+
+function showStack({ id }) {
+  let view = () => h("p.quiet", "Waiting for its worker, which takes up to 5 seconds.");
+  const stack = (attempt) => [
+    attempt.location ? h("p", "It is at ", h("code", attempt.location)) : notice("warn", "The worker cannot read this stack, as under gevent or without the GIL."),
+    attempt.traceback && trace(attempt.traceback, "stack"),
+    logs(attempt, true),
+  ];
+  call(request("QueueService/RequestStack", { id }))
+    .then(({ after }) => call(request("QueueService/GetStack", { id, after, wait_time_ms: STACK_WAIT_MS })))
+    .then(({ attempt }) => (view = () => (attempt ? stack(attempt) : notice("warn", "No worker has responded: it has died, or a call in its process holds the GIL."))))
+    .catch((problem) => (view = () => notice("bad", problem.message)))
+    .then(redraw);
+  return dialog("Where this job is", () => view());
+}
+
+function signal({ id }, waiting) {
+  return dialog("Send a signal", ({ part, close }) =>
+    form(part("signal"), {
+      fields: [
+        { name: "name", label: "Name", value: waiting?.kind === "wait" ? waiting.name : "" },
+        { name: "value", label: "Value", kind: "area", hint: "JSON, or empty for no value." },
+      ],
+      request({ name, value }) {
+        if (!value.trim()) return request("QueueService/SignalJob", { id, name });
+        readJson(value, "value", ". A text needs double quotes.");
+        return request("QueueService/SignalJob", { id, name, value: parseExactly(value) });
+      },
+      submit: "Send",
+      cancel: () => close(),
+      done({ state, duplicate, finished_at_ms }) {
+        close();
+        if (duplicate) notify("It already has a signal with this name, which is unchanged", "warn");
+        else if (finished_at_ms) notify(state === "completed" ? "Too late: it has already completed" : "The signal is stored, but the job needs a retry", "warn");
+        else return "Signal sent";
       },
     }),
   );

@@ -17,7 +17,7 @@ export const keys = {
   view(page) {
     const { keys: found, next_after_id: older } = page.data;
     return [
-      heading("Access keys", h("button.primary", { type: "button", onclick: create }, "New key")),
+      heading("Access keys", h("button.changes.primary", { type: "button", onclick: create }, "New key")),
       card(
         "",
         table(page, {
@@ -44,7 +44,7 @@ function state({ revoked_at_ms, expires_at_ms }) {
 const statusText = (key) => [
   badge(TONES[state(key)], state(key)),
   " ",
-  state(key) === "valid" && h("button.link", { type: "button", onclick: () => revoke(key) }, "Revoke"),
+  state(key) === "valid" && h("button.changes.link", { type: "button", onclick: () => revoke(key) }, "Revoke"),
 ];
 
 const COLUMNS = [

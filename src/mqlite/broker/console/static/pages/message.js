@@ -20,7 +20,7 @@ export const message = {
   view(page) {
     const { queue, number } = page.params;
     const { message, attempts } = page.data;
-    const next = h("button", { type: "button", onclick: () => receive(request("QueueService/Receive", { queue })) }, "Receive next");
+    const next = h("button.changes", { type: "button", onclick: () => receive(request("QueueService/Receive", { queue })) }, "Receive next");
     if (!message) {
       return [heading(`Message ${number}`), empty("Message not found", "It was completed, canceled or purged, or never existed.", next), timeline(attempts)];
     }
@@ -28,9 +28,9 @@ export const message = {
     return [
       heading(
         `Message ${number}`,
-        message.state === "deferred" && !["blocked", "limited"].includes(message.hold.reason) && h("button", { type: "button", onclick: undefer }, "Receive"),
+        message.state === "deferred" && !["blocked", "limited"].includes(message.hold.reason) && h("button.changes", { type: "button", onclick: undefer }, "Receive"),
         messageActions(queue, [message]),
-        h("button", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
+        h("button.changes", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
       ),
       settling(queue, message) ?? h("p", messageBadge(message), " ", why(queue, message)),
       card(null, details(page, message)),

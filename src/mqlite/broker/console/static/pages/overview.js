@@ -25,12 +25,13 @@ export const overview = {
     const { queues } = page.stats;
     const wrong = warnings(page.part("observed").seen, null);
     if (!queues.length) {
-      const create = can("manage") && h("button.primary", { type: "button", onclick: createQueue }, "New queue");
+      const create = can("manage") && h("button.changes.primary", { type: "button", onclick: createQueue }, "New queue");
       return [heading("Overview"), wrong, card(null, empty("No queues yet", "Create one here, or from a program.", create))];
     }
-    const sum = (state) => queues.reduce((total, queue) => total + queue[state], 0);
+    const sum = (state) => queues.reduce((total, queue) => total + (queue[state] ?? 0), 0);
     const oldest = Math.max(0, ...queues.map((queue) => queue.oldest_message_age_ms));
-    const latest = { active: sum("active"), locked: sum("locked"), oldest_message_age_ms: oldest };
+    const latest = { active: sum("active"), locked: sum("locked"), deferred: sum("deferred"), oldest_message_age_ms: oldest };
+    const limited = sum("limited"), deferred = Math.max(latest.deferred - limited, 0);
     const dead = sum("dead_lettered");
     return [
       heading("Overview", ranges(page)),
@@ -38,10 +39,11 @@ export const overview = {
       attention(page) ?? (!wrong.length && h("p.quiet", badge("good", "healthy"), " Nothing is stuck, and there are no failed jobs or dead letters.")),
       h(
         "div.figures",
-        figure("Ready", brief(latest.active), { hint: oldest ? `the oldest for ${duration(oldest)}` : "nothing waits" }),
+        figure("Ready", brief(latest.active), { hint: oldest ? `the oldest for ${duration(oldest)}` : limited ? "a limit holds the rest" : "nothing waits" }),
         figure("In progress", brief(latest.locked), { hint: leases(queues) }),
         figure("Scheduled", brief(sum("scheduled")), { hint: "due later" }),
-        figure("Deferred", brief(sum("deferred")), { hint: "set aside", wide: true }),
+        limited > 0 && figure("Limited", brief(limited), { hint: "due, but over a limit" }),
+        figure("Deferred", brief(deferred), { hint: "blocked or set aside", wide: true }),
         figure("Failed", brief(dead), { tone: dead ? "bad" : "", hint: `in ${counted(queues.filter((queue) => queue.dead_lettered).length, "queue")}` }),
       ),
       h("div.grid", charts(page, latest).map((each) => card(null, each))),
@@ -73,11 +75,11 @@ function attention(page) {
   );
 }
 
-function problems({ queue, active, locked, dead_lettered, paused, topic_paused, oldest_message_age_ms: age }, error) {
+function problems({ queue, active, locked, limited = 0, dead_lettered, paused, topic_paused, oldest_message_age_ms: age }, error) {
   const found = [];
-  const waits = `${count(active)} ready, the oldest sent ${duration(age)} ago`;
+  const waits = `${count(active)} ready${limited ? ` and ${count(limited)} limited` : ""}, the oldest sent ${duration(age)} ago`;
   const add = (tone, what, why, weight, state) => found.push({ queue, tone, what, why, weight, state });
-  if (paused || topic_paused) add("warn", paused ? "paused" : "topic paused", active ? waits : "nothing waits", active);
+  if (paused || topic_paused) add("warn", paused ? "paused" : "topic paused", active ? waits : limited ? `${count(limited)} limited` : "nothing waits", active + limited);
   else if (active && !locked && age > SLOW_MS) add("bad", "no receiver", waits, active);
   else if (active && age > 3 * SLOW_MS) add("warn", "falling behind", waits, active);
   if (dead_lettered) add("bad", `${count(dead_lettered)} failed`, error, dead_lettered, "dead_lettered");
@@ -105,7 +107,8 @@ function causes(queue, groups) {
 }
 
 function busiest(queues) {
-  const busy = [...queues].sort((one, other) => other.active + other.locked - one.active - one.locked).slice(0, MAX_QUEUES);
+  const backlog = ({ active, locked, limited = 0 }) => active + locked + limited;
+  const busy = [...queues].sort((one, other) => backlog(other) - backlog(one)).slice(0, MAX_QUEUES);
   const line = (queue) =>
     h(
       "tr",
@@ -113,10 +116,11 @@ function busiest(queues) {
       h("td", h("a", { href: href("queues", queue.queue) }, queue.queue)),
       h("td.wide", spread(queue)),
       h("td.number", count(queue.active)),
+      h("td.number.wide", count(queue.limited ?? 0)),
       h("td.number", count(queue.locked)),
       h("td.number", queue.oldest_message_age_ms ? duration(queue.oldest_message_age_ms) : "–"),
     );
-  const heads = ["Ready", "In progress", "Oldest"].map((text) => h("th.number", { scope: "col" }, text));
+  const heads = ["Ready", "Limited", "In progress", "Oldest"].map((text) => h("th.number", { scope: "col", class: text === "Limited" && "wide" }, text));
   return card(
     "Busiest queues",
     h("table", h("thead", h("tr", h("th", { scope: "col" }, "Queue"), h("th.wide", { scope: "col" }, "Messages"), heads)), h("tbody", busy.map(line))),

@@ -45,8 +45,8 @@ export const published = {
     return [
       heading(
         "Message",
-        h("button", { type: "button", onclick: () => publish(topic, message) }, "Publish again"),
-        open > 0 && h("button", { type: "button", onclick: () => cancelAll(topic, id, open) }, "Cancel message"),
+        h("button.changes", { type: "button", onclick: () => publish(topic, message) }, "Publish again"),
+        open > 0 && h("button.changes", { type: "button", onclick: () => cancelAll(topic, id, open) }, "Cancel message"),
       ),
       page.data.conflicts > 0 && notice("warn", `A different message was published under its idempotency key, ${count(page.data.conflicts)} times.`),
       card(

@@ -34,6 +34,7 @@ export const queue = {
       stats.topic && h("p.quiet", "Subscription of ", h("a", { href: href("topics", stats.topic) }, stats.topic)),
       (stats.paused || stats.topic_paused) &&
         notice("warn", `${stats.paused ? "Paused" : "Its topic is paused"}: it accepts messages, and delivers none.`),
+      stats.limited > 0 && notice("info", `A concurrency or rate limit holds ${counted(stats.limited, "job")}, listed here as deferred.`),
       card(null, h("div.grid.dense", backlog, throughput, wait), ranges(page)),
       can("manage") ? messages(page, stats) : counts(stats),
     ];
@@ -41,7 +42,7 @@ export const queue = {
 };
 
 function actions({ queue, topic, paused, total }) {
-  const button = (text, onclick, tone = "") => h("button", { type: "button", key: text, class: tone, onclick }, text);
+  const button = (text, onclick, tone = "") => h("button.changes", { type: "button", key: text, class: tone, onclick }, text);
   return [
     button("Send", () => sendTo(queue), "primary"),
     button("Receive", () => receive(request("QueueService/Receive", { queue }))),
@@ -149,8 +150,8 @@ function all({ queue, state, subject, failure_group, group_id, message_id, prope
   const searched = Object.keys(search).length > 0;
   if (!searched && state === "dead_lettered") {
     return [
-      h("button", { type: "button", onclick: () => redrive(queue) }, "Redrive all"),
-      h("button", { type: "button", onclick: () => purge(queue) }, "Purge all"),
+      h("button.changes", { type: "button", onclick: () => redrive(queue) }, "Redrive all"),
+      h("button.changes", { type: "button", onclick: () => purge(queue) }, "Purge all"),
     ];
   }
   // The list of deferred messages includes those of blocked and limited jobs.

@@ -14,20 +14,20 @@ export const queues = {
   view(page) {
     const chosen = can("manage") ? (page.part("chosen").queues ??= new Set()) : undefined;
     const change = async (resume) => (await pause([...chosen], resume)) && chosen.clear();
-    const create = can("manage") && h("button.primary", { type: "button", onclick: createQueue }, "New queue");
+    const create = can("manage") && h("button.changes.primary", { type: "button", onclick: createQueue }, "New queue");
     return [
       heading("Queues", create),
       card(
         "",
         table(page, {
-          rows: page.stats.queues,
+          rows: page.stats.queues.map(({ limited = 0, deferred, ...rest }) => ({ ...rest, limited, deferred, aside: Math.max(deferred - limited, 0) })),
           key: ({ queue }) => queue,
           sort: "queue",
           filter: "Find by name, topic, or paused",
           chosen,
           tools: chosen?.size > 0 && [
-            h("button", { type: "button", onclick: () => change(false) }, `Pause ${count(chosen.size)}`),
-            h("button", { type: "button", onclick: () => change(true) }, `Resume ${count(chosen.size)}`),
+            h("button.changes", { type: "button", onclick: () => change(false) }, `Pause ${count(chosen.size)}`),
+            h("button.changes", { type: "button", onclick: () => change(true) }, `Resume ${count(chosen.size)}`),
           ],
           label: "Queues",
           columns: COLUMNS,
@@ -62,9 +62,10 @@ const COLUMNS = [
   },
   { name: "spread", label: "Messages", plain: true, wide: true, cell: spread },
   number("active", "Ready"),
+  number("limited", "Limited", { wide: true }),
   number("locked", "In progress", { wide: true }),
   number("scheduled", "Scheduled", { wide: true }),
-  number("deferred", "Deferred", { wide: true }),
+  number("aside", "Deferred", { wide: true }),
   number("dead_lettered", "Dead letters", {
     cell: (queue) => (queue.dead_lettered ? badge("dead_lettered", count(queue.dead_lettered)) : NONE),
   }),

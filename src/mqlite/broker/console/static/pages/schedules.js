@@ -15,7 +15,7 @@ export const schedules = {
   needs: "manage",
   load: (page) => page.call("AdminService/ListSchedules"),
   view: (page) => [
-    heading("Schedules", h("button.primary", { type: "button", onclick: () => createSchedule() }, "New schedule")),
+    heading("Schedules", h("button.changes.primary", { type: "button", onclick: () => createSchedule() }, "New schedule")),
     card(
       "",
       table(page, {
@@ -170,10 +170,10 @@ function actions(found) {
   const toggle = paused ? ["Resume", "AdminService/ResumeSchedule", "Resumed"] : ["Pause", "AdminService/PauseSchedule", "Paused"];
   const [verb, method, done] = toggle;
   return [
-    h("button", { type: "button", onclick: () => runNow(queue, name) }, "Run now"),
-    h("button", { type: "button", onclick: () => perform(request(method, { queue, name }), done) }, verb),
-    h("button", { type: "button", onclick: () => editSchedule(found) }, "Edit"),
-    h("button", { type: "button", onclick: () => remove(queue, name) }, "Delete"),
+    h("button.changes", { type: "button", onclick: () => runNow(queue, name) }, "Run now"),
+    h("button.changes", { type: "button", onclick: () => perform(request(method, { queue, name }), done) }, verb),
+    h("button.changes", { type: "button", onclick: () => editSchedule(found) }, "Edit"),
+    h("button.changes", { type: "button", onclick: () => remove(queue, name) }, "Delete"),
   ];
 }
 

@@ -8,7 +8,7 @@ import { card, clipStart, countedAt, empty, heading, switcher } from "../parts.j
 import { table } from "../table.js";
 
 const WINDOWS = ["5m", "1h", "24h", "7d"];
-const WAITING = ["scheduled", "blocked", "limited", "deferred"];
+const WAITING = ["scheduled", "blocked", "deferred"];
 
 const chosen = ({ query }) => (WINDOWS.includes(query.window) ? query.window : "1h");
 
@@ -56,6 +56,7 @@ const times = (name, label) => ({
 const ATTEMPTS = [
   TASK,
   { name: "succeeded", label: "Succeeded", number: true, wide: true, value: ({ succeeded }) => succeeded, cell: ({ succeeded }) => count(succeeded) },
+  { name: "snoozed", label: "Snoozed", number: true, wide: true, value: ({ snoozed = 0 }) => snoozed, cell: ({ snoozed = 0 }) => count(snoozed) },
   { name: "throughput", label: "Per minute", number: true, value: ({ per_second }) => per_second, cell: ({ per_second }) => brief(60 * per_second) },
   {
     name: "rate",
@@ -82,6 +83,7 @@ function state(label, states, wide = false) {
 const STATES = [
   TASK,
   state("Held back", WAITING, true),
+  state("Limited", ["limited"], true),
   state("Queued", ["queued"]),
   state("Running", ["running"]),
   state("Completed", ["completed"], true),

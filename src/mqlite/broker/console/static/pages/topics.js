@@ -1,6 +1,6 @@
 // The pages for topics, each shown as a diagram of its filters and subscriptions.
 
-import { can, request } from "../api.js";
+import { can, request, session } from "../api.js";
 import { act, dialog, perform } from "../dialog.js";
 import { h } from "../dom.js";
 import { editFilter, subscribe } from "../filter.js";
@@ -24,7 +24,7 @@ export const topics = {
     const found = all.filter((topic) => names(topic).some((name) => name.toLowerCase().includes(sought)));
     const [shown, more] = firstItems(page, found, 20);
     return [
-      heading("Topics", can("manage") && h("button.primary", { type: "button", onclick: create }, "New topic")),
+      heading("Topics", can("manage") && h("button.changes.primary", { type: "button", onclick: create }, "New topic")),
       all.length > 3 && search(page, "Find a topic or subscription"),
       shown.map((topic) =>
         h("section.card", { key: topic.name }, flow(topic, topic.subscriptions.slice(0, MAX_SHOWN)), rest(topic)),
@@ -133,7 +133,7 @@ function branch(subscription, topicPaused, changeable) {
     "li",
     { key: name },
     changeable
-      ? h("button.filter", { type: "button", title: "Edit the filter", onclick: () => editFilter(subscription) }, filter)
+      ? h("button.filter", { type: "button", title: "Edit the filter", disabled: session.card.read_only, onclick: () => editFilter(subscription) }, filter)
       : h("span.filter", { title: expr }, filter),
     h(
       "div.target",
@@ -157,8 +157,8 @@ const changes = (subscription, topicPaused) => {
   const toggle = stats?.paused ? ["Resume", "AdminService/ResumeQueue", "Resumed"] : ["Pause", "AdminService/PauseQueue", "Paused"];
   const [verb, method, done] = toggle;
   return [
-    !topicPaused && h("button.link", { type: "button", "aria-label": `${verb} ${name}`, onclick: () => perform(request(method, { name }), done) }, verb),
-    h("button.link", { type: "button", "aria-label": `Unsubscribe ${name}`, onclick: () => unsubscribe(subscription) }, "Unsubscribe"),
+    !topicPaused && h("button.changes.link", { type: "button", "aria-label": `${verb} ${name}`, onclick: () => perform(request(method, { name }), done) }, verb),
+    h("button.changes.link", { type: "button", "aria-label": `Unsubscribe ${name}`, onclick: () => unsubscribe(subscription) }, "Unsubscribe"),
   ];
 };
 
@@ -183,10 +183,10 @@ function actions({ name, paused, subscriptions }) {
     ? () => perform(request("AdminService/ResumeTopic", { name }), "Resumed")
     : () => perform(request("AdminService/PauseTopic", { name }), "Paused: its subscriptions deliver nothing");
   return [
-    h("button.primary", { type: "button", onclick: () => publish(name) }, "Publish"),
-    h("button", { type: "button", onclick: () => subscribe(name) }, "Subscribe"),
-    h("button", { type: "button", onclick: toggle }, paused ? "Resume" : "Pause"),
-    h("button", { type: "button", onclick: () => remove(name, subscriptions) }, "Delete"),
+    h("button.changes.primary", { type: "button", onclick: () => publish(name) }, "Publish"),
+    h("button.changes", { type: "button", onclick: () => subscribe(name) }, "Subscribe"),
+    h("button.changes", { type: "button", onclick: toggle }, paused ? "Resume" : "Pause"),
+    h("button.changes", { type: "button", onclick: () => remove(name, subscriptions) }, "Delete"),
   ];
 }
 

@@ -71,7 +71,7 @@ const workerColumns = () =>
       name: "action",
       label: "Action",
       plain: true,
-      cell: (worker) => worker.state === "running" && h("button", { type: "button", onclick: () => drain(worker) }, "Drain"),
+      cell: (worker) => worker.state === "running" && h("button.changes", { type: "button", onclick: () => drain(worker) }, "Drain"),
     },
   ].filter(Boolean);
 

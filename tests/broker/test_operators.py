@@ -1,0 +1,53 @@
+"""The log of operators' changes, and the read-only mode."""
+
+import logging
+import re
+
+import mqlite
+from broker.support import Api
+from mqlite.broker.rest.contract import TABLE
+from mqlite.embedded.operator_log import LOGGED_FIELDS
+from mqlite.wire.contract import READ, RPCS
+
+
+def test_every_change_that_needs_manage_is_logged():
+    changes = [rpc for rpc in RPCS if rpc.permission in ("manage", "keys") and rpc.safety != READ]
+    assert [rpc.name for rpc in changes if rpc.request_type not in LOGGED_FIELDS] == []
+    for request, fields in LOGGED_FIELDS.items():
+        assert {name.split(".")[0] for name in fields.split()} <= {*request.__struct_fields__}
+
+
+def test_changes_are_attributed_to_the_access_keys_name(caplog):
+    with mqlite.open(":memory:") as mq, mq.serving(tokens=["secret"]) as url:
+        ada, web = (
+            mq.create_key(mqlite.generate_key_id(), name=name, permissions=[right]).token
+            for name, right in (("ada", "manage"), ("web", "send"))
+        )
+        mq.subscribe("events", "q")
+        mq.create_queue("jobs")
+        mq.enqueue("jobs", id="j")
+        caplog.set_level(logging.INFO, "mqlite.operator")
+        with mqlite.connect(url, token=ada) as first, mqlite.connect(url, token=web) as second:
+            first.signal_job("j", "approved", "confidential")
+            first.cancel_job("j")
+            assert second.cancel_job("j").canceled_by == ""
+            assert first.get_job("j").canceled_by == "key ada"
+        Api(url, ada).request("DELETE", "/v1/topics/events")
+    assert [each.message for each in caplog.records if each.name == "mqlite.operator"] == [
+        'SignalJob id="j" name="approved" by="key ada"',
+        'CancelJob id="j" by="key ada"',
+        'CancelJob id="j" by="key web"',
+        'delete_topic path="/v1/topics/events" by="key ada"',
+    ]
+
+
+def test_a_read_only_broker_refuses_every_change_even_of_an_administrator():
+    routes = [("POST", rpc.path, rpc.safety == READ) for rpc in RPCS] + [
+        (each.method, "/v1" + re.sub(r"\{.*?\}", "t", each.path), each.method == "GET")
+        for each in TABLE.endpoints
+    ]
+    with mqlite.open(":memory:") as mq, mq.serving(tokens=["secret"], read_only=True) as url:
+        mq.subscribe("t", "q")
+        for method, path, only_reads in routes:
+            reply = Api(url, "secret").request(method, path, b"{}")
+            assert (reply.status == 403) != only_reads, path
