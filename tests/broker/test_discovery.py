@@ -110,6 +110,10 @@ ENDPOINTS = [
             "SaveStepErrors",
         ]
     ),
+    *(
+        f"/mqlite.v1.QueueService/{name}"
+        for name in ["RequestStack", "GetStack", "SaveSnapshot", "HasWork"]
+    ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -50,6 +50,7 @@ NEEDED: Final = {
         "WaitForMessages",
         "ReportProgress",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
+        *("RequestStack", "GetStack", "SaveSnapshot", "HasWork"),
     ),
     "send or listen": (
         "GetJob",

@@ -75,9 +75,9 @@ def test_every_endpoint_that_needs_less_than_manage_is_listed():
 
 
 def test_every_listed_command_has_an_example():
-    """`worker` does not return; tests/broker/test_worker_keys.py runs a worker with `listen`."""
+    """`worker` does not return, and `jobs stack` needs one. tests/broker checks their requests."""
     commands = {entry.name for entries in COMMAND_GROUPS.values() for entry in entries}
-    assert {name for name, _ in documented(3)} == {*EXAMPLES, "worker"} <= commands
+    assert {name for name, _ in documented(3)} == {*EXAMPLES, "worker", "jobs stack"} <= commands
 
 
 @pytest.fixture(scope="module")

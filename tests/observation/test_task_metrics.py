@@ -17,6 +17,9 @@ FAMILIES = {
     "mqlite_task_running_seconds": {"queue", "task"},
     "mqlite_schedule_runs": {"status"},
     "mqlite_workers": {"state"},
+    "mqlite_task_snoozes_total": {"queue", "task"},
+    "mqlite_queue_backlog": {"queue"},
+    "mqlite_queue_paused": {"queue"},
 }
 
 

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import os
 import time
+from functools import partial
 
 import mqlite
 
@@ -11,6 +12,8 @@ log = logging.getLogger("shop")
 
 
 def make_app(location):
+    if location.startswith("database "):  # An app takes a plain HTTP URL for a broker's.
+        location = partial(mqlite.open, location.removeprefix("database "))
     app = mqlite.App(location, keep_logs=True, retries=0)
 
     @app.task(name="page", limit=mqlite.limit("api", rate=1, per="700ms"))

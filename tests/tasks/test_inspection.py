@@ -28,7 +28,7 @@ def site(request, tmp_path):
             location = postgres.fresh_schema()
         elif request.param == "libsql":
             location = stack.enter_context(libsql.sqlite_server(tmp_path / "q.db")).url
-            location = location.replace("http://", "libsql://") + "?tls=0"
+            location = f"database {location}"
         elif request.param == "http":
             mq = stack.enter_context(mqlite.open(location))
             location = stack.enter_context(mq.serving(tokens="off"))
