@@ -723,6 +723,7 @@ COLD: Final[dict[str, str]] = {
 COLD_MODULES: Final = {
     "workers": "one row for each worker",
     "task_history": "a bounded number of tasks and periods",
+    "finished_counts": "counts everything on purpose, in chunks and rarely",
     "task_counts": "counts everything on purpose, in chunks",
     "doctor": "examines the whole database on purpose",
     "inventory": "counts everything on purpose; bench/observe.py says what it costs",

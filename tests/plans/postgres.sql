@@ -1268,6 +1268,35 @@ DELETE FROM mqlite_finished WHERE seq = $1;
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND
     (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id) IS NOT NULL;
 
+-- finished_counts.CLAIM_REFRESH (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_job_counts (id, counted_at, refresh_at, counts) VALUES (1, 0, $1, '')
+    ON CONFLICT (id) DO UPDATE SET refresh_at = excluded.refresh_at WHERE mqlite_job_counts.refresh_at <= $2
+    RETURNING id;
+
+-- finished_counts.COUNT_CHUNK (no_lock, uses_jobs_table)
+    SELECT max(seq), count(*), queue_name, subject, state FROM (
+        SELECT j.seq, j.queue_name, j.subject,
+               CASE WHEN (j.phase IN ('completed', 'canceled') OR (
+    j.phase = 'failed' AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq) IS NULL)) THEN CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE '' WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END END AS state
+          FROM mqlite_jobs AS j WHERE j.seq > $1 ORDER BY j.seq LIMIT nullif($2::bigint, -1)) AS chunk
+     GROUP BY queue_name, subject, state;
+
+-- finished_counts.DELETE_STORED (write, may_wait_for_row_lock)
+DELETE FROM mqlite_job_counts WHERE id = 1;
+
+-- finished_counts.SELECT_IS_LARGE (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs WHERE forget_at > 0 ORDER BY forget_at LIMIT 1 OFFSET $1;
+
+-- finished_counts.SELECT_STORED (no_lock)
+SELECT counted_at, refresh_at, counts FROM mqlite_job_counts WHERE id = 1;
+
+-- finished_counts.STORE (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_job_counts (id, counted_at, refresh_at, counts) VALUES (1, $1, $2, $3)
+    ON CONFLICT (id) DO UPDATE
+       SET counted_at = excluded.counted_at, refresh_at = excluded.refresh_at, counts = excluded.counts
+     WHERE mqlite_job_counts.counted_at <= excluded.counted_at;
+
 -- follow_up_runner.LOCK_AND_DELETE (advisory, may_wait_for_row_lock, locks named)
     DELETE FROM mqlite_follow_ups
      WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND length(CAST($2 AS TEXT)) > 0
@@ -2866,20 +2895,16 @@ SELECT key, version, data, items, expires_at FROM mqlite_values WHERE key = ANY 
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 = 0;
 
--- task_counts.COUNT_JOBS (no_lock, uses_jobs_table)
-    SELECT max(seq), count(*), queue_name, subject, state FROM (
-        SELECT j.seq, j.queue_name, j.subject, CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
-        ELSE CASE (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END AS state
-          FROM mqlite_jobs AS j WHERE j.seq > $1 ORDER BY j.seq LIMIT nullif($2::bigint, -1)) AS chunk
-     GROUP BY queue_name, subject, state;
-
--- task_counts.COUNT_MESSAGES (no_lock)
-    SELECT max(seq), count(*), queue_id, subject, state FROM (
+-- task_counts.COUNT_MESSAGES (no_lock, uses_jobs_table)
+    SELECT max(seq), count(*), queue_id, subject, state, is_job FROM (
         SELECT m.seq, m.queue_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(m.subject) > 255
-    THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END AS subject,
-               CASE WHEN m.job_id = '' THEN CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END AS state
+    THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END AS subject, m.job_id <> '' AS is_job,
+               CASE WHEN m.job_id = '' THEN CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END
+                    ELSE (SELECT CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+        ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END FROM mqlite_jobs AS j WHERE j.seq = m.seq)
+               END AS state
           FROM mqlite_messages AS m WHERE m.seq > $1 ORDER BY m.seq LIMIT nullif($2::bigint, -1)) AS chunk
-     GROUP BY queue_id, subject, state;
+     GROUP BY queue_id, subject, state, is_job;
 
 -- task_history.ADD_SNOOZES (write, may_wait_for_row_lock)
     INSERT INTO mqlite_task_snoozes (span_ms, start_at, task_id, snoozed) VALUES ($1, $2, $3, $4)

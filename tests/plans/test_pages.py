@@ -10,10 +10,12 @@ from typing import Any
 import pytest
 
 import mqlite
+import postgres
 from mqlite.embedded import recent_counts
 from mqlite.engine.jobs import job_search
 from mqlite.engine.messages.views import browse
 from mqlite.requests import reports
+from mqlite.requests.activity import Heartbeat
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.jobs import JOB_STATES
 from patience import eventually
@@ -138,3 +140,44 @@ def test_a_kept_count_is_refreshed_and_expires(monkeypatch: pytest.MonkeyPatch):
         assert queued() == 5
         mq.delete_matching(queue="q")
         assert queued() == 0
+
+
+@pytest.mark.parametrize("store", ["file", "postgres"])
+def test_processes_share_one_stored_count_of_finished_jobs(store, tmp_path, monkeypatch):
+    monkeypatch.setattr("mqlite.engine.activity.finished_counts.MIN_STORED_JOBS", 2)
+    monkeypatch.setattr("mqlite.engine.activity.finished_counts.ROWS_PER_CHUNK", 2)
+    clock = mqlite.ManualClock()
+    url = postgres.fresh_schema() if store == "postgres" else tmp_path / "mq.db"
+
+    def counts(**options):
+        with mqlite.open(url, clock=clock, share=True) as command:
+            [stats] = command.task_stats(**options)
+            return stats.job_counts
+
+    def finish(count):
+        for _ in range(count):
+            mq.enqueue("q", "x", priority=1)
+            mq.receive("q")[0].complete()
+
+    with mqlite.open(url, clock=clock, share=True) as mq:
+        mq.create_queue("q")
+        finish(3)
+        assert counts() == {"completed": 3}
+        finish(1)
+        mq.enqueue_batch([mqlite.job("q", "x"), mqlite.job("q", "x")])
+        mq.receive("q")[0].reject()
+        assert counts() == {"completed": 3, "failed": 1, "queued": 1}
+        mq.purge("q")
+        assert counts(fresh=True) == counts() == {"completed": 4, "failed": 1, "queued": 1}
+
+        finish(1)
+        clock.advance(30_000)
+        assert counts()["completed"] == 4
+        mq.do(Heartbeat(worker=mqlite.WorkerInfo(id="worker")))
+        eventually(lambda: counts()["completed"] == 5)
+
+        finish(1)
+        clock.advance(3_600_000)
+        assert counts()["completed"] == 6
+        mq.delete_matching(state="completed")
+        assert "completed" not in counts()

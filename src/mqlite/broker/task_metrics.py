@@ -62,7 +62,7 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     """Reads the data. The caller runs each database operation that this generator yields, and sends
     the result back."""
     # `recent_counts` caches large counts, so they may be somewhat out of date.
-    state_counts, _counted_at = yield from core.recent_counts.get(task_counts.count_by_task)
+    state_counts, _counted_at = yield from core.recent_counts.count_by_task()
     attempt_totals = yield task_history.totals()
     known_workers = yield workers.list_workers()
     schedule_runs_by_status = yield run_counts.count_recent()

@@ -8,6 +8,7 @@ requests for statistics, an empty `queue` or `task` matches every queue or task.
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -16,8 +17,10 @@ from mqlite.engine import catalog
 from mqlite.engine.activity import (
     bulk_actions,
     failure_groups,
+    finished_counts,
     task_counts,
     task_history,
+    workers,
 )
 from mqlite.engine.admin import inventory
 from mqlite.engine.jobs import job_search, job_selection
@@ -25,7 +28,7 @@ from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
 from mqlite.engine.steps import BlockingCall, Operation, OperationSteps, TransactionPlan, operation
 from mqlite.observation.schema import Observation
-from mqlite.requests.activity import ListFailureGroups, ListTaskStats
+from mqlite.requests.activity import Heartbeat, ListFailureGroups, ListTaskStats
 from mqlite.requests.bulk import BulkStep
 from mqlite.requests.jobs import FindJobs, ListJobs
 from mqlite.requests.reports import ListRecentStats, ObserveRecent
@@ -71,15 +74,27 @@ def list_task_stats(
         if request.window_ms > 0
         else DEFAULT_STATS_WINDOW_MS
     )
-    counts, counted_at_ms = yield from database.recent_counts.get(
-        task_counts.count_by_task, fresh=request.fresh
-    )
+    counts, counted_at_ms = yield from database.recent_counts.count_by_task(fresh=request.fresh)
     actual_window_ms, samples = yield task_history.recent(window_ms)
     stats = task_counts.build_task_stats(counts, counted_at_ms, actual_window_ms, samples)
     stats = [each for each in stats if request.queue in ("", each.queue)]
     if not stats:  # Distinguish a queue without tasks from one that does not exist.
         yield from _check_queue_exists(request.queue)
     return stats
+
+
+def heartbeat(database: OpenDatabase, request: Heartbeat) -> Operation[Any]:
+    """A worker's heartbeats also keep the stored count current, so that no command has to scan."""
+    if database.store.counts_in_background:
+        database.recent_counts.refresh_finished_count()
+    return workers.heartbeat(
+        request.worker,
+        request.sent_at_ms,
+        request.batch,
+        request.samples,
+        draining=request.draining,
+        stopped=request.stopped,
+    )
 
 
 def list_recent_stats(
@@ -190,6 +205,8 @@ def bulk_step(
     )
     is_finished = not progress.cursor
     if is_finished and not request.dry_run:
+        if request.action in ("cancel", "delete"):
+            yield from finished_counts.discard()
         database.recent_counts.clear()  # The action has made the cached counts wrong.
     return progress
 

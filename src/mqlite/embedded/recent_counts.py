@@ -9,6 +9,7 @@ from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
+from mqlite.engine.activity import finished_counts, task_counts
 from mqlite.engine.steps import TransactionPlan
 from mqlite.errors import MqliteError
 from mqlite.runtime.threads import new_daemon_thread
@@ -21,6 +22,7 @@ function itself is the cache key."""
 MIN_CACHED_ROWS: Final = 20_000
 """A result is cached only if its query scanned more than this many rows."""
 _MIN_REFRESH_AGE_MS: Final = 4_000
+_CHECK_FINISHED_MS: Final = 30_000
 _MAX_AGE_MS: Final = 60_000
 """A result that is older than this is not served; the caller waits for a new one."""
 _REFRESH_AGE_FACTOR: Final = 20
@@ -55,7 +57,8 @@ class CountCache:
         self._run_plan = run_plan
         """Runs a generator of database operations to its end. The refresh threads use it."""
         self._entries: dict[CountQuery[Any], _CacheEntry] = {}
-        self._refresh_threads: dict[CountQuery[Any], threading.Thread] = {}
+        self._refresh_threads: dict[object, threading.Thread] = {}
+        self._finished_checked_ms = clock.elapsed()
 
     def get(self, query: CountQuery[T], *, fresh: bool = False) -> TransactionPlan[CountResult[T]]:
         """Returns the query's cached result, or runs the query if there is none or `fresh` is set.
@@ -65,12 +68,23 @@ class CountCache:
         if entry is None or age_ms > _MAX_AGE_MS:
             entry = yield from self._run_and_cache(query)
         elif age_ms >= entry.refresh_age_ms:
-            thread = self._refresh_threads.get(query)
-            if thread is None or not thread.is_alive():
-                thread = new_daemon_thread(lambda: self._refresh(query), "mqlite-count")
-                self._refresh_threads[query] = thread
-                thread.start()
+            self._run_in_background(query, lambda: self._run_and_cache(query))
         return entry.count_result
+
+    def count_by_task(self, *, fresh: bool = False) -> TransactionPlan[task_counts.TaskCounts]:
+        if fresh:
+            yield from finished_counts.count_and_store()
+        counts, _ = yield from self.get(task_counts.count_by_task, fresh=fresh)
+        if self._clock.now() - counts.counted_at >= _CHECK_FINISHED_MS:
+            self.refresh_finished_count()
+        return counts
+
+    def refresh_finished_count(self) -> None:
+        """Now and then, refreshes the database's stored count of finished jobs if that is due. A
+        process that has just started does not, because a command would exit before the scan ends."""
+        if self._clock.elapsed() - self._finished_checked_ms >= _CHECK_FINISHED_MS:
+            self._finished_checked_ms = self._clock.elapsed()
+            self._run_in_background("finished", finished_counts.refresh_if_due)
 
     def clear(self) -> None:
         """Empties the cache, so that an operator sees the effect of a bulk action immediately."""
@@ -95,8 +109,14 @@ class CountCache:
             entries.pop(query, None)
         return entry
 
-    def _refresh(self, query: CountQuery[Any]) -> None:
-        # Errors are ignored here. Once the cached result is too old, a caller runs the query itself
-        # and gets the error.
-        with suppress(MqliteError):
-            self._run_plan(self._run_and_cache(query))
+    def _run_in_background(self, key: object, plan: Callable[[], TransactionPlan[Any]]) -> None:
+        def run() -> None:
+            # Errors are ignored here. Once the result is too old, a caller runs the query itself
+            # and gets the error.
+            with suppress(MqliteError):
+                self._run_plan(plan())
+
+        thread = self._refresh_threads.get(key)
+        if thread is None or not thread.is_alive():
+            thread = self._refresh_threads[key] = new_daemon_thread(run, "mqlite-count")
+            thread.start()

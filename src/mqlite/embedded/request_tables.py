@@ -109,9 +109,6 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     **settlements.OPERATION_BUILDERS,
     jobs.ListJobs: lambda r: activity_plans.list_jobs(r),
     jobs.FindJobs: lambda r: activity_plans.find_jobs(r),
-    activity.Heartbeat: lambda r: workers.heartbeat(
-        r.worker, r.sent_at_ms, r.batch, r.samples, draining=r.draining, stopped=r.stopped
-    ),
     activity.ListWorkers: lambda r: workers.list_workers(),
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
@@ -210,6 +207,7 @@ def write_value(request: values.SetValue | values.AppendItem, max_bytes: int) ->
 _SINGLE_ACTION_BUILDERS: Final[
     dict[type[Request[Any]], Callable[[OpenDatabase, Any], Operation[Any] | BlockingCall]]
 ] = {
+    activity.Heartbeat: lambda database, r: activity_plans.heartbeat(database, r),
     values.SetValue: lambda database, r: write_value(r, database.max_message_bytes),
     values.AppendItem: lambda database, r: write_value(r, database.max_message_bytes),
     resumable.Gather: lambda database, r: settlements.gather(r, database.max_message_bytes),

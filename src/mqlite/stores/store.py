@@ -94,6 +94,8 @@ class Store(ABC):
     """Whether a process that exits soon, such as a CLI command, installs no maintenance passes."""
     keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
+    counts_in_background: ClassVar[bool] = True
+    """Whether workers count the finished jobs although no request has asked for that."""
     merges_operations: ClassVar[bool] = False
     """Whether the store can combine the requests of concurrent callers into one operation."""
     name_cache: NameCache

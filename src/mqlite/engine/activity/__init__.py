@@ -10,6 +10,7 @@ if not TYPE_CHECKING:
         "bulk_actions",
         "failure_groups",
         "job_inspection",
+        "finished_counts",
         "task_counts",
         "task_history",
         "timeline",

@@ -78,6 +78,7 @@ class LibsqlStore(RemoteStore):
     """A store whose database is on a libSQL server."""
 
     short_lived_process_skips_maintenance = True
+    counts_in_background = False  # Turso bills each row that is read.
     location: LibsqlLocation
     name_cache: SharedCatalogCache
 

@@ -1,0 +1,138 @@
+"""Counts the finished jobs that no longer have a message, and stores a large count for all processes.
+
+Counter rows would serialize the writers, and version 0.3.0 would not maintain them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from mqlite.engine.activity.task_history import DistinctTaskLimit
+from mqlite.engine.state import job_states
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GET_TIME, Operation, OperationSteps, Row, Statement, TransactionPlan
+from mqlite.errors import SchemaMismatch, Unavailable
+
+ROWS_PER_CHUNK: Final = 20_000
+MIN_STORED_JOBS: Final = 20_000
+"""Up to this many finished jobs are counted for each request."""
+MIN_REFRESH_MS: Final = 30_000
+_PAUSE_FACTOR: Final = 100
+"""The pause after a count is this many times as long as the count, which so takes 1% of the time."""
+_OVERDUE_MS: Final = 600_000
+"""If a refresh is this late, no process is doing it, and a request counts for itself."""
+
+_HAS_NO_MESSAGE: Final = """(j.phase IN ('completed', 'canceled') OR (
+    j.phase = 'failed' AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq) IS NULL))"""
+COUNT_CHUNK: Final = Sql.no_lock(f"""
+    SELECT max(seq), count(*), queue_name, subject, state FROM (
+        SELECT j.seq, j.queue_name, j.subject,
+               CASE WHEN {_HAS_NO_MESSAGE} THEN {job_states.state_sql("''")} END AS state
+          FROM mqlite_jobs AS j WHERE j.seq > ? ORDER BY j.seq LIMIT ?) AS chunk
+     GROUP BY queue_name, subject, state
+""")
+SELECT_STORED: Final = Sql.no_lock(
+    "SELECT counted_at, refresh_at, counts FROM mqlite_job_counts WHERE id = 1"
+)
+SELECT_IS_LARGE: Final = Sql.no_lock(
+    "SELECT seq FROM mqlite_jobs WHERE forget_at > 0 ORDER BY forget_at LIMIT 1 OFFSET ?"
+)
+STORE: Final = Sql.write("""
+    INSERT INTO mqlite_job_counts (id, counted_at, refresh_at, counts) VALUES (1, ?, ?, ?)
+    ON CONFLICT (id) DO UPDATE
+       SET counted_at = excluded.counted_at, refresh_at = excluded.refresh_at, counts = excluded.counts
+     WHERE mqlite_job_counts.counted_at <= excluded.counted_at
+""")
+CLAIM_REFRESH: Final = Sql.write("""
+    INSERT INTO mqlite_job_counts (id, counted_at, refresh_at, counts) VALUES (1, 0, ?, '')
+    ON CONFLICT (id) DO UPDATE SET refresh_at = excluded.refresh_at WHERE mqlite_job_counts.refresh_at <= ?
+    RETURNING id
+""")
+"""Postpones a due refresh for the other processes. Empty `counts` mean that there is no count yet."""
+DELETE_STORED: Final = Sql.write("DELETE FROM mqlite_job_counts WHERE id = 1")
+
+
+class FinishedCount(NamedTuple):
+    rows: list[tuple[str, str, str, int]]
+    """Queue, task, state and number of jobs."""
+    counted_at: int
+    examined: int = 0
+    """How many rows this request has scanned."""
+
+
+def read() -> TransactionPlan[FinishedCount]:
+    now, stored = yield _run(SELECT_STORED)
+    for counted_at, refresh_at, counts in stored:
+        if counts and counted_at <= now < refresh_at + _OVERDUE_MS:
+            return FinishedCount(json.loads(counts), counted_at)
+    return (yield from count_and_store())
+
+
+def refresh_if_due() -> TransactionPlan[None]:
+    """Counts again if the stored count is due or missing, unless another process gets there first."""
+    now, stored = yield _run(SELECT_STORED)
+    if stored:
+        [(_, refresh_at, _)] = stored
+        is_due = refresh_at <= now
+    else:
+        _, is_due = yield _run(SELECT_IS_LARGE, MIN_STORED_JOBS)
+    if is_due:
+        _, is_claimed = yield _run(CLAIM_REFRESH, now + _OVERDUE_MS // 2, now)
+        if is_claimed:
+            yield from count_and_store()
+
+
+def count_and_store() -> TransactionPlan[FinishedCount]:
+    began_at, stored = yield _run(SELECT_STORED)
+    totals: Counter[tuple[str, str, str]] = Counter()
+    task_limit = DistinctTaskLimit()
+
+    def add(total: int, queue: str, task: str, state: str | None) -> None:
+        if state:
+            totals[*task_limit.assign_key((queue, task)), state] += total
+
+    examined, ended_at = yield from scan(COUNT_CHUNK, add)
+    rows = [(*key, total) for key, total in totals.items()]
+    # A handle that may only read still gets its count.
+    with suppress(Unavailable, SchemaMismatch):
+        if totals.total() > MIN_STORED_JOBS:
+            pause_ms = max(_PAUSE_FACTOR * (ended_at - began_at), MIN_REFRESH_MS)
+            yield _run(STORE, began_at, ended_at + pause_ms, json.dumps(rows))
+        elif stored:
+            yield from discard()
+    return FinishedCount(rows, began_at, examined)
+
+
+def discard() -> TransactionPlan[None]:
+    yield _run(DELETE_STORED)
+
+
+def scan(sql: Sql, add: Callable[..., None]) -> TransactionPlan[tuple[int, int]]:
+    """Counts a table in chunks, and returns the number of its rows and the time.
+
+    Each row of `sql` is a group: its highest `seq`, its size, and its keys. `add` gets all but the first.
+    """
+    examined = after_seq = 0
+    while True:
+        now, rows = yield _run(sql, after_seq, ROWS_PER_CHUNK)
+        for _, *group in rows:
+            add(*group)
+        chunk_size = sum(size for _, size, *_ in rows)
+        examined += chunk_size
+        if chunk_size != ROWS_PER_CHUNK:
+            return examined, now
+        after_seq = max(highest_seq for highest_seq, *_ in rows)
+
+
+def _run(sql: Sql, *parameters: object) -> Operation[tuple[int, list[Row]]]:
+    """Returns an operation whose result is the time after the statement, and its rows."""
+
+    def steps() -> OperationSteps[tuple[int, list[Row]]]:
+        rows = yield Statement(sql, parameters)
+        return (yield GET_TIME), rows
+
+    return Operation("count_jobs", steps, read_only=sql.lock_mode == "no_lock")
