@@ -1,7 +1,7 @@
 # The application's image, for its worker, its migrations and its web server; see docs/deployment.md.
 FROM python:3.13 AS build
-COPY requirements.txt .
-RUN python -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir -r requirements.txt
+COPY requirements.txt mqlite-*.whl ./
+RUN python -m venv /opt/venv && /opt/venv/bin/pip install --no-cache-dir "$(echo mqlite-*.whl)[postgres]" -r requirements.txt
 
 FROM python:3.13-slim
 COPY --from=build /opt/venv /opt/venv

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import mqlite
 from broker.support import Api, Reply
-from mqlite.runtime.links import DOCS_URL
 from mqlite.wire.contract import RPC_BY_PATH
 
 ENDPOINTS = [
@@ -146,7 +145,7 @@ def test_the_discovery_card_has_the_documented_fields(shared_url: str) -> None:
         "version": mqlite.__version__,
         "status": "ok",
         "auth": "bearer",
-        "docs": DOCS_URL,
+        "docs": "docs/http.md",
         "ui": "/ui",
         "endpoints": ENDPOINTS,
         "health": "/healthz",

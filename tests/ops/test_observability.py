@@ -12,7 +12,6 @@ import pytest
 import yaml
 
 from external import program
-from mqlite.runtime.links import DOCS_URL
 from ops.exposed import selectors, series
 
 ROOT = Path(__file__).parents[2]
@@ -101,8 +100,7 @@ def test_alerts_use_only_exposed_metrics(alert: str) -> None:
 def test_an_alert_says_what_to_do(alert: str) -> None:
     rule = alerts()[alert]
     assert rule["labels"]["severity"] in ("warning", "critical")
-    url, _, anchor = rule["annotations"]["runbook_url"].partition("#")
-    page = url.removeprefix(f"{DOCS_URL}/blob/main/")
+    page, _, anchor = rule["annotations"]["runbook_url"].partition("#")
     titles = [
         line.lstrip("# ").strip().lower().replace(" ", "-")
         for line in (ROOT / page).read_text().splitlines()

@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: The broker is down, cannot be reached, or does not accept the monitor's token.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-broker-cannot-be-scraped
+          runbook_url: docs/operations.md#the-broker-cannot-be-scraped
 
       - alert: MqliteMissing
         expr: absent(up{job="mqlite"})
@@ -19,7 +19,7 @@ groups:
         annotations:
           summary: No broker is scraped at all
           description: Prometheus has no target under the job mqlite.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-broker-cannot-be-scraped
+          runbook_url: docs/operations.md#the-broker-cannot-be-scraped
 
       - alert: MqliteCollectionFailing
         expr: mqlite_collection_success == 0
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot count its messages"
           description: The broker answers, but its database did not; the gauges of queues are absent, not zero.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails
 
       - alert: MqliteCollectionStale
         expr: >
@@ -38,7 +38,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has not counted its messages for {{ $value | humanizeDuration }}"
           description: What dashboards show of queues is older than that.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails
 
   - name: mqlite-storage
     rules:
@@ -48,7 +48,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} cannot read its database"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails
 
       - alert: MqliteDatabaseGone
         expr: mqlite_storage_file_in_place == 0
@@ -56,7 +56,7 @@ groups:
         annotations:
           summary: "The database of {{ $labels.instance }} was deleted, moved or replaced"
           description: Everything is refused. Do not stop the broker before you have read what to do.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-is-gone
+          runbook_url: docs/operations.md#the-database-is-gone
 
       - alert: MqliteDiskFull
         expr: increase(mqlite_storage_operations_total{outcome="error", error_code="full"}[5m]) > 0
@@ -64,7 +64,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has no room to write"
           description: Sends are refused; consumers go on, and nothing that was acknowledged is lost.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-disk-is-full
+          runbook_url: docs/operations.md#the-disk-is-full
 
       - alert: MqliteStorageFailing
         expr: >
@@ -73,7 +73,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} fails to use its database: {{ $labels.error_code }}"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails
 
       - alert: MqliteStorageBusy
         expr: >
@@ -84,7 +84,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} gives up operations that waited too long"
           description: Too much at once, or another program holds the database file.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-is-busy
+          runbook_url: docs/operations.md#the-database-is-busy
 
       - alert: MqliteOutcomeUnknown
         expr: >
@@ -93,7 +93,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has writes of which nobody knows whether they happened"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails
 
       - alert: MqliteLogPinned
         expr: mqlite_storage_wal_size_bytes > 268435456
@@ -102,7 +102,7 @@ groups:
         annotations:
           summary: "The write-ahead log of {{ $labels.instance }} is {{ $value | humanize1024 }}B"
           description: Somebody keeps a snapshot of the file open, so the log cannot be used again.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-write-ahead-log-grows
+          runbook_url: docs/operations.md#the-write-ahead-log-grows
 
   - name: mqlite-messages
     rules:
@@ -113,14 +113,14 @@ groups:
         annotations:
           summary: "The oldest message of {{ $labels.queue }} is {{ $value | humanizeDuration }} old"
           description: Consumers are missing, slow, or held up by a message at the head of a line.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#messages-pile-up
+          runbook_url: docs/operations.md#messages-pile-up
 
       - alert: MqliteDeadLetters
         expr: increase(mqlite_message_events_total{event="dead_lettered"}[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Messages of {{ $labels.queue }} are dead-lettered"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#dead-letters
+          runbook_url: docs/operations.md#dead-letters
 
       - alert: MqliteDeadLettersKept
         expr: mqlite_queue_messages{state="dead_lettered"} > 1000
@@ -129,7 +129,7 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} holds {{ $value }} dead letters"
           description: Retention deletes them in the end, whether or not somebody has looked.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#dead-letters
+          runbook_url: docs/operations.md#dead-letters
 
       - alert: MqliteUnexpectedState
         expr: mqlite_queue_unexpected_messages > 0
@@ -138,7 +138,7 @@ groups:
         annotations:
           summary: "{{ $labels.queue }} has messages in a state that none should have"
           description: Something else writes to the tables. Take a snapshot, and run mqlite doctor on it.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails
 
       - alert: MqliteFilterFailing
         expr: increase(mqlite_filter_failures_total[10m]) > 0
@@ -146,7 +146,7 @@ groups:
         annotations:
           summary: "Filters of {{ $labels.instance }} fail ({{ $labels.stage }})"
           description: A subscription whose filter fails does not get the message.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#a-filter-fails
+          runbook_url: docs/operations.md#a-filter-fails
 
   # All brokers of a database report the same tasks and workers, so these rules do not add them up.
   - name: mqlite-tasks
@@ -159,7 +159,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the attempts of {{ $labels.task }} fail"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#tasks-fail
+          runbook_url: docs/operations.md#tasks-fail
 
       - alert: MqliteJobsFailed
         expr: >
@@ -168,7 +168,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Jobs of {{ $labels.task }} have failed and will not be retried"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#tasks-fail
+          runbook_url: docs/operations.md#tasks-fail
 
       - alert: MqliteTaskWaiting
         expr: >
@@ -177,7 +177,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Jobs of {{ $labels.queue }} wait {{ $value | humanizeDuration }} for a worker"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#jobs-wait
+          runbook_url: docs/operations.md#jobs-wait
 
       - alert: MqliteWorkersMissing
         expr: >
@@ -187,7 +187,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Jobs are waiting, and {{ $labels.instance }} sees no running worker"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#jobs-wait
+          runbook_url: docs/operations.md#jobs-wait
 
       - alert: MqliteQueueUnattended
         expr: >
@@ -198,7 +198,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "No worker takes the jobs of {{ $labels.queue }}"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#jobs-wait
+          runbook_url: docs/operations.md#jobs-wait
 
   - name: mqlite-maintenance
     rules:
@@ -207,7 +207,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The task {{ $labels.task }} of {{ $labels.instance }} keeps failing"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#maintenance-fails-or-lags
+          runbook_url: docs/operations.md#maintenance-fails-or-lags
 
       - alert: MqliteMaintenanceLagging
         expr: mqlite_maintenance_lag_seconds > 60 and on (job, instance, task) mqlite_maintenance_enabled == 1
@@ -215,7 +215,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Due work of the task {{ $labels.task }} has waited for {{ $value | humanizeDuration }}"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#maintenance-fails-or-lags
+          runbook_url: docs/operations.md#maintenance-fails-or-lags
 
   - name: mqlite-requests
     rules:
@@ -227,7 +227,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail"
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-is-busy
+          runbook_url: docs/operations.md#the-database-is-busy
 
       - alert: MqliteAuthenticationFailing
         expr: >
@@ -238,7 +238,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses requests: {{ $labels.outcome }}"
           description: A client has the wrong token, or somebody is trying tokens.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#credentials-are-refused
+          runbook_url: docs/operations.md#credentials-are-refused
 
       - alert: MqliteKeysUnreadable
         expr: increase(mqlite_authentication_total{outcome="backend_error"}[5m]) > 0
@@ -246,4 +246,4 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot look up access keys"
           description: Requests with access keys are refused until it can; configured tokens still work.
-          runbook_url: https://github.com/mqlite-py/mqlite/blob/main/docs/operations.md#the-database-fails
+          runbook_url: docs/operations.md#the-database-fails

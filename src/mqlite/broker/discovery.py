@@ -16,7 +16,6 @@ from mqlite.broker.monitoring import METRICS_CONTENT_TYPE_HEADER, METRICS_PATH
 from mqlite.broker.rest import openapi
 from mqlite.broker.routes import HttpResponse, ServerCall
 from mqlite.errors import Closed, NotFound, PermissionDenied, Unsupported
-from mqlite.runtime.links import DOCS_URL
 from mqlite.wire.codec import encode
 from mqlite.wire.contract import RPC_BY_PATH
 from mqlite.wire.responses import NO_SUCH_PATH, DiscoveryCard
@@ -82,7 +81,7 @@ def _discovery_card(prefix: str, *, auth: bool, ui: bool, metrics: bool, read_on
             version=__version__,
             status="ok",
             auth="bearer" if auth else "none",
-            docs=DOCS_URL,
+            docs="docs/http.md",
             endpoints=[prefix + path for path in RPC_BY_PATH],
             health=prefix + HEALTH_PATH,
             ui=prefix + console.CONSOLE_PATH if ui else None,
