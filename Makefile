@@ -88,7 +88,7 @@ bench: $(READY)
 	$(BIN)/python -m bench
 
 fuzz: $(READY)
-	$(BIN)/python tests/expr/fuzz.py --inputs 1000000
+	PYTHONPATH=tests $(BIN)/python -m expr.fuzz --inputs 1000000
 
 chaos: $(READY)
 	PYTHONPATH=tests $(BIN)/python -m chaos.storm --seconds 300

@@ -155,3 +155,35 @@ def test_losing_posix_locks_loses_no_message(tmp_path, system, end):
         assert not (tmp_path / "mq.db-wal").exists()
     with mqlite.open(tmp_path / "mq.db") as mq:
         assert [message.text for message in mq.peek("q")] == ["before", "after"]
+
+
+COLLECT_WITHOUT_POSIX = """
+import builtins, sys, types, pytest
+real_import, tests = builtins.__import__, sys.argv[1]
+MISSING = {
+    "os": "fork geteuid getuid killpg setsid mkfifo openpty WNOHANG statvfs chown",
+    "signal": "SIGKILL SIGHUP SIGSTOP SIGCONT SIGALRM SIGUSR1 SIGUSR2 SIGQUIT SIGTSTP SIGPIPE SIGBUS setitimer",
+    "socket": "AF_UNIX",
+}
+
+def import_as_on_windows(name, globals=None, *rest, **options):
+    if not str((globals or {}).get("__file__")).startswith(tests):
+        return real_import(name, globals, *rest, **options)
+    if name in ("fcntl", "pty", "termios", "tty", "resource", "pwd", "grp", "uvloop"):
+        raise ModuleNotFoundError(name)
+    module = real_import(name, globals, *rest, **options)
+    if name in MISSING:
+        return types.SimpleNamespace(**{k: v for k, v in vars(module).items() if k not in MISSING[name].split()})
+    return module
+
+builtins.__import__ = import_as_on_windows
+sys.exit(pytest.main([tests, "--collect-only", "-qqq", "--tb=short", "-p", "no:cacheprovider"]))
+"""
+
+
+@pytest.mark.slow
+def test_all_tests_can_be_collected_without_the_names_that_windows_lacks():
+    tests = Path(__file__).parent
+    command = [sys.executable, "-c", COLLECT_WITHOUT_POSIX, tests]
+    done = subprocess.run(command, cwd=tests.parent, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout[done.stdout.find("ERRORS") :] + done.stderr

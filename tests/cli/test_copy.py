@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import sqlite3
 import subprocess
 import sys
@@ -37,7 +36,7 @@ def test_copy_reports_the_verified_row_counts(filled: Path, cli: Run) -> None:
 
 
 def test_copy_shows_progress_on_a_terminal(filled: Path) -> None:
-    ours, theirs = pty.openpty()
+    ours, theirs = os.openpty()
     command = [sys.executable, "-m", "mqlite", "copy", str(filled), str(filled.with_name("new.db"))]
     subprocess.run(command, stdout=subprocess.DEVNULL, stderr=theirs, check=True, timeout=60)
     os.close(theirs)

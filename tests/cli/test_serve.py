@@ -222,7 +222,10 @@ def url_of(printed: list[str]) -> str:
     return printed[-1].removeprefix("ready: ").strip()
 
 
-@pytest.mark.parametrize("signal_number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
+@pytest.mark.parametrize(
+    "signal_number",
+    [each for each in signal.Signals if each.name in ("SIGTERM", "SIGINT", "SIGHUP")],
+)
 def test_the_broker_says_what_to_type_next_and_stops_on_a_signal(
     signal_number: signal.Signals,
 ) -> None:

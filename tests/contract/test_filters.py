@@ -12,9 +12,9 @@ import mqlite
 from contract.filtering import GOLD, REFUSED
 from contract.looks import DAY, HOUR, MINUTE, bodies, counts, one
 from contract.ways import World
-from expr.vectors import FOLDER, read
 from mqlite import OutMessage
 from mqlite.queue import MQ
+from recordings import read
 
 
 def test_a_message_reaches_the_subscriptions_whose_filter_accepts_it(mq: MQ) -> None:
@@ -172,7 +172,6 @@ def test_filters_are_listed_and_survive(world: World) -> None:
     assert (counts(mq, "a"), counts(mq, "b")) == ({"active": 1}, {})
 
 
-@pytest.mark.skipif(not FOLDER.exists(), reason=f"the vectors are not at {FOLDER}")
 @pytest.mark.parametrize("batch", [True, False])
 def test_publishing_routes_as_the_reference_does(world: World, batch: bool) -> None:
     mq = world.mq

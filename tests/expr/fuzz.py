@@ -1,6 +1,6 @@
-"""Throw mutated expressions at the filter language: `python tests/expr/fuzz.py --inputs N --seed S`.
+"""Throw mutated expressions at the filter language: `PYTHONPATH=tests python -m expr.fuzz --inputs N --seed S`.
 
-Seeds are the recorded vectors, where they are there, and a few expressions of our own. What must
+Seeds are the recorded vectors and a few expressions of our own. What must
 hold: only the language's own errors, no input that takes long, memory that stays bounded. A failure
 prints the source, which is all that is needed to reproduce it.
 """
@@ -8,21 +8,17 @@ prints the source, which is all that is needed to reproduce it.
 from __future__ import annotations
 
 import argparse
-import json
 import random
-import resource
 import sys
 import time
 import traceback
 from collections import Counter
 from collections.abc import Callable, Sequence
-from pathlib import Path
 
 from mqlite.expr import Budget, ExprError, compile
 from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
-
-VECTORS = Path(__file__).resolve().parents[2].parent / "shared" / "vectors" / "expr_golden.jsonl"
+from recordings import read
 
 TOO_LONG = 5.0
 """Seconds of processor time that one input may take."""
@@ -101,10 +97,7 @@ MUTATIONS: Sequence[Mutation] = (_delete, _insert, _splice, _nest, _swap, _repea
 
 def seeds() -> list[str]:
     """The expressions to start from."""
-    if not VECTORS.is_file():
-        return list(OWN_SEEDS)
-    lines = VECTORS.read_text(encoding="utf-8").split("\n")
-    recorded = [json.loads(line)["expr"] for line in lines if line]
+    recorded = [vector["expr"] for vector in read("expr_golden.jsonl")]
     return [*OWN_SEEDS, *(source for source in recorded if len(source) < 300)]
 
 
@@ -159,6 +152,8 @@ def main() -> int:
     except AssertionError:
         traceback.print_exc()
         return 1
+    import resource  # Windows lacks it, and must still be able to import this module.
+
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     shown = ", ".join(f"{name} {count}" for name, count in outcomes.most_common())
     print(

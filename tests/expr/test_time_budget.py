@@ -16,6 +16,7 @@ from mqlite.expr import Budget, ExprRuntimeError, compile, regex
 from mqlite.expr.builtins import BUILTINS
 from mqlite.expr.errors import OverBudget
 from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
+from recordings import read
 
 from . import vectors
 
@@ -163,11 +164,10 @@ def test_cheap_patterns_finish_on_a_large_body(pattern: str, found: bool) -> Non
     )
 
 
-@pytest.mark.skipif(not vectors.FOLDER.is_dir(), reason=f"no vectors at {vectors.FOLDER}")
 def test_a_search_in_steps_finds_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vectors, "Budget", partial(Budget, seconds=3600))
     monkeypatch.setattr(regex, "_UNCHECKED_S", 0.0)
     monkeypatch.setattr(regex, "_MAX_SEARCH_FRACTION", 0.0)
     monkeypatch.setattr(regex, "_STEP_FRACTION", 0.0)
-    recorded = [vector for vector in vectors.read("expr_golden.jsonl") if vector["cat"] == "regex"]
+    recorded = [vector for vector in read("expr_golden.jsonl") if vector["cat"] == "regex"]
     assert list(vectors.failures(recorded)) == []

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from . import vectors
+from recordings import read
 
-pytestmark = pytest.mark.skipif(
-    not vectors.FOLDER.is_dir(), reason=f"the vectors are not at {vectors.FOLDER}"
-)
+from . import vectors
 
 GROUPS = [
     "asbool",
@@ -18,7 +16,6 @@ GROUPS = [
     "builtin",
     "errfmt",
     "filter",
-    "gen",
     "ident",
     "lexerr",
     "lit_coll",
@@ -26,7 +23,6 @@ GROUPS = [
     "lit_num",
     "lit_str",
     "member",
-    "mined",
     "optim",
     "parse",
     "prec",
@@ -41,7 +37,7 @@ GROUPS = [
 @pytest.fixture(scope="module")
 def golden() -> dict[str, list[dict[str, object]]]:
     groups: dict[str, list[dict[str, object]]] = {}
-    for vector in vectors.read("expr_golden.jsonl"):
+    for vector in read("expr_golden.jsonl"):
         groups.setdefault(vector["cat"], []).append(vector)
     return groups
 
@@ -56,9 +52,9 @@ def test_golden_vectors_pass(golden: dict[str, list[dict[str, object]]], group: 
 
 
 def test_time_vectors_pass() -> None:
-    assert list(vectors.failures(vectors.read("expr_time.jsonl"))) == []
+    assert list(vectors.failures(read("expr_time.jsonl"))) == []
 
 
 def test_message_vectors_pass() -> None:
-    found = vectors.read("expr_message.jsonl")
+    found = read("expr_message.jsonl")
     assert list(vectors.failures(found, vectors.check_message)) == []

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import base64
-import json
 import math
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from mqlite.expr import Budget, ExprError, ExprRuntimeError, compile
@@ -17,15 +15,8 @@ from mqlite.expr.gotime.time_types import Month, Time, Weekday
 from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.values import AnyMap, StringMap, is_array
 
-FOLDER = Path(__file__).resolve().parents[2].parent / "shared" / "vectors"
-
 ZERO_VALUES: dict[str, Any] = dict(FilterInput().variable_values())
 ZERO_VALUES["visible_at"] = ZERO_VALUES["enqueued_at"] = Time(0)
-
-
-def read(name: str) -> list[dict[str, Any]]:
-    lines = (FOLDER / name).read_text(encoding="utf-8").split("\n")
-    return [json.loads(line) for line in lines if line]
 
 
 def environment(given: dict[str, Any]) -> dict[str, Any]:

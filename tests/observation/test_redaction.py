@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import time
+import timeit
+
 import pytest
 
 from mqlite.observation.reporting import MAX_ERROR_CHARS, redact_secrets
@@ -38,11 +41,14 @@ def test_secrets_are_redacted(text: str, kept: str) -> None:
     assert redact_secrets(text) == kept
 
 
-def test_a_long_text_is_gone_through_once() -> None:
-    """From each of its words on it took a second or more, and a sender may wait for it. So many
-    texts would not end before a test is taken to hang."""
-    for number in range(500):
-        redact_secrets(f"{number}-" + "a-" * 4000)
+def test_a_long_word_is_not_searched_again_from_each_of_its_parts() -> None:
+    """That would cost hundreds of times as much as short words do. Processor time does not depend
+    on the machine's load."""
+
+    def processor_time(text):
+        return min(timeit.repeat(lambda: redact_secrets(text), timer=time.thread_time, number=20))
+
+    assert processor_time("a-" * 4000) <= 30 * processor_time("a " * 4000) + 0.05
 
 
 def test_a_text_of_any_length_is_kept_short() -> None:

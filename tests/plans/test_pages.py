@@ -17,6 +17,7 @@ from mqlite.engine.messages.views import browse
 from mqlite.requests import reports
 from mqlite.requests.activity import Heartbeat
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.types.activity import WorkerReport
 from mqlite.types.jobs import JOB_STATES
 from patience import eventually
 
@@ -173,7 +174,7 @@ def test_processes_share_one_stored_count_of_finished_jobs(store, tmp_path, monk
         finish(1)
         clock.advance(30_000)
         assert counts()["completed"] == 4
-        mq.do(Heartbeat(worker=mqlite.WorkerInfo(id="worker")))
+        mq.do(Heartbeat(worker=WorkerReport(id="worker")))
         eventually(lambda: counts()["completed"] == 5)
 
         finish(1)

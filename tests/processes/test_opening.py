@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import gzip
 import os
 import stat
@@ -68,6 +67,7 @@ def test_an_older_version_is_named_and_its_file_left_alone(path, share):
     released = Path(__file__).parents[1] / "released/989c3f9/sqlite.db.gz"
     path.write_bytes(before := gzip.decompress(released.read_bytes()))
     with open(f"{path}.lock", "w") as lock:
+        fcntl = pytest.importorskip("fcntl")
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(mqlite.DatabaseLocked, match="an older version"):
             mqlite.open(path, share=share)
@@ -75,6 +75,7 @@ def test_an_older_version_is_named_and_its_file_left_alone(path, share):
 
 
 def test_an_older_version_finds_the_file_locked(mq, path):
+    fcntl = pytest.importorskip("fcntl")
     with open(f"{path}.lock") as lock, pytest.raises(BlockingIOError):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     assert owner_file.read(path).serves_no_requests  # or it would wait a minute to be served
@@ -172,7 +173,9 @@ os.setgroups([{group}]); os.setgid({user}); os.setuid({user}); os.umask(0o077)
 """
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can become other users")
+@pytest.mark.skipif(
+    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can become other users"
+)
 @pytest.mark.parametrize("folder_mode", [0o2770, 0o770])
 def test_two_users_of_one_group_share_a_file(other, folder_mode):
     with tempfile.TemporaryDirectory() as folder:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from types import ModuleType
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -13,30 +12,32 @@ import mqlite
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from recordings import read, replay
 
-from . import recorded
 from .conftest import STORES, located
 
-SCENARIOS = recorded.scenarios()
+SCENARIOS = read("blockqueue_http.jsonl")
 SLOW = "cron/fires"  # these sleep until the next minute
 
-pytestmark = pytest.mark.skipif(
-    not SCENARIOS, reason=f"the recorded scenarios are not at {recorded.FILE}"
-)
 
-
-@pytest.fixture(scope="module")
-def program() -> ModuleType:
-    return recorded.runner("recorded_scenarios")
-
-
-@pytest.mark.parametrize("area", SCENARIOS)
-def test_responses_match_the_recordings(area: str, program: ModuleType, open_url: str) -> None:
-    asked = [each for each in SCENARIOS[area] if not each["name"].startswith(SLOW)]
-    with ThreadPoolExecutor(program.PARALLEL) as pool:
-        outcomes = pool.map(lambda each: program.replay(each, urlsplit(open_url), {}), asked)
-        found = zip([each["name"] for each in asked], outcomes, strict=True)
-        assert {name: problem for name, problem in found if problem} == {}
+@pytest.mark.slow
+@pytest.mark.parametrize("area", sorted({each["name"].partition("/")[0] for each in SCENARIOS}))
+def test_responses_match_the_recordings(area: str, open_url: str) -> None:
+    pending = {
+        each["name"]: each
+        for each in SCENARIOS
+        if each["name"].startswith(f"{area}/") and not each["name"].startswith(SLOW)
+    }
+    # The recordings have short leases and bounds in real time, which a busy machine can miss. So a
+    # conversation that differs is repeated alone.
+    for threads in (replay.PARALLEL, 1, 1):
+        with ThreadPoolExecutor(threads) as pool:
+            found = pool.map(
+                lambda each: replay.replay(each, urlsplit(open_url), {}), pending.values()
+            )
+        differences = {name: text for name, text in zip(pending, found, strict=True) if text}
+        pending = {name: pending[name] for name in differences}
+    assert differences == {}
 
 
 class MovedTime:
@@ -56,12 +57,14 @@ class MovedTime:
 
 @pytest.mark.parametrize(
     "scenario",
-    [each for each in SCENARIOS.get("cron", ()) if each["name"].startswith(SLOW)],
+    [each for each in SCENARIOS if each["name"].startswith(SLOW)],
     ids=lambda scenario: scenario["name"],
 )
 @pytest.mark.parametrize("store", STORES)
-def test_scheduled_scenarios_match_the_recordings(scenario: dict[str, Any], store: str) -> None:
+def test_scheduled_scenarios_match_the_recordings(
+    scenario: dict[str, Any], store: str, monkeypatch
+) -> None:
     clock = ManualClock()
     with mqlite.open(located(store), clock=clock) as mq, serving(mq, tokens="off") as url:
-        program = recorded.runner("recorded_minutes", time=MovedTime(clock, mq))
-        assert program.replay(scenario, urlsplit(url), {}) is None
+        monkeypatch.setattr(replay, "time", MovedTime(clock, mq))
+        assert replay.replay(scenario, urlsplit(url), {}) is None

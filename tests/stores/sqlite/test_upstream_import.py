@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import hashlib
 import json
 import sqlite3
@@ -259,6 +258,7 @@ def test_an_unreadable_row_is_named_in_the_error(
 def test_a_file_that_the_go_program_has_open_is_refused(tmp_path: Path) -> None:
     old = Upstream(tmp_path / "go.db")
     with open(f"{old.path}.lock", "w") as held:
+        fcntl = pytest.importorskip("fcntl")
         fcntl.flock(held, fcntl.LOCK_EX)  # as the Go program does
         with pytest.raises(DatabaseLocked):
             copy(old.path, str(tmp_path / "new.db"))
