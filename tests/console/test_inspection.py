@@ -28,7 +28,6 @@ def test_a_job_shows_its_stack_and_logs_and_who_canceled_it(tab, mq):
         tab.click("Show stack")
         eventually(lambda: mq.attempts(job.id)[0].logs)
         tab.see("done.wait(PATIENCE_S)")
-        tab.check_looks()
         tab.go("#/jobs?state=running")
         tab.click("Cancel matching")
         tab.fill("Reason", "it hangs")

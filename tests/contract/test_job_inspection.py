@@ -97,6 +97,13 @@ def test_a_canceled_job_shows_who_why_and_where(world, mq, caplog, in_bulk):
     assert [(each.location, each.logs) for each in mq.attempts("j")] == [("", "")]
 
 
+def test_canceling_a_jobs_message_records_the_operator_too(mq):
+    for force in False, True:
+        job = mq.enqueue("q", delay="1h")
+        mq.cancel("q", job.seq_number, force=force)
+        assert mq.get_job(job).canceled_by
+
+
 def test_limited_jobs_are_work_unless_their_queue_is_paused(world, mq):
     has_work = HasWork(queues=["q", "missing"])
     mq.enqueue("q", delay="7d")

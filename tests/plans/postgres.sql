@@ -1868,7 +1868,9 @@ SELECT j.error, j.result,
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id,
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
-    CASE WHEN j.phase = 'canceled' THEN (SELECT note.data FROM mqlite_job_notes AS note
+    CASE WHEN j.phase = 'canceled' AND (SELECT note.saved_at FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) >= j.finished_at
+         THEN (SELECT note.data FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) END,
     (SELECT note.data FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'updated_by' ORDER BY note.id DESC LIMIT 1) FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;

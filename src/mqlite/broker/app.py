@@ -56,6 +56,7 @@ from mqlite.broker.routes import (
     ServerCall,
 )
 from mqlite.durations import to_ms
+from mqlite.embedded.operator_log import named_operator
 from mqlite.errors import Closed, MqliteError, NotFound, PermissionDenied, Unsupported
 from mqlite.requests.checks import validate_bool
 from mqlite.runtime.safe_logging import get_logger
@@ -116,6 +117,7 @@ class Broker:
         self.log = RequestLog()
         self._serves_console = ui
         self._read_only = validate_bool(read_only, "read_only")
+        self._token_owner = named_operator()
         if ui:
             # Load the web console's files now, because an upgrade of mqlite may replace the files
             # while the broker runs.
@@ -145,6 +147,7 @@ class Broker:
             self.poll_runner,
             self.monitoring,
             retain_completed_ms=self._retain_completed_ms,
+            token_owner=self._token_owner,
         )
         """Creates the `ServerCall` that holds the state of one request."""
         core.store.start(prefer_for_maintenance=True)

@@ -150,6 +150,8 @@ class ServerCall(msgspec.Struct):
     retain_completed_ms: int = DEFAULT_RETAIN_COMPLETED_MS
     """A setting of the broker: how long a subscription keeps its finished messages, if the
     subscription is created through `/v1`."""
+    token_owner: str = ""
+    """The only user of the administrator's token, if known, as for `mqlite console`."""
 
     @property
     def reservation(self) -> ResponseReservation:
@@ -163,6 +165,8 @@ class ServerCall(msgspec.Struct):
         """Describes the client for the log of changes."""
         if self.key_id:
             return f"key {await self.core.store.run_async(keys.name_of(self.key_id))}"
+        if self.token_owner:
+            return self.token_owner
         role = "administrator" if "keys" in self.permissions else "anonymous"
         address = client_address(self.scope)
         return f"{role} at {address}" if address else role

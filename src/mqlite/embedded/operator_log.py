@@ -89,6 +89,11 @@ def acting_as(operator: str) -> Iterator[None]:
         _remote_operator.reset(token)
 
 
+def named_operator() -> str:
+    """Returns the operator of the enclosing `acting_as`, if there is one."""
+    return _remote_operator.get()
+
+
 def current_operator() -> str:
     """Returns a description such as "key deploy-bot" or "user ada"."""
     if operator := _remote_operator.get():

@@ -97,9 +97,15 @@ def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
 
 
 _OPERATION_BUILDERS: Final[_OperationBuilders] = {
-    sending.Cancel: lambda r: send.cancel(r.queue, r.seq_number),
+    sending.Cancel: lambda r: job_inspection.wrap_to_record_operator(
+        send.cancel(r.queue, r.seq_number), r.seq_number, current_operator()
+    ),
     sending.DeliverNow: lambda r: delayed.deliver_now(r.queue, r.seq_numbers),
-    sending.ForceCancel: lambda r: deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
+    sending.ForceCancel: lambda r: job_inspection.wrap_to_record_operator(
+        deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
+        r.seq_number,
+        current_operator(),
+    ),
     receiving.CancelReceive: lambda r: undo_claims.cancel_receive(
         r.queue, r.receive_attempt_id, repeated=r.repeated
     ),

@@ -47,9 +47,10 @@ def console(
             " name it"
         )
     from mqlite.broker.serve import serve
+    from mqlite.embedded.operator_log import acting_as, current_operator
 
     token = generate_token()
-    with open_existing_database(database) as mq, printing_changes():
+    with open_existing_database(database) as mq, printing_changes(), acting_as(current_operator()):
 
         def ready(url: str) -> None:
             streams.print_note(f"console for {mq.opened.location}; Ctrl-C stops it")

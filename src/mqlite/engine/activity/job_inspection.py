@@ -109,6 +109,8 @@ def request_stack(job_id: str) -> OperationSteps[int]:
             )
     rows = yield Statement(SELECT_STACK, (job_id,))
     yield from job_notes.add("stack_request", [(job.seq_number, None)])
+    if not (yield Statement(workers.SELECT_STACK_REQUESTS, (json.dumps([job.seq_number]), -1))):
+        raise Unsupported("cannot request a stack: run `mqlite migrate`, or free some disk space")
     return int(rows[0][0]) if rows else 0
 
 
@@ -153,6 +155,18 @@ def cancel_job(job_id: str, reason: str, operator: str) -> OperationSteps[Job]:
         yield from record_cancellations([job.seq_number], operator)
         job.canceled_by = operator
     return job
+
+
+def wrap_to_record_operator(cancellation: Operation[T], seq: int, operator: str) -> Operation[T]:
+    """Returns an operation that cancels a message, and records the operator if it is a job's."""
+
+    def cancel_and_record() -> OperationSteps[T]:
+        is_job = yield Statement(SELECT_LEASES, (json.dumps([seq]), -1))  # leased or not
+        result = yield from cancellation.create_steps()
+        yield from record_cancellations([seq] if is_job else [], operator)
+        return result
+
+    return replace(cancellation, create_steps=cancel_and_record, is_quick=False)
 
 
 def record_cancellations(seqs: Sequence[int], operator: str) -> OperationSteps[None]:

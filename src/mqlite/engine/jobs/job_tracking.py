@@ -65,7 +65,8 @@ JOBS_WITH_MESSAGES: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON 
 
 _OPERATOR_COLUMNS: Final = f"""
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
-    CASE WHEN j.phase = 'canceled' THEN {job_notes.latest_sql("canceled_by")} END,
+    CASE WHEN j.phase = 'canceled' AND {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
+         THEN {job_notes.latest_sql("canceled_by")} END,
     {job_notes.latest_sql("updated_by")}"""
 SELECT_JOB: Final = Sql.no_lock(
     f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS}, {_OPERATOR_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"

@@ -157,7 +157,7 @@ function showStack({ id }) {
     .then(({ attempt }) => (view = () => (attempt ? stack(attempt) : notice("warn", "No worker has responded: it has died, or a call in its process holds the GIL."))))
     .catch((problem) => (view = () => notice("bad", problem.message)))
     .then(redraw);
-  return dialog("Where this job is", () => view());
+  return dialog("Where this job is", () => h("div.attempt", view()));
 }
 
 function signal({ id }, waiting) {
