@@ -269,6 +269,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_job_notes_job (seq=? AND kind=?)",
     ],
     "job_inspection.SELECT_LEASES": ["rowid (rowid=?)"],
+    "job_inspection.SELECT_UNREPORTED": [ROWID],
     "job_inspection.LOCK_CANCELED": ["rowid (rowid=?)"],
     "job_inspection.SELECT_STACK": [
         "mqlite_jobs_id (job_id=?)",

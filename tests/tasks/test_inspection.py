@@ -137,3 +137,16 @@ def test_only_a_task_with_the_option_keeps_logs(app, monkeypatch):
         assert tx.execute("SELECT * FROM mqlite_job_notes").fetchall() == []
     with pytest.raises(mqlite.InvalidArgument, match="keep_logs"):
         mqlite.App(keep_logs="yes")
+
+
+def test_a_job_that_completes_itself_in_a_transaction_keeps_its_logs(app):
+    @app.task(keep_logs=True)
+    def book() -> None:
+        log.warning("booking")
+        with app.mq.transaction() as tx:
+            tx.complete("default", *mqlite.current_task().message.lease)
+
+    job = book.enqueue()
+    testing.work(app)
+    assert logged(app, job) == [["booking"]]
+    assert job.status().state == "completed"

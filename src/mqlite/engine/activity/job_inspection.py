@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from mqlite.engine.activity import timeline, workers
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name
-from mqlite.engine.state import job_states
+from mqlite.engine.state import job_states, receipts
 from mqlite.engine.state.jobs import job_ending, job_notes
 from mqlite.engine.state.text_truncation import truncate_for_storage
 from mqlite.engine.statements import Sql
@@ -41,6 +41,10 @@ SELECT_LEASES: Final = Sql.no_lock("""
     SELECT seq, lock_token, job_id FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND job_id <> '' AND locked_until > ?
 """)
+SELECT_UNREPORTED: Final = Sql.no_lock("""
+    SELECT seq, queue_id FROM mqlite_jobs
+     WHERE seq IN (SELECT value FROM json_each(?)) AND last_attempt IS NULL
+""")
 LOCK_CANCELED: Final = Sql.for_update(f"""
     SELECT seq, attempts, lease_until FROM mqlite_jobs
      WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
@@ -55,21 +59,32 @@ SELECT_STACK: Final = Sql.no_lock(f"""
 def wrap_to_keep_logs(
     settlement: Operation[T], reports: Mapping[Lease, AttemptReport | None]
 ) -> Operation[T]:
-    """Returns an operation that first stores the logs of the runs that still hold their leases."""
+    """Returns an operation that first stores the logs of the runs with valid leases."""
     logs = {lease: report.logs for lease, report in reports.items() if report and report.logs}
 
     def store_and_settle() -> OperationSteps[T]:
         now: int = yield GET_TIME
         rows = yield Statement(SELECT_LEASES, (json.dumps([seq for seq, _ in logs]), now))
-        notes = [
-            (seq, _bounded(AttemptReport(logs=logs[seq, token])))
-            for seq, token, _ in rows
-            if (seq, token) in logs
-        ]
+        leases = logs.keys() & {(seq, token) for seq, token, _ in rows}
+        leases |= yield from _completed_without_report(logs.keys() - leases, now)
+        notes = [(seq, _bounded(AttemptReport(logs=logs[seq, token]))) for seq, token in leases]
         yield from job_notes.add("logs", notes)
         return (yield from settlement.create_steps())
 
     return replace(settlement, create_steps=store_and_settle, is_quick=False, merge_spec=None)
+
+
+def _completed_without_report(leases: set[Lease], now: int) -> OperationSteps[set[Lease]]:
+    """Returns the leases under which a task has completed its job in a transaction of its own."""
+    if not (token_by_seq := dict(leases)):
+        return set()
+    rows = yield Statement(SELECT_UNREPORTED, (json.dumps([*token_by_seq]),))
+    stored = yield from receipts.load([*token_by_seq], now)
+    return {
+        (seq, token_by_seq[seq])
+        for seq, queue_id in rows
+        if receipts.is_completed(stored, queue_id, seq, token_by_seq[seq])
+    }
 
 
 def _bounded(report: AttemptReport) -> AttemptReport:
