@@ -26,6 +26,7 @@ OPERATIONS = {
     and ask.__module__ == module.name
     and str(inspect.signature(ask).return_annotation).startswith(("RequestGenerator[", "Request["))
     and not name.startswith("_")
+    and name != "find_schedule"  # a helper of other operations
 }
 HANDLES = (mqlite.Embedded, mqlite.AsyncEmbedded, mqlite.Client, mqlite.AsyncClient)
 

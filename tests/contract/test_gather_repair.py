@@ -6,6 +6,7 @@ import mqlite
 from contract.looks import DAY, HOUR, one, states
 from contract.test_steps import ask
 from mqlite import chain, job
+from mqlite.requests.jobs import CanceledJobs
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
 
 
@@ -94,6 +95,18 @@ def test_the_retry_of_a_predecessor_does_not_revive_a_canceled_child(mq):
         mq.retry_job("b")
     assert not mq.retry_job("a").restored
     assert mq.retry_job("b").state == "blocked"
+
+
+def test_a_revived_child_has_a_new_lease_and_slot(mq):
+    mq.enqueue("q")
+    gather(mq, "q", job("kids", id="c", limit=mqlite.limit("k", concurrency=1)))
+    running = one(mq, "kids")
+    mq.cancel_job("c")
+    assert mq.retry_job("c").state == "queued"
+    with pytest.raises(mqlite.LockLost):
+        running.complete()
+    assert mq.do(CanceledJobs(queue="kids")) == []
+    assert one(mq, "kids").job_id == "c"
 
 
 def test_a_child_that_cannot_run_again_is_refused(world, mq):

@@ -240,7 +240,7 @@ SELECT length(CAST($1 AS TEXT));
      WHERE job_id <> '' AND state IN ('deferred', 'scheduled');
 
 -- child_reviving.END_INTERRUPTION (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET lease_until = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+UPDATE mqlite_jobs SET lease_until = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND lease_until + 0 > 0 RETURNING queue_name;
 
 -- child_reviving.INSERT_DEAD_LETTERS (write, may_wait_for_row_lock, uses_jobs_table)
     INSERT INTO mqlite_messages (
@@ -1724,7 +1724,7 @@ UPDATE mqlite_jobs SET result = $1 WHERE seq = $2 AND forget_at = 0;
            error = (SELECT CASE j.phase WHEN 'completed' THEN '' WHEN 'failed' THEN 'its job failed'
                                         ELSE 'its job was canceled' END FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id),
            finished_at = (SELECT j.finished_at FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id)
-     WHERE left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND 0 < (SELECT j.forget_at FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id);
+     WHERE mqlite_runs.message_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND 0 < (SELECT j.forget_at FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id);
 
 -- job_retention.DELETE_CHECKPOINTS (write, may_wait_for_row_lock)
 DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));

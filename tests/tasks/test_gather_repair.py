@@ -1,5 +1,10 @@
 """Tasks whose gather has failed, or would never end."""
 
+import threading
+
+import pytest
+
+import mqlite
 from mqlite import current_task, testing
 
 
@@ -27,3 +32,35 @@ def test_a_cycle_fails_a_job_without_retries(app):
     testing.work(app)
     assert second.status().state == "failed"
     assert f"waits for job '{first.id}' (crawl)" in second.status().error
+
+
+@pytest.mark.slow
+def test_a_worker_runs_a_revived_child_that_it_has_stopped(tmp_path):
+    app = mqlite.App(tmp_path / "jobs.db", retries=0)
+    started = threading.Event()
+
+    @app.task(name="child")
+    def child():
+        if not started.is_set():
+            started.set()
+            while not current_task().canceled:
+                threading.Event().wait(0.01)
+        return 1
+
+    parent = app.task(name="parent")(
+        lambda: current_task().gather("all", [child.using(id="c").job()])
+    ).enqueue()
+    worker = threading.Thread(target=app.run)
+    worker.start()
+    try:
+        assert started.wait(60)
+        app.get_job("c").cancel()
+        with pytest.raises(mqlite.JobFailed):
+            parent.result(60)
+        app.get_job("c").retry()
+        parent.retry()
+        assert parent.result(60) == [1]
+    finally:
+        app.stop()
+        worker.join()
+        app.close()

@@ -132,11 +132,17 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
         query = job_tracking.interrupted_in(request.queues)
     else:
         query = job_tracking.interrupted(request.queue)
-    return _Condition(
-        query,
-        wake_on=map(job_ending.running_job_canceled_signal, request.queues or [request.queue]),
-        check_result=lambda canceled_ids: bool(set(canceled_ids) - set(request.known)),
-    )
+    known = set(request.known)
+
+    def has_changed(canceled_ids: list[str]) -> bool:
+        # A wake-up without a new id means that a retry has revived a canceled job.
+        return (
+            known != {*canceled_ids} if condition.has_waited else not known.issuperset(canceled_ids)
+        )
+
+    signals = map(job_ending.running_job_canceled_signal, request.queues or [request.queue])
+    condition: _Condition = _Condition(query, wake_on=signals, check_result=has_changed)
+    return condition
 
 
 def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper) -> Any:

@@ -19,24 +19,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from inspect import isawaitable
 from types import CoroutineType
-from typing import Any, Final
+from typing import Any
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Parked
+from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
-from mqlite.tasks.retries import MAX_ATTEMPTS, RetryPolicy
+from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
-from mqlite.types.queues import QueueSettings
-
-QUEUE_SETTINGS: Final[QueueSettings] = {
-    "max_delivery_count": MAX_ATTEMPTS,
-    "max_counts": "failures",
-    "claim_order": "due_time",
-}
-"""The settings of task queues. Each task enforces its own limit on attempts, so the queue's limit
-is set so high that the task's limit always applies first."""
 
 
 def build_task_route(
@@ -55,12 +47,25 @@ def build_task_route(
     """
     retry_policy = rules.retry_policy
 
+    may_skip_limit = rules.keys.has_limit
+
+    def begin_attempt(message: Any) -> None:
+        nonlocal may_skip_limit
+        retry_policy.reject_if_no_attempts_left(message)
+        if may_skip_limit and not message.job_id:
+            may_skip_limit = False  # one warning for each task is enough
+            log.warning(
+                "task %s runs without its limit, because it was sent as a plain message; enqueue"
+                " it, or give its schedule job=task.job(...)",
+                rules.name,
+            )
+
     def task_scope(message: Any) -> TaskScope:
         """Returns a context manager in which `current_task()` describes the message's job."""
         return TaskScope(message, retry_policy.max_attempts, decode_result)
 
     def handler(message: Any) -> Any:
-        retry_policy.reject_if_no_attempts_left(message)
+        begin_attempt(message)
         with task_scope(message) as context:
             try:
                 result = call_task(message)
@@ -78,7 +83,7 @@ def build_task_route(
 
     async def async_handler(message: Any) -> Any:
         """The same as `handler`, for an async task."""
-        retry_policy.reject_if_no_attempts_left(message)
+        begin_attempt(message)
         with task_scope(message) as context:
             try:
                 result = call_task(message)

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from mqlite.engine import columns
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import redriving
-from mqlite.engine.state.jobs import canceled_dependents
+from mqlite.engine.state.jobs import canceled_dependents, job_ending
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 from mqlite.errors import InvalidArgument
@@ -46,7 +46,9 @@ SELECT_CANCELED_WITH_PARENT: Final = Sql.no_lock(f"""
 KEEP_AS_DEPENDENTS: Final = Sql.write(
     f"UPDATE mqlite_finished SET queue_id = 0 WHERE {_SEQ_IN_LIST}"
 )
-END_INTERRUPTION: Final = Sql.write(f"UPDATE mqlite_jobs SET lease_until = 0 WHERE {_SEQ_IN_LIST}")
+END_INTERRUPTION: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET lease_until = 0 WHERE {_SEQ_IN_LIST} AND lease_until + 0 > 0 RETURNING queue_name"
+)
 INSERT_DEAD_LETTERS: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,
@@ -92,7 +94,9 @@ def revive(job_id: str) -> OperationSteps[dict[str, int]]:
                     f"job {job_id!r} is canceled, and cannot be retried{whose}: {obstacle}"
                 )
         seqs_json = json.dumps([child.seq for child in children])
-        yield ExecuteMany(END_INTERRUPTION, [(seqs_json,)])
+        # Workers remember the ids of canceled jobs, and must read them again.
+        for (queue_name,) in {*(yield Statement(END_INTERRUPTION, (seqs_json,)))}:
+            yield job_ending.running_job_canceled_signal(queue_name)
         # `restore_dependents` decides about the children that depend on a predecessor's outcome.
         yield ExecuteMany(KEEP_AS_DEPENDENTS, [(seqs_json,)])
         yield from _requeue([child for child in children if not child.undecided_predecessor_id])

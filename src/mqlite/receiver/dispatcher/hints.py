@@ -73,6 +73,8 @@ class QueueHints(ABC):
         that are already known."""
         if self._canceled_job_ids:
             self._mark_canceled(claims)
+            # A retry may have revived such a job. It is then released, and must run at its next claim.
+            self._canceled_job_ids -= {claim.message.job_id for claim in claims}
         if not self._has_received_jobs and any(claim.message.job_id for claim in claims):
             self._has_received_jobs = True
             self._watch_cancellations()

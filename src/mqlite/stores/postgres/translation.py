@@ -88,7 +88,8 @@ _JSON_LIST_RULES: Final = (
         r"\1 = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)::bigint))",
     ),
     (  # `message_id`: the lists hold UUIDs, so comparing the first 100 characters is enough
-        r"\bmessage_id IN \(SELECT value FROM json_each\(\?\)\)",
+        # The index of `mqlite_runs` has the whole id.
+        r"(?<!runs\.)\bmessage_id IN \(SELECT value FROM json_each\(\?\)\)",
         "left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)))",
     ),
     (  # all remaining columns, which are text

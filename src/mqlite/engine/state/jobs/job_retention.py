@@ -64,7 +64,7 @@ COPY_OUTCOMES_TO_RUNS: Final = Sql.write(f"""
            error = (SELECT CASE j.phase WHEN 'completed' THEN '' WHEN 'failed' THEN 'its job failed'
                                         ELSE 'its job was canceled' END {_JOB_OF_RUN}),
            finished_at = (SELECT j.finished_at {_JOB_OF_RUN})
-     WHERE message_id IN (SELECT value FROM json_each(?)) AND 0 < (SELECT j.forget_at {_JOB_OF_RUN})
+     WHERE mqlite_runs.message_id IN (SELECT value FROM json_each(?)) AND 0 < (SELECT j.forget_at {_JOB_OF_RUN})
 """)
 """Stores the outcomes of finished jobs in the schedule runs that enqueued them, which last longer.
 A job's error is not copied, because deleting the job must erase it."""
