@@ -60,21 +60,31 @@ def fill(location: str, connection: Any, size: int) -> None:
         mq.enqueue("q", BODY)
 
     def copy(table: str, seq: int, first: int, last: int) -> None:
-        names = [
-            each[0] for each in connection.execute(f"SELECT * FROM {table} LIMIT 0").description
-        ]
-        changed = {"seq": "n", "workflow": "n", "job_id": _ID}
-        changed["forget_at"] = f"CASE WHEN n < {3 + OVERDUE} THEN 1 ELSE forget_at END"
-        values = ", ".join(changed.get(name, name) for name in names)
-        connection.execute(
-            f"INSERT INTO {table} {_NUMBERS.format(first, last)}"
-            f" SELECT {values} FROM numbers, (SELECT * FROM {table} WHERE seq = {seq} LIMIT 1) AS one"
-        )
+        forget_at = f"CASE WHEN n < {3 + OVERDUE} THEN 1 ELSE forget_at END"
+        copy_row(connection, table, seq, range(first, last + 1), forget_at=forget_at)
 
     copy("mqlite_jobs", 1, 3, size // 2)
     copy("mqlite_jobs", 2, size // 2 + 1, size)
     copy("mqlite_messages", 2, size // 2 + 1, size)
+    finish_filling(connection, size)
+
+
+def copy_row(connection: Any, table: str, seq: int, numbers: range, **changed: str) -> None:
+    """Copies a row for each number `n`. `changed` has SQL for the columns that differ."""
+    names = [each[0] for each in connection.execute(f"SELECT * FROM {table} LIMIT 0").description]
+    changed |= {"seq": "n", "workflow": "n", "job_id": _ID}
+    values = ", ".join(changed.get(name, name) for name in names)
+    connection.execute(
+        f"INSERT INTO {table} {_NUMBERS.format(numbers[0], numbers[-1])}"
+        f" SELECT {values} FROM numbers, (SELECT * FROM {table} WHERE seq = {seq} LIMIT 1) AS one"
+    )
+
+
+def finish_filling(connection: Any, size: int) -> None:
     if isinstance(connection, sqlite3.Connection):
+        connection.execute(
+            f"UPDATE sqlite_sequence SET seq = {size} WHERE name = 'mqlite_messages'"
+        )
         connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     else:
         connection.execute(f"SELECT setval('mqlite_messages_seq_seq', {size})")
