@@ -54,8 +54,16 @@ EXAMPLES: dict[str, dict[str, Any]] = {
         "after": ["a"],
     },
     "get_job": {"id": "a", "wait_time_ms": 50},
-    "list_jobs": {"queue": "q", "state": "failed", "workflow": "a", "before_seq": 9, "limit": 3},
+    "list_jobs": {
+        "properties": {"tenant": "a"},
+        "queue": "q",
+        "state": "failed",
+        "workflow": "a",
+        "before_seq": 9,
+        "limit": 3,
+    },
     "find_jobs": {
+        "properties": {"tenant": "a"},
         "arguments": "7",
         "task": "t",
         "error": "e",
@@ -76,6 +84,10 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "list_failure_groups": {"queue": "q", "task": "t"},
     "list_task_stats": {"queue": "q", "window_ms": 60_000},
     "bulk_step": {
+        "properties": {"tenant": "a"},
+        "job": "a",
+        "workflow": "a",
+        "jobs_only": True,
         "action": "retry",
         "restore": True,
         "group": "g",

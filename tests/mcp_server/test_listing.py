@@ -40,10 +40,20 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "purge": (["queue"], ["max", "all"]),
     "enqueue": (["queue", "body"], ["id", "subject", "group_id", "delay_ms", "unique", "after"]),
     "get_job": (["id"], ["wait_time_ms"]),
-    "list_jobs": ([], ["queue", "state", "workflow", "before_seq", "limit"]),
+    "list_jobs": ([], ["queue", "state", "workflow", "properties", "before_seq", "limit"]),
     "find_jobs": (
         [],
-        ["arguments", "task", "error", "queue", "state", "workflow", "before_seq", "limit"],
+        [
+            "arguments",
+            "task",
+            "error",
+            "queue",
+            "state",
+            "workflow",
+            "properties",
+            "before_seq",
+            "limit",
+        ],
     ),
     "retry_job": (["id"], []),
     "cancel_job": (["id"], ["reason"]),
@@ -57,7 +67,20 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
     "list_task_stats": ([], ["queue", "window_ms"]),
     "bulk_step": (
         ["action"],
-        ["group", "queue", "task", "error", "states", "dry_run", "restore", "cursor"],
+        [
+            "group",
+            "queue",
+            "task",
+            "error",
+            "states",
+            "properties",
+            "job",
+            "workflow",
+            "jobs_only",
+            "dry_run",
+            "restore",
+            "cursor",
+        ],
     ),
     "create_key": (["id", "name", "permissions"], ["expires_at_ms"]),
     "list_keys": ([], ["after_id", "limit", "sort"]),
@@ -120,7 +143,7 @@ def test_each_input_schema_matches_the_documented_arguments(
     assert schema["additionalProperties"] is False
     for argument in schema["properties"].values():
         assert argument["description"].endswith(".")
-        assert argument["type"] in ("string", "integer", "boolean", "array")
+        assert argument["type"] in ("string", "integer", "boolean", "array", "object")
 
 
 def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:

@@ -13,10 +13,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict, Unpack
 
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
-from mqlite.requests.jobs import JobRef, resolve_job_id
+from mqlite.requests.jobs import FindJobs, JobRef, resolve_job_id
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.activity import BulkProgress, FailureGroup
@@ -130,7 +130,7 @@ def _run_steps(action: str, options: BulkOptions) -> RequestGenerator[int]:
     progress = options.get("progress")
     if progress is not None and not callable(progress):
         raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
-    total = BulkProgress()
+    total = BulkProgress(warning=(yield from _describe_old_broker(request)))
     while True:
         step_progress: BulkProgress = yield request
         total = _add_progress(total, step_progress)
@@ -144,6 +144,19 @@ def _run_steps(action: str, options: BulkOptions) -> RequestGenerator[int]:
     if progress is None and total.warning:
         warn_at_user_code(total.warning)
     return total.count
+
+
+def _describe_old_broker(request: BulkStep) -> RequestGenerator[str]:
+    """Returns a warning if the broker would silently skip the finished jobs with these properties."""
+    has_finished = (
+        request.jobs_only or request.workflow or {"completed", "canceled"} & {*request.states}
+    )
+    if request.action == "delete" and request.properties and has_finished:
+        try:
+            yield FindJobs(properties=request.properties, before_seq=1)
+        except Unsupported:
+            return "this broker cannot select finished jobs by their properties, so they are left out; upgrade it"
+    return ""
 
 
 def describe_spared(ids: Sequence[str]) -> str:

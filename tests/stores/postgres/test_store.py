@@ -120,6 +120,22 @@ def test_hot_statements_scan_no_other_messages() -> None:
     assert reading_more == {}
 
 
+def test_a_selection_uses_its_index_although_all_jobs_share_one_value() -> None:
+    url = postgres.fresh_schema()
+    with mqlite.open(url) as mq:
+        mq.create_queue("q")
+        mq.enqueue_batch(mqlite.job("q", properties={"tenant": "a"}) for _ in range(3000))
+    location = parse_location(url)
+    with connect(location) as connection:
+        for table in ("mqlite_jobs", "mqlite_job_properties"):
+            connection.execute(f"ANALYZE {location.schema}.{table}")
+        for name, sql in declared().items():
+            if name.startswith("job_windows.SELECT_BY_VALUE"):
+                plan = str(_generic_plan(connection, render(location.schema, sql).sql))
+                assert f"using {HOT[name][0].split()[0]} " in plan, name
+                assert "Sort" not in plan, name
+
+
 def _generic_plan(connection: psycopg.Connection, text: str) -> list[tuple[str]]:
     """Like EXPLAIN (GENERIC_PLAN), which needs PostgreSQL 16."""
     count = max(map(int, re.findall(r"\$(\d+)", text)), default=0)
