@@ -1618,6 +1618,10 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
         WHERE note.seq = j.seq AND note.kind = 'stack' ORDER BY note.id DESC LIMIT 1)
       FROM mqlite_jobs AS j WHERE j.job_id = $1;
 
+-- job_inspection.SELECT_UNREPORTED (no_lock, uses_jobs_table)
+    SELECT seq, queue_id FROM mqlite_jobs
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND last_attempt IS NULL;
+
 -- job_limits.EXTEND_HOLD (write, may_wait_for_row_lock)
 UPDATE mqlite_slots SET free_at = $1 + per_ms WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL AND free_at + 0 > 0;
 
