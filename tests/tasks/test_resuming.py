@@ -344,7 +344,6 @@ def test_a_listen_key_cannot_exceed_the_limit_of_steps(app, monkeypatch):
 
 
 def test_a_stored_error_warns_of_a_worker_that_would_ignore_it(app, calls, caplog, monkeypatch):
-    monkeypatch.setattr("mqlite.tasks.step_warnings.__version__", "99.0.0")
     worker = WorkerReport(id="old", version="0.3.0", queues=["default"])
     app.mq.do(Heartbeat(worker=worker, sent_at_ms=app.mq.clock.now()))
     run(app, calls.fall_back)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Any, Final
 
-from mqlite import __version__
 from mqlite.errors import MqliteError
 from mqlite.receiver import single_warnings
 from mqlite.receiver.reports import log
@@ -82,6 +81,6 @@ def warn_of_old_workers(message: Any, step: str) -> RequestGenerator[None]:
     if single_warnings.is_first([f"checked workers: {message.subject}"]):
         with suppress(MqliteError):  # The worker's access key may not be allowed to list workers.
             for worker in (yield ListWorkers()):
-                is_old = worker.version == "0.3.0" and worker.version != __version__
+                is_old = worker.version == "0.3.0"
                 if is_old and worker.state == "running" and message.queue in worker.queues:
                     warn_once([message], "old worker", step, worker.id)
