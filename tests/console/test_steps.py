@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 from playwright.sync_api import expect
 
 import mqlite
@@ -64,7 +65,13 @@ def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded
         mq.receive("orders")[0].reject("Jammed")
         lease = held(mq)
         mq.do(
-            SaveCheckpoint(**lease, kind="gather", name="labels", value={"id": "label"}, fatal=True)
+            SaveCheckpoint(
+                **lease,
+                kind="gather",
+                name="labels",
+                value=msgspec.to_builtins(mq.get_job("label")),
+                fatal=True,
+            )
         )
         mq.abandon(*lease.values(), delay="1h")
         tab.go(f"#/{page}")

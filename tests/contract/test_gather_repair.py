@@ -1,5 +1,6 @@
 """Retrying the jobs of a failed gather, and gathers that would never end."""
 
+import msgspec
 import pytest
 
 import mqlite
@@ -23,7 +24,15 @@ def gather(mq, queue, *children):
 def fail_in_gather(mq, child_id, *, fatal=True):
     """Does what a worker does when the gather raises, and the job has attempts left."""
     message = one(mq, "q")
-    ask(mq, SaveCheckpoint, message, kind="gather", name="all", value={"id": child_id}, fatal=fatal)
+    ask(
+        mq,
+        SaveCheckpoint,
+        message,
+        kind="gather",
+        name="all",
+        value=msgspec.to_builtins(mq.get_job(child_id)),
+        fatal=fatal,
+    )
     message.abandon(delay="1h")
 
 
