@@ -431,8 +431,10 @@ def test_migrate_reports_the_applied_migrations(cli: Run, write: Write) -> None:
     assert said == {"action": "migrate", "database": "q.db", "applied": []}
 
 
-def test_migrate_refuses_a_database_that_is_in_use(cli: Run, database: Path) -> None:
-    with mqlite.open(f"file:{database}"):
+def test_migrate_refuses_only_a_database_that_is_not_shared(cli: Run, database: Path) -> None:
+    with mqlite.open(database):
+        assert cli("migrate").code == 0
+    with mqlite.open(database, share=False):
         refused = cli("migrate")
     assert (refused.code, refused.out) == (1, "")
     assert refused.err.startswith(f"error: {database}")

@@ -52,8 +52,8 @@ def test_a_file_in_use_is_refused(mq: mqlite.Embedded, database: Path, cli: Run)
 
 def test_copy_lists_the_tables_that_it_does_not_copy(filled: Path, cli: Run) -> None:
     with closing(sqlite3.connect(filled)) as db:
-        db.executescript('CREATE TABLE orders (n); CREATE TABLE "mqlite_notes" (n)')
+        db.executescript('CREATE TABLE orders (n); CREATE TABLE "notes" (n)')
     target = filled.with_name("new.db")
-    assert cli("copy", str(filled), str(target)).out.endswith("not copied: mqlite_notes, orders\n")
+    assert cli("copy", str(filled), str(target)).out.endswith("not copied: notes, orders\n")
     again = cli("copy", str(filled), str(target), "--output", "json")
-    assert json.loads(again.out)["left_behind"] == ["mqlite_notes", "orders"]
+    assert json.loads(again.out)["left_behind"] == ["notes", "orders"]
