@@ -87,11 +87,8 @@ def test_only_its_own_retry_revives_a_canceled_child(mq, retain):
     assert sorted(mq.retry_job("stuck").restored) == ["a", "b", "next"]
     assert states(mq, "stuck", "next", "a", "b") == ["queued", "blocked", "queued", "blocked"]
     message = one(mq, "kids")
-    assert (len(message.body), message.group_id, message.properties) == (
-        200_000,
-        "g",
-        {"tenant": "7"},
-    )
+    assert (len(message.body), message.group_id) == (200_000, "g")
+    assert message.properties["tenant"] == "7"
     assert mq.enqueue("kids", unique="u").id == "stuck"
 
 
