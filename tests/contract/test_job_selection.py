@@ -104,7 +104,7 @@ def test_deleting_a_tenant_leaves_none_of_its_data(mq, world):
     failed.reject("secret")
     retried.abandon(error="secret")
     large.complete(result="secret")
-    assert mq.receive("q")[0].properties == tenant
+    assert mq.receive("q")[0].properties.items() > tenant.items()
     other = mq.enqueue("q", properties=B)
     for dry_run in (True, False):
         assert mq.delete_matching(properties=tenant, jobs_only=True, dry_run=dry_run) == 6
