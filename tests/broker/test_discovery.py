@@ -113,6 +113,18 @@ ENDPOINTS = [
         f"/mqlite.v1.QueueService/{name}"
         for name in ["RequestStack", "GetStack", "SaveSnapshot", "HasWork"]
     ),
+    *(
+        f"/mqlite.v1.AdminService/{name}"
+        for name in [
+            "PauseTask",
+            "ResumeTask",
+            "ListPausedTasks",
+            "SetLimit",
+            "ResetLimit",
+            "UpdateJob",
+        ]
+    ),
+    *(f"/mqlite.v1.QueueService/{name}" for name in ["ListLimits", "PauseOwnLimit"]),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -50,7 +50,7 @@ NEEDED: Final = {
         "WaitForMessages",
         "ReportProgress",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
-        *("RequestStack", "GetStack", "SaveSnapshot", "HasWork"),
+        *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
     ),
     "send or listen": (
         "GetJob",
@@ -68,7 +68,7 @@ def needed(path: str) -> str:
     service, _, method = path.removeprefix("/mqlite.v1.").partition("/")
     if method in ("Observe", "History", "ListStats", "ObserveRecent", "ListRecentStats"):
         return "observe"
-    if method in ("ListWorkers", "ListTaskStats"):
+    if method in ("ListWorkers", "ListTaskStats", "ListPausedTasks"):
         return "listen or observe"
     if service in ("AdminService", "AuthService"):
         return "manage"

@@ -41,6 +41,8 @@ EXAMPLES = {
     "failure-groups": ["", "--queue q"],
     "jobs show": ["{job}"],
     "jobs wait": ["{done}"],
+    "limits list": [""],
+    "tasks paused": [""],
     "workers list": [""],
     "health": ["--host h"],
     "task-stats": ["", "--queue q"],

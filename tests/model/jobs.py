@@ -82,6 +82,8 @@ def _latest(first_call: int, given: OutJob) -> int:
 class JobModel:
     """Each `step` does one thing to the queue and to the model, and compares them."""
 
+    rare_settlements: tuple[str, ...] = ("reject", "release", "defer")
+
     def __init__(self, database: str, seed: int) -> None:
         self.database, self.random, self.clock = database, random.Random(seed), ManualClock()
         self.mq = mqlite.open(database, clock=self.clock)
@@ -189,9 +191,7 @@ class JobModel:
             return
         job = self.random.choice(running)
         lease = (queue, job.message.seq_number, job.message.lock_token)
-        how = self.random.choice(
-            ("complete", "batch", "abandon") * 2 + ("reject", "release", "defer")
-        )
+        how = self.random.choice(("complete", "batch", "abandon") * 2 + self.rare_settlements)
         print("  ", job.given.id, how)
         if how in ("complete", "batch"):
             done = running if how == "batch" else [job]
@@ -427,8 +427,12 @@ class JobModel:
     def _room(self, limit: Limit, taken: int) -> int:
         now = self.clock.now()
         counted = taken + sum(each == limit and at + limit.per_ms > now for each, at in self.ended)
+        limit = self._overridden(limit)
         bounds = ((limit.concurrency, taken), (limit.rate, counted))
         return min(bound - used for bound, used in bounds if bound)
+
+    def _overridden(self, limit: Limit) -> Limit:
+        return limit
 
     def _is_head(self, job: Expected) -> bool:
         group = job.given.message.group_id
@@ -439,6 +443,7 @@ class JobModel:
     def _compare(self) -> None:
         now = self.clock.now()
         found = {job.id: job for job in self.mq.list_jobs(limit=1000)}
+        held = {job.id for job in found.values() if job.paused and job.state == "deferred"}
         assert found.keys() <= self.jobs.keys()
         alive = [job for job in self.jobs.values() if job.dead_letter or job.state not in FINISHED]
         needed = {id(each) for job in alive for each in (job, *job.after, *job.children)}
@@ -449,7 +454,7 @@ class JobModel:
                 del self.jobs[name]
                 continue
             real = found[name]
-            state = "ready" if real.state in ("queued", "limited") else real.state
+            state = "ready" if real.state in ("queued", "limited") or name in held else real.state
             if (state, job.state) == ("scheduled", "blocked") and job.due > now:
                 state = "blocked"
             elif (state, job.state) == ("blocked", "parked"):
@@ -458,7 +463,11 @@ class JobModel:
             job.seq_number = real.seq_number
         self.ended = [(limit, at) for limit, at in self.ended if at + limit.per_ms > now]
         for limit in LIMITS:
-            states = [job.state for job in found.values() if job.limit_key == limit.key]
+            states = [
+                job.state
+                for job in found.values()
+                if job.limit_key == limit.key and job.id not in held
+            ]
             taken = sum(state in ("queued", "running", "deferred") for state in states)
             room = self._room(limit, taken)
             assert room == 0 if "limited" in states else room >= 0, (limit, room)

@@ -13,6 +13,7 @@ import pytest
 import libsql
 import postgres
 
+from .controlled_jobs import ControlledJobModel
 from .jobs import JobModel
 from .waiting_jobs import WaitingJobModel
 
@@ -50,3 +51,14 @@ def test_jobs_on_postgresql_behave_as_the_model() -> None:
 def test_jobs_on_libsql_behave_as_the_model(tmp_path: Path) -> None:
     with libsql.turso_server(tmp_path / "mq.db") as server:
         run(server.url, SEEDS[0], STEPS // 10)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_controlled_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
+    run(str(tmp_path / "mq.db"), seed, STEPS, ControlledJobModel)
+
+
+def test_controlled_jobs_on_servers_behave_as_the_model(tmp_path: Path) -> None:
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 3, ControlledJobModel)
+    with libsql.turso_server(tmp_path / "mq.db") as server:
+        run(server.url, SEEDS[0], STEPS // 10, ControlledJobModel)

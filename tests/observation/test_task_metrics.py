@@ -18,6 +18,8 @@ FAMILIES = {
     "mqlite_schedule_runs": {"status"},
     "mqlite_workers": {"state"},
     "mqlite_task_snoozes_total": {"queue", "task"},
+    "mqlite_task_paused": {"task"},
+    "mqlite_limit_overrides": {"kind"},
     "mqlite_queue_backlog": {"queue"},
     "mqlite_queue_paused": {"queue"},
 }
@@ -63,3 +65,15 @@ def test_labels_are_bounded(reopen):
     mq.enqueue_batch([mqlite.job("q", subject=f"order {n}") for n in range(500)])
     queued = {key[1:3]: n for key, n in scrape(mq).items() if key[3:] == ("queued",)}
     assert (len(queued), sum(queued.values())) == (101, 500)
+
+
+def test_held_jobs_are_no_backlog(reopen):
+    mq = reopen()
+    mq.create_queue("q")
+    for options in {}, {"subject": "t"}, {"limit": mqlite.limit("api", rate=1)}:
+        mq.enqueue("q", **options)
+    mq.pause_task("t")
+    mq.set_limit("api", paused=True)
+    found = scrape(mq)
+    assert found["mqlite_queue_backlog", "q"] == 1
+    assert found["mqlite_task_paused", "t"] == found["mqlite_limit_overrides", "paused"] == 1

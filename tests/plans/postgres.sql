@@ -110,7 +110,7 @@ SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
 -- checkpoint_listing.SELECT_CHILDREN (no_lock, uses_jobs_table)
     SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- checkpoint_listing.SELECT_CHILD_SIZES (no_lock, uses_jobs_table)
@@ -297,7 +297,11 @@ SELECT 1 FROM mqlite_messages WHERE
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  END
- AS size, priority, sort_at, standby FROM mqlite_messages AS this
+ AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
          WHERE
     queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $1 AND paused = 0 AND deleted_at IS NULL)
@@ -335,7 +339,11 @@ SELECT 1 FROM mqlite_messages WHERE
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  END
- AS size, priority, sort_at, standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+ AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $1 AND paused = 0 AND deleted_at IS NULL)
@@ -372,7 +380,11 @@ SELECT 1 FROM mqlite_messages WHERE
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, priority, sort_at, standby FROM mqlite_messages
+ AS size, priority, sort_at, CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages
          WHERE
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
@@ -402,7 +414,11 @@ SELECT 1 FROM mqlite_messages WHERE
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, priority, sort_at, standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+ AS size, priority, sort_at, CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
@@ -450,7 +466,11 @@ SELECT 1 FROM mqlite_messages WHERE
  LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND standby = 0
+     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
@@ -471,7 +491,11 @@ SELECT 1 FROM mqlite_messages WHERE
              ORDER BY priority DESC, sort_at, seq LIMIT 1 FOR UPDATE SKIP LOCKED) AS this LIMIT 1)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND standby = 0
+     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
         SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
@@ -497,7 +521,11 @@ SELECT coalesce(sum(size), 0) FROM (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, standby FROM mqlite_messages AS this
+ AS size, CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
                  WHERE
     queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
@@ -514,7 +542,11 @@ SELECT coalesce(sum(size), 0) FROM (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+ AS size, CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
      AND priority BETWEEN lowest AND highest
@@ -523,13 +555,26 @@ SELECT coalesce(sum(size), 0) FROM (
         ) AS with_totals
      WHERE bytes_before < $4 AND any_on_standby = 0) AS batch;
 
+-- claim_sql.SELECT_FRONT_WITH_BYPASSES (no_lock)
+    SELECT seq, mqlite_messages.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL)
+      FROM mqlite_messages WHERE
+    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+    ORDER BY priority DESC, sort_at, seq
+ LIMIT nullif($3::bigint, -1);
+
 -- claim_sql.SELECT_OBSTACLES (no_lock)
     SELECT (SELECT max(standby) FROM (
                 SELECT standby FROM mqlite_messages WHERE
     queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
  LIMIT nullif($3::bigint, -1)) AS candidates),
-           (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1);
+           (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
 
 -- claim_sql.SELECT_OBSTACLES, from floors
     SELECT (SELECT max(standby) FROM (
@@ -539,7 +584,9 @@ SELECT coalesce(sum(size), 0) FROM (
      AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates),
-           (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1);
+           (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
 
 -- completion_counts.SELECT_RECEIPTS (no_lock, uses_jobs_table)
     SELECT queue_id_digits,
@@ -627,6 +674,8 @@ UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'deferred'
        AND coalesce((
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0), 'open') = 'open'
+       AND (SELECT h.task FROM mqlite_held_jobs AS h
+             WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
  FOR UPDATE;
 
 -- delayed.ACTIVATE (write, may_wait_for_row_lock)
@@ -1042,6 +1091,11 @@ SELECT name FROM mqlite_topics;
 SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key);
 
+-- doctor.SELECT_WAITING_WITHOUT_PAUSE (no_lock, uses_jobs_table)
+    SELECT job_id FROM mqlite_jobs AS j WHERE phase = 'limited'
+    AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key) AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) = 0
+       AND NOT EXISTS (SELECT 1 FROM mqlite_follow_ups) LIMIT 6;
+
 -- entry_positions.MOVE_AHEAD (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
@@ -1311,6 +1365,23 @@ INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, $2, $3,
 
 -- follow_ups.TRY_PASS_LOCK (no_lock)
 SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0);
+
+-- held_jobs.DELETE_HELD (write, may_wait_for_row_lock)
+DELETE FROM mqlite_held_jobs WHERE task = $1 AND held_seq = $2;
+
+-- held_jobs.LOCK_MESSAGES (skip_locked)
+SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) FOR UPDATE SKIP LOCKED;
+
+-- held_jobs.SELECT_HELD (no_lock)
+SELECT held_seq FROM mqlite_held_jobs WHERE task = $1 AND held_seq > $2 ORDER BY held_seq LIMIT nullif($3::bigint, -1);
+
+-- held_jobs.SELECT_NEXT_FOR_SLOTS (no_lock, uses_jobs_table)
+    SELECT seq, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL FROM mqlite_jobs AS j
+     WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT nullif($2::bigint, -1);
+
+-- held_jobs.SELECT_STATES (no_lock, uses_jobs_table)
+    SELECT j.seq, j.limit_key, j.phase, m.state
+      FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- hidden_records.DELETE (write, may_wait_for_row_lock)
 DELETE FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = $3;
@@ -1674,6 +1745,9 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jso
 -- job_phases.CLEAR_PROGRESS_OF_ONE (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, limit_key;
 
+-- job_phases.RECORD_HELD (write, may_wait_for_row_lock)
+INSERT INTO mqlite_held_jobs (task, held_seq) VALUES ($1, $2) ON CONFLICT (task, held_seq) DO NOTHING;
+
 -- job_phases.RESET_AFTER_FAILURE (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET progress = 0, note = '', error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) RETURNING seq, limit_key;
 
@@ -1785,7 +1859,7 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
     SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END), 0)
 , j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_selection.SELECT_CREATED_CHILDREN (no_lock, uses_jobs_table)
@@ -1870,8 +1944,9 @@ SELECT j.error, j.result,
 , CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
     SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id,
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END,
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
+    CASE WHEN j.forget_at = 0 AND j.limit_key <> '' THEN coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) END,
     CASE WHEN j.phase = 'canceled' AND (SELECT note.saved_at FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) >= j.finished_at
          THEN (SELECT note.data FROM mqlite_job_notes AS note
@@ -1882,7 +1957,7 @@ SELECT j.error, j.result,
 -- job_tracking.SELECT_JOBS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- job_tracking.SELECT_PREDECESSORS (no_lock)
 SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER BY place;
@@ -1931,14 +2006,50 @@ UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jso
 -- job_transitions.SET_PHASE_WHEN_DUE (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key;
+                        WHEN limit_key <> '' AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL) THEN 'limited' ELSE 'open' END
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key, CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL THEN subject END;
 
 -- job_transitions.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
               (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq);
+
+-- job_updates.COPY_ARGUMENTS (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs SET arguments = (
+    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+      FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq)
+     WHERE seq = $1 AND arguments IS NOT NULL;
+
+-- job_updates.LOCK_MESSAGE (for_update, may_wait_for_row_lock, uses_jobs_table)
+SELECT seq FROM mqlite_messages WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = $1) FOR UPDATE;
+
+-- job_updates.LOCK_STATES (for_update, may_wait_for_row_lock)
+SELECT seq, state, queue_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE;
+
+-- job_updates.SELECT_CONTENT (no_lock)
+SELECT CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, content_type, payload_id FROM mqlite_messages WHERE seq = $1;
+
+-- job_updates.SELECT_KEYS_AND_WAIT (no_lock, uses_jobs_table)
+    SELECT j.unique_key || j.former_key || j.debounce_key, (
+        SELECT c.name FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in
+           AND (j.phase = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at)))
+      FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq = $1;
+
+-- job_updates.SELECT_RECORDS (no_lock)
+SELECT id, kind, name FROM mqlite_checkpoints WHERE job_id = $1 AND id + 0 > 0;
+
+-- job_updates.SET_JOB_ID (write, may_wait_for_row_lock)
+UPDATE mqlite_messages SET job_id = $1 WHERE seq = $2;
+
+-- job_updates.SET_JOB_PRIORITY (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET priority = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) RETURNING seq, limit_key;
+
+-- job_updates.SET_MESSAGE_PRIORITY (write, may_wait_for_row_lock)
+UPDATE mqlite_messages SET priority = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));
+
+-- job_updates.SET_SLOT_PRIORITY (write, may_wait_for_row_lock)
+UPDATE mqlite_slots SET priority = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL;
 
 -- job_windows.SELECT_ALL[jobs newest] (no_lock, uses_jobs_table)
 SELECT seq FROM mqlite_jobs WHERE seq < $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
@@ -2099,6 +2210,59 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
             SELECT (value ->> 0)::bigint, value ->> 1 FROM jsonb_array_elements($2::text::jsonb))) IS TRUE
        AND m.queue_id = $3 AND m.state || '' = 'locked' AND (m.locked_until > $4 OR substr(m.lock_token, 24, 1) = 'w')
     RETURNING head, seq, job_id;
+
+-- limit_overrides.COUNT_JOBS_OF_PAUSED_KEYS (no_lock, uses_jobs_table)
+    SELECT j.queue_name, count(*) FROM mqlite_limit_overrides AS o
+     JOIN mqlite_jobs AS j ON j.limit_key = o.limit_key
+     WHERE o.paused_until > $1 AND j.phase = 'limited' GROUP BY j.queue_name;
+
+-- limit_overrides.COUNT_OVERRIDES (no_lock)
+    SELECT count(CASE WHEN concurrency + rate > 0 THEN 1 END), count(CASE WHEN paused_until > $1 THEN 1 END)
+      FROM mqlite_limit_overrides WHERE limit_key > '';
+
+-- limit_overrides.COUNT_RUNNING_AND_WAITING (no_lock, uses_jobs_table)
+    SELECT (
+    SELECT count(*) FROM mqlite_slots AS s WHERE s.limit_key = $1 AND s.free_at IS NULL
+       AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = 'locked'), (
+    SELECT count(*) FROM mqlite_slots AS s WHERE s.limit_key = $1 AND s.free_at IS NULL
+       AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = 'active')
+           + (SELECT count(*) FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited');
+
+-- limit_overrides.DELETE_ENDED_PAUSE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_limit_overrides WHERE limit_key = $1 AND concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $2;
+
+-- limit_overrides.DELETE_OVERRIDE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_limit_overrides WHERE limit_key = $1;
+
+-- limit_overrides.INSERT_OVERRIDE (write, may_wait_for_row_lock)
+INSERT INTO mqlite_limit_overrides (limit_key, concurrency, rate, per_ms, paused_until, changed_at, changed_by) VALUES ($1, $2, $3, $4, $5, $6, $7);
+
+-- limit_overrides.LOCK_SLOTS (skip_locked)
+SELECT id, seq FROM mqlite_slots WHERE limit_key = $1 FOR UPDATE SKIP LOCKED;
+
+-- limit_overrides.SELECT_ENDED_PAUSES (no_lock)
+SELECT limit_key FROM mqlite_limit_overrides WHERE concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $1 LIMIT 1000;
+
+-- limit_overrides.SELECT_KEYS_WITH_SLOTS (no_lock)
+SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key > $1 ORDER BY limit_key LIMIT 200;
+
+-- limit_overrides.SELECT_OVERRIDDEN_KEYS (no_lock)
+    SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > $1 AND NOT (concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $2)
+     ORDER BY limit_key LIMIT 200;
+
+-- limit_overrides.SELECT_OVERRIDE (no_lock)
+SELECT concurrency, rate, per_ms, paused_until, changed_at, changed_by FROM mqlite_limit_overrides WHERE limit_key = $1;
+
+-- limit_overrides.SELECT_OWN_NUMBERS (no_lock, uses_jobs_table)
+    SELECT concurrency, rate, per_ms FROM mqlite_jobs WHERE seq = coalesce(
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = $1 AND j.phase = 'limited' ORDER BY j.priority DESC, j.seq LIMIT 1),
+        (SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = $1 AND s.free_at IS NULL LIMIT 1));
+
+-- limit_overrides.SET_PERIOD (write, may_wait_for_row_lock)
+UPDATE mqlite_slots SET free_at = free_at - per_ms + $1, per_ms = $2 WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
+
+-- limit_overrides.UNMARK_SLOTS (write, may_wait_for_row_lock)
+UPDATE mqlite_slots SET kept_until = abs(kept_until) WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- paging.SELECT_EARLIEST[active] (no_lock)
     SELECT seq FROM mqlite_messages
@@ -2428,10 +2592,11 @@ UPDATE mqlite_queues SET paused = $1, updated_at = $2 WHERE id = $3;
           ORDER BY locked_until LIMIT 1),
         (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= $2 AND queue_id + 0 = q.id
           ORDER BY visible_at LIMIT 1),
-        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id LIMIT 1),
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id
+            AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) <= $3 AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL) LIMIT 1),
         (SELECT id FROM mqlite_schedules
-          WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= $3 AND target || '' = q.name LIMIT 1),
-        (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1)) IS NOT NULL
+          WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= $4 AND target || '' = q.name LIMIT 1),
+        (SELECT id FROM mqlite_follow_ups WHERE due_at <= $5 ORDER BY due_at LIMIT 1)) IS NOT NULL
      LIMIT 1;
 
 -- receipts.INSERT_RECEIPT (write, may_wait_for_row_lock)
@@ -2816,7 +2981,7 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
       FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1;
 
 -- slot_queries.SELECT_UNSTARTED (no_lock, uses_jobs_table)
-    SELECT job.priority, -job.seq, job.queue_id, job.queue_name, slot.kept_until,
+    SELECT job.priority, -job.seq, job.queue_id, job.queue_name, abs(slot.kept_until),
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
       FROM mqlite_slots AS slot JOIN mqlite_jobs AS job ON job.seq = slot.seq
      WHERE slot.limit_key = $1 AND slot.free_at IS NULL AND slot.attempts = (
@@ -2825,7 +2990,7 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
 
 -- slot_queries.SELECT_USAGE (no_lock)
     SELECT count(seq), count(*), min(CASE WHEN seq IS NOT NULL THEN priority END),
-           min(CASE WHEN seq IS NOT NULL THEN queue_id END), max(CASE WHEN seq IS NOT NULL THEN queue_id END)
+           min(CASE WHEN seq IS NOT NULL THEN queue_id END), max(CASE WHEN seq IS NOT NULL THEN queue_id END), (SELECT o.concurrency FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1), (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1), (SELECT o.per_ms FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1), (SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1)
       FROM mqlite_slots WHERE limit_key = $1;
 
 -- slot_queries.SELECT_WAITING (no_lock, uses_jobs_table)
@@ -2969,6 +3134,22 @@ SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name;
 
 -- task_history.SELECT_TOTALS_BY_ID (no_lock)
 SELECT task_id, totals FROM mqlite_tasks WHERE task_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- task_pauses.DELETE_PAUSE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_paused_tasks WHERE task = $1;
+
+-- task_pauses.INSERT_PAUSE (write, may_wait_for_row_lock)
+INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES ($1, $2, $3) ON CONFLICT (task) DO NOTHING;
+
+-- task_pauses.SELECT_NEXT_HELD_TASK (no_lock)
+    SELECT task, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = h.task) IS NOT NULL FROM mqlite_held_jobs AS h
+     WHERE task > $1 ORDER BY task LIMIT 1;
+
+-- task_pauses.SELECT_PAUSES (no_lock)
+    SELECT task, changed_at, changed_by, (
+        SELECT count(*) FROM mqlite_held_jobs AS h WHERE h.task = pause.task
+           AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = h.held_seq) = 'deferred')
+      FROM mqlite_paused_tasks AS pause WHERE task > '' ORDER BY task;
 
 -- timeline.SELECT_FAILURES (no_lock)
     SELECT rejected, delivery_count, failure_count, failed_at, attempt, error, error_type, location,

@@ -7,7 +7,7 @@ import sqlite3
 import pytest
 
 from mqlite import chain, job, limit
-from mqlite.engine.activity import bulk_changes
+from mqlite.engine.activity import bulk_changes, task_pauses
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_enqueueing import enqueue
 from mqlite.engine.messages import receive, settle_batch
@@ -78,3 +78,13 @@ def test_a_claim_and_a_completion_behind_100_000_limited_jobs() -> None:
 
     for many, few in zip(costs(100_000), costs(5), strict=True):
         assert many <= 1.1 * few
+
+
+def test_held_jobs_do_not_slow_down_a_claim() -> None:
+    def cost(held: int) -> int:
+        made = database()
+        made.run(task_pauses._pause_task("t", ""))
+        made.run(enqueue([*(job("q0", subject="t") for _ in range(held)), job("q0")], MAX_BYTES))
+        return made.cost(lambda _: None, lambda _: receive.claim("q0", 10))
+
+    assert cost(5000) <= 1.05 * cost(0)

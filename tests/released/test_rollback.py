@@ -163,3 +163,35 @@ def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
     assert {mq.get_job(f"later-{order}").state for order in fleet.orders} == {"scheduled"}
     fleet.run("old", "doctor")
     fleet.run("new", "doctor")
+
+
+OLD_PRODUCER = """
+import mqlite, service
+for n in range(3):
+    service.double.using(id=f"held {n}").enqueue(n)
+    limit = mqlite.limit("api", concurrency=9)
+    service.app.mq.enqueue("default", b"{}", id=f"limited {n}", subject="pid", limit=limit)
+"""
+
+
+def test_controls_apply_to_an_old_producer_and_end_before_a_rollback(fleet):
+    mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
+    fleet.serve("old")
+    mq.pause_task("double")
+    mq.set_limit("api", concurrency=1)
+    assert fleet.start("old", "-c", OLD_PRODUCER, broker="old").wait(PATIENCE_S) == 0
+    [message] = mq.receive("default", max_messages=9)
+    assert message.job_id == "limited 0"
+    fleet.run("old", "jobs", "show", "held 0")
+    fleet.run("old", "doctor")
+    mq.set_limit("api", paused=True)
+    message.complete()
+
+    fleet.start("old", "-m", "mqlite", "worker", "service:app", "--processes=1", broker="old")
+    eventually(mq.list_workers)
+    with pytest.warns(UserWarning, match=mq.list_workers()[0].id):
+        mq.pause_task("double")
+    fleet.run("new", "tasks", "resume", "double")
+    fleet.run("new", "limits", "reset", "api")
+    assert [mq.get_job(job, wait=PATIENCE_S).attempts for job in mq.list_jobs()] == [1] * 6
+    assert {job.state for job in mq.list_jobs()} == {"completed"}

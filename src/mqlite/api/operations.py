@@ -30,6 +30,7 @@ from mqlite.clock import Clock
 from mqlite.requests import (
     activity,
     bulk,
+    controls,
     deadletters,
     hooks,
     jobs,
@@ -251,6 +252,14 @@ class BaseMQ(TransactionOperations, BaseHandle):
     job_stack = make_sync_method(activity.job_stack)
     failure_groups = make_sync_method(activity.failure_groups)
     task_stats = make_sync_method(activity.task_stats)
+    pause_task = make_sync_method(controls.pause_task)
+    resume_task = make_sync_method(controls.resume_task)
+    list_paused_tasks = make_sync_method(controls.list_paused_tasks)
+    set_limit = make_sync_method(controls.set_limit)
+    reset_limit = make_sync_method(controls.reset_limit)
+    list_limits = make_sync_method(controls.list_limits)
+    update_job = make_sync_method(controls.update_job)
+    update_matching = make_sync_method(bulk.update_matching)
     retry_matching = make_sync_method(bulk.retry_matching)
     cancel_matching = make_sync_method(bulk.cancel_matching)
     delete_matching = make_sync_method(bulk.delete_matching)
@@ -368,6 +377,14 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     job_stack = make_async_method(activity.job_stack)
     failure_groups = make_async_method(activity.failure_groups)
     task_stats = make_async_method(activity.task_stats)
+    pause_task = make_async_method(controls.pause_task)
+    resume_task = make_async_method(controls.resume_task)
+    list_paused_tasks = make_async_method(controls.list_paused_tasks)
+    set_limit = make_async_method(controls.set_limit)
+    reset_limit = make_async_method(controls.reset_limit)
+    list_limits = make_async_method(controls.list_limits)
+    update_job = make_async_method(controls.update_job)
+    update_matching = make_async_method(bulk.update_matching)
     retry_matching = make_async_method(bulk.retry_matching)
     cancel_matching = make_async_method(bulk.cancel_matching)
     delete_matching = make_async_method(bulk.delete_matching)

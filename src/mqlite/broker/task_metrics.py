@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, get_args
 from mqlite.broker.exposition import counter, gauge, histogram
 from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
-from mqlite.engine.activity import task_counts, task_history, workers
+from mqlite.engine.activity import limit_overrides, task_counts, task_history, task_pauses, workers
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.schedules import run_counts
 from mqlite.engine.steps import TransactionPlan
@@ -24,6 +24,7 @@ from mqlite.types.activity import (
     WorkerInfo,
     WorkerState,
 )
+from mqlite.types.controls import PausedTask
 from mqlite.types.jobs import JOB_STATES
 from mqlite.types.schedules import RunStatus
 
@@ -56,6 +57,8 @@ class TaskReadings(NamedTuple):
     workers: list[WorkerInfo]
     schedule_runs_by_status: dict[str, int]
     paused_by_queue: dict[str, bool]
+    paused_tasks: list[PausedTask]
+    overrides: limit_overrides.OverrideCounts
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
@@ -68,8 +71,16 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     schedule_runs_by_status = yield run_counts.count_recent()
     queues: list[catalog.Queue] = yield catalog.all_queues()
     paused = {queue.name: queue.paused or queue.topic_paused for queue in queues}
+    paused_tasks = yield task_pauses.list_paused()
+    overrides = yield limit_overrides.count_overrides()
     return TaskReadings(
-        attempt_totals, state_counts, known_workers, schedule_runs_by_status, paused
+        attempt_totals,
+        state_counts,
+        known_workers,
+        schedule_runs_by_status,
+        paused,
+        paused_tasks,
+        overrides,
     )
 
 
@@ -126,6 +137,21 @@ def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
         [(label, attempts.snoozed) for label, attempts in attempts_by_label.items()],
     )
     yield from _format_queue_families(readings)
+    yield gauge(
+        "mqlite_task_paused",
+        "1 for each paused task.",
+        ("task",),
+        [((task.name,), 1) for task in readings.paused_tasks],
+    )
+    yield gauge(
+        "mqlite_limit_overrides",
+        "Limit keys whose numbers are overridden, and those that are paused.",
+        ("kind",),
+        [
+            (("numbers",), readings.overrides.changed_keys),
+            (("paused",), readings.overrides.paused_keys),
+        ],
+    )
     yield histogram(
         "mqlite_task_waiting_seconds",
         "Time from when a message was due until its handler started.",
@@ -164,8 +190,12 @@ def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
 
 def _format_queue_families(readings: TaskReadings) -> Iterator[list[str]]:
     backlog: Counter[str] = Counter()
-    for (queue, _), counts in readings.state_counts.items():
-        backlog[queue] += counts["queued"] + counts["limited"] + counts["running"]
+    paused_tasks = {task.name for task in readings.paused_tasks}
+    for (queue, task), counts in readings.state_counts.items():
+        backlog[queue] += counts["running"]
+        if task not in paused_tasks:
+            backlog[queue] += counts["queued"] + counts["limited"]
+    backlog -= Counter(readings.overrides.paused_jobs_by_queue)
     queues = sorted(readings.paused_by_queue.items())
     yield gauge(
         "mqlite_queue_backlog",

@@ -112,6 +112,15 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
         CommandEntry("jobs retry", "jobs.retry", "retry a failed job and its canceled dependents"),
         CommandEntry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
+        CommandEntry(
+            "jobs update", "activity.controls.update_job", "correct a waiting or failed job"
+        ),
+        CommandEntry("tasks pause", "activity.controls.pause", "hold the jobs of one task"),
+        CommandEntry("tasks resume", "activity.controls.resume", "let a paused task run"),
+        CommandEntry("tasks paused", "activity.controls.list_paused", "list the paused tasks"),
+        CommandEntry("limits list", "activity.controls.list_limits", "list limits and their jobs"),
+        CommandEntry("limits set", "activity.controls.set_limit", "override or pause a limit"),
+        CommandEntry("limits reset", "activity.controls.reset_limit", "remove a limit's override"),
     ),
     "Workers and failures": (
         CommandEntry("console", "activity.console.console", "open the web console for a database"),
@@ -132,6 +141,9 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
             "bulk retry", "activity.failures.retry", "retry all that match a group or filter"
         ),
         CommandEntry("bulk cancel", "activity.failures.cancel", "cancel all that match"),
+        CommandEntry(
+            "bulk update", "activity.failures.update", "set the priority of all that match"
+        ),
         CommandEntry("bulk delete", "activity.failures.delete", "delete all that match"),
         CommandEntry(
             "task-stats", "activity.tasks.task_stats", "show counts, rates and times by task"

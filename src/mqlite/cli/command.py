@@ -53,6 +53,8 @@ _READING_COMMANDS: Final = (
         "failures",
         "jobs show",
         "jobs stack",
+        "tasks paused",
+        "limits list",
         "jobs wait",
         "attempts",
     ),

@@ -228,7 +228,7 @@ def _search_jobs(
 def _format_job(job: Job, awaited_signal: str = "") -> str:
     """Formats a job as one line."""
     fields = {"queue": job.queue, "subject": job.subject, "awaits-signal": awaited_signal}
-    fields |= {**_status_fields(job), "error": job.error}
+    fields |= {**_status_fields(job), "paused": job.paused, "error": job.error}
     line = f"{job.state:<9} {format_value(job.id)}{format_fields(fields)}"
     arguments = _format_arguments(job, max_chars=_MAX_ARGUMENT_CHARS)
     return f"{line} arguments={arguments}" if arguments else line

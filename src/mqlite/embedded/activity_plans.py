@@ -202,6 +202,7 @@ def bulk_step(
         restore=request.restore,
         reason=request.reason,
         operator=operator,
+        priority=request.priority,
     )
     is_finished = not progress.cursor
     if is_finished and not request.dry_run:
@@ -218,3 +219,10 @@ def _check_queue_exists(name: str) -> TransactionPlan[None]:
         queue_or_topic = yield catalog.look_up(name)
         if not isinstance(queue_or_topic, catalog.Queue):
             raise queue_not_found_error(name)
+
+
+def change_counts(database: OpenDatabase, plan: TransactionPlan[Any]) -> TransactionPlan[Any]:
+    """Runs a plan that changes the states of many jobs, and so makes the cached counts wrong."""
+    result = yield from plan
+    database.recent_counts.clear()
+    return result

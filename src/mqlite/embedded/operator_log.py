@@ -16,6 +16,7 @@ from typing import Any, Final
 from mqlite.requests import (
     activity,
     bulk,
+    controls,
     deadletters,
     jobs,
     keys,
@@ -39,7 +40,12 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     jobs.RetryJob: "id",
     resumable.SignalJob: "id name",
     bulk.BulkStep: "action queue group task error states jobs_only job workflow message_id group_id"
-    " properties expr restore reason",
+    " properties expr restore reason priority",
+    controls.PauseTask: "name",
+    controls.ResumeTask: "name",
+    controls.SetLimit: "key concurrency rate per_ms paused pause_ms",
+    controls.ResetLimit: "key",
+    controls.UpdateJob: "id priority scheduled_at_ms delay_ms",
     activity.DrainWorker: "id",
     queues.CreateQueue: "name",
     queues.DeleteQueue: "name",
@@ -68,6 +74,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     maintenance.Repair: "",
 }
 """The fields that name each change's target. Never list arguments, bodies or signals' values."""
+_MEANINGFUL_IF_ZERO: Final = ("paused", "priority", "delay_ms")
 _SETUP_REQUESTS: Final = (
     queues.CreateQueue,
     topics.CreateTopic,
@@ -123,6 +130,6 @@ def log_change(action: str, fields: Mapping[str, object]) -> None:
     target = "".join(
         f" {name}={value if isinstance(value, int) else quote(str(value)[:_MAX_VALUE_CHARS])}"
         for name, value in fields.items()
-        if value
+        if value or (value is not None and name in _MEANINGFUL_IF_ZERO)
     )
     LOGGER.info("%s%s by=%s", action, target, quote(operator))

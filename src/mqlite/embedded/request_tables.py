@@ -17,7 +17,7 @@ from typing import Any, Final
 from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.operator_log import current_operator
-from mqlite.engine.activity import job_inspection, timeline, workers
+from mqlite.engine.activity import job_inspection, limit_overrides, task_pauses, timeline, workers
 from mqlite.engine.admin import (
     inventory,
     keys as engine_keys,
@@ -29,6 +29,7 @@ from mqlite.engine.jobs import (
     job_retry,
     job_signals,
     job_tracking,
+    job_updates,
 )
 from mqlite.engine.messages import (
     batching,
@@ -45,6 +46,7 @@ from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
 from mqlite.requests import (
     activity,
     bulk,
+    controls,
     deadletters,
     jobs,
     keys,
@@ -121,6 +123,15 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     activity.RequestStack: lambda r: job_inspection.request_stack(r.id),
     activity.SaveSnapshot: lambda r: job_inspection.save_snapshot(
         r.seq_number, r.lock_token, r.attempt
+    ),
+    controls.ListPausedTasks: lambda r: task_pauses.list_paused(),
+    controls.SetLimit: lambda r: limit_overrides.set_limit(
+        r.key, r.concurrency, r.rate, r.per_ms, r.paused, r.pause_ms, current_operator()
+    ),
+    controls.ResetLimit: lambda r: limit_overrides.reset_limit(r.key),
+    controls.ListLimits: lambda r: limit_overrides.list_limits(r.after_key, r.only_overridden),
+    controls.PauseOwnLimit: lambda r: limit_overrides.pause_own_limit(
+        r.queue, r.seq_number, r.lock_token, r.pause_ms
     ),
     activity.HasWork: lambda r: readiness.has_work(r.queues),
     jobs.CancelJob: lambda r: job_inspection.cancel_job(r.id, r.reason, current_operator()),
@@ -216,6 +227,16 @@ _SINGLE_ACTION_BUILDERS: Final[
     activity.Heartbeat: lambda database, r: activity_plans.heartbeat(database, r),
     values.SetValue: lambda database, r: write_value(r, database.max_message_bytes),
     values.AppendItem: lambda database, r: write_value(r, database.max_message_bytes),
+    controls.UpdateJob: lambda database, r: job_updates.update_job(
+        r.id,
+        kwargs=r.kwargs,
+        unset=r.unset,
+        priority=r.priority,
+        at_ms=r.scheduled_at_ms,
+        delay_ms=r.delay_ms,
+        max_bytes=database.max_message_bytes,
+        operator=current_operator(),
+    ),
     resumable.Gather: lambda database, r: settlements.gather(r, database.max_message_bytes),
     schedules.CreateSchedule: lambda database, r: engine_schedules.create(
         r.queue, r.schedule, database.max_message_bytes
@@ -248,6 +269,12 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
     schedules.RunSchedule: lambda database, r: runs.run_now(_schedule_ref(r), force=r.force),
     schedules.NextRuns: plans.next_runs,
     jobs.RetryJob: lambda database, r: job_retry.retry_job(r.id),
+    controls.PauseTask: lambda database, r: activity_plans.change_counts(
+        database, task_pauses.pause(r.name, current_operator())
+    ),
+    controls.ResumeTask: lambda database, r: activity_plans.change_counts(
+        database, task_pauses.resume(r.name)
+    ),
     deadletters.Redrive: plans.redrive,
     deadletters.Purge: plans.purge,
     activity.ListFailureGroups: activity_plans.list_failure_groups,

@@ -29,7 +29,7 @@ from mqlite.engine import content
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
-from mqlite.engine.state import failure_history, fifo
+from mqlite.engine.state import control_sql, failure_history, fifo
 from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
@@ -215,6 +215,11 @@ CHECKS_UNLESS_FOLLOW_UPS_PENDING: Final = {
     for description in _REPAIRED_BY_FOLLOW_UPS
 }
 """Queries for the same problems, which return no rows while any follow-up has yet to run."""
+SELECT_WAITING_WITHOUT_PAUSE: Final = Sql.no_lock(f"""
+    SELECT job_id FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT} AND {control_sql.paused_until("j.limit_key")} = 0
+       AND NOT EXISTS (SELECT 1 FROM mqlite_follow_ups) LIMIT {_MAX_ROWS_SHOWN + 1}
+""")
+"""Replaces the check for unused limits in a schema where a key can be paused."""
 SELECT_TABLE_EXISTS: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
 )
@@ -280,7 +285,12 @@ SELECT_QUEUE_IDS: Final = Sql.no_lock("SELECT id FROM mqlite_queues WHERE delete
 def examine() -> OperationSteps[list[str]]:
     """Returns one line of text for each problem, or an empty list for a consistent database."""
     tables = []
-    for table in (*_CHECKS_BY_REQUIRED_TABLE, "mqlite_follow_ups", "sqlite_sequence"):
+    for table in (
+        *_CHECKS_BY_REQUIRED_TABLE,
+        "mqlite_follow_ups",
+        "sqlite_sequence",
+        "mqlite_limit_overrides",
+    ):
         if (yield Statement(SELECT_TABLE_EXISTS, (table,))):
             tables.append(table)
     problems = []
@@ -300,6 +310,8 @@ def checks_for(tables: Collection[str]) -> dict[str, Sql]:
         if table in tables or group is _MESSAGE_CHECKS
         for description in group
     }
+    if "mqlite_limit_overrides" in tables:
+        checks["a job waits for a slot, and none is taken"] = SELECT_WAITING_WITHOUT_PAUSE
     if "sqlite_sequence" in tables and "mqlite_jobs" in tables:
         checks[SEQUENCE_IS_BEHIND] = SELECT_LAGGING_SEQUENCES
     return checks

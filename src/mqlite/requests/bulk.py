@@ -20,13 +20,15 @@ from mqlite.requests.jobs import FindJobs, JobRef, resolve_job_id
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.activity import BulkProgress, FailureGroup
+from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE
+from mqlite.types.limits import MAX_PRIORITY
 
 _MAX_NAMED_JOBS: Final = 10
 
 
 class BulkStep(Request[BulkProgress]):
-    """One step of a bulk action. `action` is "retry", "cancel" or "delete".
+    """One step of a bulk action. `action` is "retry", "cancel", "delete" or "update".
 
     Each response has a `cursor`, which marks where the step stopped. The client passes that cursor
     in the next request. An empty cursor in a response means that the action is finished.
@@ -51,6 +53,7 @@ class BulkStep(Request[BulkProgress]):
     restore: bool = False
     job: str = ""
     reason: str = ""
+    priority: Int64 | None = None
 
 
 class BulkOptions(TypedDict, total=False):
@@ -124,9 +127,19 @@ def delete_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     return (yield from _run_steps("delete", options))
 
 
-def _run_steps(action: str, options: BulkOptions) -> RequestGenerator[int]:
+def update_matching(*, priority: int, **options: Unpack[BulkOptions]) -> RequestGenerator[int]:
+    """Set the priority of the waiting and failed jobs and messages that match; returns how many.
+    Takes the options of `retry_matching`."""
+    checks.validate_integer(priority, "priority", -MAX_PRIORITY, MAX_PRIORITY)
+    return (yield from _run_steps("update", options, priority))
+
+
+def _run_steps(
+    action: str, options: BulkOptions, priority: int | None = None
+) -> RequestGenerator[int]:
     """Sends the steps of an action until it is finished, and returns the total count."""
     request = _first_step(action, options)
+    request.priority = priority
     progress = options.get("progress")
     if progress is not None and not callable(progress):
         raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")

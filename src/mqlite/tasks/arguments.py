@@ -42,6 +42,7 @@ from mqlite.serialization.encoders import (
     check_size,
     to_json,
 )
+from mqlite.types.jobs import UPDATED_PROPERTY
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 Decode = Callable[[bytes], Any]
@@ -74,6 +75,22 @@ _decode_body: Final = msgspec.json.Decoder(TaskBody).decode
 
 class UnknownParameter(Exception):
     """A message names a parameter that this version of the task lacks."""
+
+
+def place_updated_arguments(
+    function: Callable[..., Any],
+    args: list[Any],
+    kwargs: dict[str, Any],
+    updated: str,
+    skipped: int = 0,
+) -> None:
+    """Moves the values that `update_job` has named to their positions in `args`, which omits the
+    function's first `skipped` parameters. `updated` is the value of `UPDATED_PROPERTY`."""
+    parameters = effective_signature(function, lenient=True).parameters.values()
+    names = [each.name for each in parameters if each.kind in POSITIONAL_KINDS][skipped:]
+    for index, name in enumerate(names[: len(args)]):
+        if name in kwargs and name in updated.split():
+            args[index] = kwargs.pop(name)
 
 
 class _ParameterCodec(NamedTuple):
@@ -126,6 +143,8 @@ class ArgumentCodec:
             body = _decode_body(to_utf8_without_bom(data) or b"{}")
         except _DECODE_ERRORS as error:
             raise InvalidPayload(describe_mismatch(error)) from None
+        if updated := properties.pop(UPDATED_PROPERTY, ""):
+            place_updated_arguments(self._function, body.args, body.kwargs, updated)
         count_text = properties.pop(POSITIONAL_COUNT_PROPERTY, "")
         if not self._is_decorated:
             return self._signature_codec.decode(body)

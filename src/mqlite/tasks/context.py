@@ -22,10 +22,11 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
+from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.outcomes import Parked, ParkOutcome
-from mqlite.requests import jobs
+from mqlite.requests import controls, jobs
 from mqlite.requests.base import (
     RequestGenerator,
     RequestOrGenerator,
@@ -95,6 +96,15 @@ class TaskContext:
     async def areport_progress(self, progress: float, note: str = "") -> None:
         """`report_progress` for async tasks."""
         await self._execute_async(self._report_progress(progress, note))
+
+    def pause_limit(self, duration: Duration) -> None:
+        """Start no job with this job's limit key for `duration`, which is capped at an hour. It
+        never shortens an earlier pause. Raises InvalidArgument if the job has no limit."""
+        self._execute(self._pause_limit(duration))
+
+    async def apause_limit(self, duration: Duration) -> None:
+        """`pause_limit` for async tasks."""
+        await self._execute_async(self._pause_limit(duration))
 
     def inputs(self) -> list[Any]:
         """Return the results of the jobs that precede this one in its chain, in order.
@@ -390,6 +400,14 @@ class TaskContext:
     def _report_progress(self, progress: float, note: str) -> RequestGenerator[None]:
         if self.message is not None:
             yield jobs.report_progress(self.message.queue, *self.message.lease, progress, note)
+
+    def _pause_limit(self, duration: Duration) -> RequestGenerator[None]:
+        pause_ms = to_ms(duration, "duration")
+        if self.message is not None:
+            seq, token = self.message.lease
+            yield controls.PauseOwnLimit(
+                queue=self.message.queue, seq_number=seq, lock_token=token, pause_ms=pause_ms
+            )
 
     def _inputs(self) -> RequestGenerator[list[Any]]:
         if not self.id:

@@ -41,6 +41,9 @@ this error."""
 PARENT_PROPERTY: Final = "mqlite.parent"
 """The property of a child's message that has its parent's id, for log records."""
 
+UPDATED_PROPERTY: Final = "mqlite.updated"
+"""The property that names the updated arguments, with spaces between them, if the body also has
+positional ones. Only the worker knows which position a name has."""
 MAX_JOBS_PER_ENQUEUE: Final = 10_000
 MAX_DEPENDENCIES: Final = 100_000
 """The limit on the combined length of the `after` lists in one request."""
@@ -160,12 +163,16 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     parent_id: str = ""
     """The id of the job whose `gather` created it."""
     paused: str = ""
-    """`"queue"` if the job cannot start because its queue is paused. Listings omit this field and
-    the next two."""
+    """`"task"`, `"limit"` or `"queue"` if the job cannot start because that is paused. Listings
+    report only `"task"`, and omit the next two fields."""
     canceled_by: str = ""
     """Who canceled it: an access key's name or a local user."""
     updated_by: str = ""
     """Who last updated it."""
+    kept_steps: list[str] = []
+    """The names of up to 1,000 steps, checkpoints and waits. Only `update_job` returns them."""
+    kept_signals: list[str] = []
+    """The names of up to 1,000 signals. Only `update_job` returns them."""
 
     @property
     def finished(self) -> bool:
@@ -180,7 +187,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
             name
             for name in self.__struct_fields__
             if not name.startswith(
-                ("arguments", "properties", "paused", "canceled_by", "updated_by")
+                ("arguments", "properties", "paused", "canceled_by", "updated_by", "kept_")
             )
         )
         return all(getattr(self, name) == getattr(other, name) for name in compared)

@@ -18,6 +18,7 @@ from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import (
     activity,
     bulk,
+    controls,
     deadletters,
     jobs,
     keys,
@@ -41,6 +42,7 @@ from mqlite.types.activity import (
     TaskStats,
     WorkerInfo,
 )
+from mqlite.types.controls import LimitInfo, PausedTask
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.jobs import Job, JobPage
 from mqlite.types.keys import CreatedKey, KeyPage
@@ -148,6 +150,7 @@ def _settlement_rpc(
     return _queue_rpc(request, response_type, REPEATABLE, settles=True)
 
 
+_MOVE_BACKLOG_MS: Final = 300_000
 _ALREADY_DELETED_ERRORS: Final = (NotFound, QueueChanged)
 
 # The reasons for the retry rules in the table:
@@ -324,6 +327,25 @@ RPCS: Final = (
     _queue_rpc(activity.GetStack, single_field_response_type("attempt", JobAttempt | None), READ),
     _queue_rpc(activity.SaveSnapshot, responses.Done, REPEATABLE),
     _queue_rpc(activity.HasWork, single_field_response_type("has_work", bool), READ),
+    _admin_rpc(
+        controls.PauseTask,
+        single_field_response_type("warning", str),
+        REPEATABLE,
+        work_ms=_MOVE_BACKLOG_MS,
+    ),
+    _admin_rpc(controls.ResumeTask, responses.Done, REPEATABLE, work_ms=_MOVE_BACKLOG_MS),
+    _admin_rpc(
+        controls.ListPausedTasks,
+        single_field_response_type("tasks", list[PausedTask]),
+        READ,
+        permission="listen or observe",
+    ),
+    _admin_rpc(controls.SetLimit, single_field_response_type("warning", str), REPEATABLE),
+    _admin_rpc(controls.ResetLimit, responses.Done, REPEATABLE),
+    _admin_rpc(controls.UpdateJob, Job, UNSAFE),
+    # A limit's key can contain a job's arguments, so a monitor may not list it.
+    _queue_rpc(controls.ListLimits, single_field_response_type("limits", list[LimitInfo]), READ),
+    _settlement_rpc(controls.PauseOwnLimit),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

@@ -225,6 +225,18 @@ def test_a_worker_completes_the_rest_of_a_batch_and_is_woken_by_a_commit(url: st
         assert mq.get_job(held).state == "canceled"
 
 
+def test_a_pause_and_its_end_reach_uncommitted_jobs(mq, own) -> None:
+    mq.join(own).enqueue("q", "before", subject="t")
+    mq.pause_task("t")
+    own.commit()
+    assert texts(mq) == []
+    mq.join(own).enqueue("q", "during", subject="t")
+    mq.resume_task("t")
+    own.commit()
+    later(mq)
+    assert texts(mq) == ["before", "during"]
+
+
 class Traffic:
     """Random work of open transactions, and of a worker next to them."""
 
@@ -254,8 +266,20 @@ class Traffic:
             options = choice(({}, {"limit": choice(self.limits)}, {"group_id": key}))
             after = {"after": choice(jobs).id} if jobs else {}
             debounced = {"unique": key, "debounce": "1s", "subject": "key"}
+            options["subject"] = choice("st")
             options |= choice(({}, {"delay": "1s"}, after, after, debounced))
             tx.enqueue(choice(("q", "once")), priority=choice((0, 0, 1)), **options)
+
+    def control(self) -> None:
+        choice, mq = self.random.choice, self.mq
+        choice((mq.pause_task, mq.resume_task))("t")
+        mq.set_limit(
+            choice("ab"), **choice(({"concurrency": 1}, {"paused": 1}, {"rate": 2, "per": 1}))
+        )
+        mq.reset_limit(choice("ab"))
+        for job in mq.list_jobs(state=choice(("queued", "limited")), limit=2):
+            if job.id not in self.held and job.subject != "key":
+                mq.update_job(job, priority=choice((0, 1)), at=choice((None, 0, 1)))
 
     def hold(self, job_id: str, owner: object) -> None:
         if owner is not self.mq:
@@ -289,11 +313,15 @@ def test_everything_else_makes_progress_next_to_random_open_transactions(mq, see
                 if traffic.random.random() < 0.15:
                     traffic.end(connection)
             traffic.write(mq, mq)
+            traffic.control()
             traffic.work()
             mq.enqueue("probe", delay="1s", limit=ONE)
             later(mq)
             [probe] = mq.receive("probe")
             probe.complete()
+    mq.resume_task("t")
+    for key in "ab":
+        mq.reset_limit(key)
     for message in traffic.running:
         message.complete()
     later(mq, 3_600_000)  # for the leases whose settlements were rolled back

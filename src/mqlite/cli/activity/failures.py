@@ -12,7 +12,7 @@ from mqlite.cli.connect import CommandSession
 from mqlite.cli.deadletters import dependent_job_fields, print_still_canceled_note
 from mqlite.cli.output import ProgressLine, format_fields, format_measured_duration, format_value
 from mqlite.cli.parsing.message_options import parse_properties
-from mqlite.cli.parsing.parameter_types import POSITIVE_INTEGER, OneOf
+from mqlite.cli.parsing.parameter_types import POSITIVE_INTEGER, Integer, OneOf
 from mqlite.cli.parsing.parameters import (
     ParameterDecorator,
     combine_parameters,
@@ -24,6 +24,7 @@ from mqlite.cli.times import format_time
 from mqlite.requests.bulk import describe_spared
 from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
+from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.messages import MESSAGE_STATES
 
 _MAX_ERROR_CHARS: Final = 200
@@ -141,6 +142,10 @@ def _bulk_command(
     @combine_parameters(_filter_options, *extra_options)
     def bulk(session: CommandSession, prop: tuple[str, ...], **option_values: Any) -> None:
         given_options = {name: value for name, value in option_values.items() if value}
+        if action == "update":
+            given_options["priority"] = option_values["priority"]
+            if option_values["priority"] is None:
+                raise streams.CommandError("--priority is missing")
         if option_values["job"] == "":
             raise streams.CommandError("--job must not be empty")
         with session.connect_existing() as mq:
@@ -206,4 +211,12 @@ cancel: Final = _bulk_command(
 )
 delete: Final = _bulk_command(
     "delete", count_label="deleted", help="Delete messages and their jobs."
+)
+update: Final = _bulk_command(
+    "update",
+    count_label="updated",
+    help="Set the priority of waiting and failed jobs and messages.",
+    extra_options=[
+        option("--priority", type=Integer(-MAX_PRIORITY, MAX_PRIORITY), help="higher runs first")
+    ],
 )

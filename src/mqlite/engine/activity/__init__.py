@@ -10,6 +10,8 @@ if not TYPE_CHECKING:
         "bulk_actions",
         "failure_groups",
         "job_inspection",
+        "limit_overrides",
+        "task_pauses",
         "finished_counts",
         "task_counts",
         "task_history",

@@ -17,7 +17,7 @@ from mqlite.engine import filters
 from mqlite.engine.activity import bulk_selection, job_inspection
 from mqlite.engine.activity.bulk_changes import apply_to_messages
 from mqlite.engine.activity.bulk_cursor import BulkCursor
-from mqlite.engine.jobs import job_retry, job_search, job_selection
+from mqlite.engine.jobs import job_retry, job_search, job_selection, job_updates
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.messages import dependents
 from mqlite.engine.names import check_choice, check_name
@@ -44,6 +44,7 @@ _STATES_BY_ACTION: Final = {
     "retry": frozenset({"failed", "scheduled"}),
     "cancel": job_states.UNFINISHED,
     "delete": job_states.ALL,
+    "update": job_states.UNFINISHED - {"running"} | {"failed"},
 }
 """The states to which each action can apply."""
 
@@ -113,6 +114,7 @@ def apply_to_next_page(
     restore: bool,
     reason: str = "",
     operator: str = "",
+    priority: int | None = None,
 ) -> TransactionPlan[BulkProgress]:
     """Runs the step at `cursor_text`, or the first if that is empty. Raises InvalidArgument,
     NotFound."""
@@ -120,6 +122,9 @@ def apply_to_next_page(
         raise InvalidArgument(f"restore is an option of retry, not of {action}")
     if reason and action != "cancel":
         raise InvalidArgument(f"reason is an option of cancel, not of {action}")
+    if (priority is None) == (action == "update"):
+        raise InvalidArgument("update needs a priority, and no other action takes one")
+    job_updates.check_priority(priority or 0)
     if cursor_text:
         cursor, warning = BulkCursor.decode(cursor_text), ""
     else:
@@ -144,6 +149,8 @@ def apply_to_next_page(
         if action == "delete"
         else partial(_change, action, selection, restore, reason, operator)
     )
+    if priority is not None:
+        change = partial(_update, priority, operator)
     yield from _change_next_page(change, selection, cursor, restore, tally)
     return tally.to_progress(cursor, examined, warning)
 
@@ -201,7 +208,7 @@ def _change_next_page(
 def _change(
     action: str, selection: JobSelection, restore: bool, reason: str, operator: str, seqs: list[int]
 ) -> OperationSteps[_ProgressTally]:
-    """Applies an action other than "delete" to those of `seqs` that are still in a selected state."""
+    """Applies an action, "retry" or "cancel", to those of `seqs` that are still in a selected state."""
     tally = _ProgressTally()
     states = job_states.message_states(selection.states)
     # An earlier change may have canceled a chosen dependent or child, or retried a chosen child.
@@ -223,6 +230,10 @@ def _change(
         job_seqs = [each.seq for each in chosen if each.job_id and each.state != "canceled"]
         yield from job_inspection.record_cancellations(job_seqs, operator)
     return tally
+
+
+def _update(priority: int, operator: str, seqs: list[int]) -> OperationSteps[_ProgressTally]:
+    return _ProgressTally((yield from job_updates.set_priority(seqs, priority, operator)))
 
 
 def _delete(selection: JobSelection, seqs: list[int]) -> OperationSteps[_ProgressTally]:

@@ -46,7 +46,9 @@ def choose_next(
     matches, end = yield from _check_messages(selection, page, end, may_stop_early=named is None)
     graph = JobGraph()
     related: list[int] = []
-    if matches and (action in ("cancel", "delete") or restore):
+    # A new priority can move a slot, and with it a job between these two states.
+    moves_matches = action == "update" and len(selection.states & {"queued", "limited"}) == 1
+    if matches and (action in ("cancel", "delete") or restore or moves_matches):
         ahead = replace(cursor, position=end)
         graph, related, candidates = yield _read_related(selection, matches, ahead, restore)
         matches += (yield from _check_messages(selection, candidates, cursor.highest_seq))[0]

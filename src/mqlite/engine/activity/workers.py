@@ -199,6 +199,23 @@ def list_workers() -> OperationSteps[list[WorkerInfo]]:
     return sorted(workers, key=lambda worker: (worker.host, worker.pid, worker.id))
 
 
+@operation(read_only=True)
+def describe_old_workers(feature: str) -> OperationSteps[str]:
+    """Returns a warning that names the live workers of version 0.3 or earlier, or "" without any."""
+    listed = yield from list_workers().create_steps()
+    old = [
+        each.id
+        for each in listed
+        if each.state != "dead" and each.version.startswith(("0.2.", "0.3."))
+    ]
+    if not old:
+        return ""
+    names = ", ".join(map(repr, old[:10])) + (", and more" if old[10:] else "")
+    return (
+        f"these workers run mqlite 0.3 or earlier, and may ignore {feature}: {names}; upgrade them"
+    )
+
+
 def running_jobs() -> OperationSteps[dict[tuple[int, int], tuple[WorkerInfo, AttemptReport]]]:
     """Returns the attempts that heartbeats list, by sequence number and delivery count."""
     now: int = yield GET_TIME

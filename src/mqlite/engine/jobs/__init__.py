@@ -17,5 +17,6 @@ if not TYPE_CHECKING:
         "job_selection",
         "job_signals",
         "job_tracking",
+        "job_updates",
         "parking",
     )

@@ -115,7 +115,7 @@ def merge_into_stored_jobs(
     yield from content.delete_unreferenced_payloads(
         old_payload_ids[original.seq] for original in duplicates
     )
-    postponed = yield from _postpone(due_at_by_seq)
+    postponed = yield from postpone(due_at_by_seq)
     duplicate_by_seq = {original.seq: duplicate for original, duplicate in duplicates.items()}
     yield from job_properties.delete(job.seq for job in postponed if job.property_count)
     yield from job_properties.store(
@@ -128,7 +128,7 @@ def merge_into_stored_jobs(
     )
 
 
-def _postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_PostponedJob]]:
+def postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_PostponedJob]]:
     """Schedules jobs for their new times. The `WorkDue` values tell the background maintenance when
     the first of these jobs becomes due, and when the first one expires."""
     yield ExecuteMany(POSTPONE, [(due_at, seq) for seq, due_at in due_at_by_seq.items()])

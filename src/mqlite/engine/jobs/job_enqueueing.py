@@ -29,7 +29,7 @@ from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS, insert_jobs, job
 from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import superseded
-from mqlite.engine.state.jobs import job_properties
+from mqlite.engine.state.jobs import held_jobs, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -127,6 +127,10 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     if len(stored_jobs) < len({*result_ids}):
         # `SELECT_CALL_IDS` found a finished job, but another transaction has since deleted it.
         raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
+    inserted = (stored_jobs[job.id] for job in deduplicated.new_jobs)
+    if paused := [job for job in inserted if job.paused and job.state == "queued"]:
+        yield from held_jobs.apply_controls([job.seq_number for job in paused])
+        stored_jobs |= yield from job_tracking.find_jobs([job.id for job in paused])
     # A job is reported as a duplicate if its unique key was taken, or if another request has
     # already used its id.
     ids_from_other_requests = {

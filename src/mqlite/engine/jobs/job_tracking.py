@@ -25,7 +25,7 @@ from mqlite.engine.messages import settle
 from mqlite.engine.messages.deliveries import cancel_unfinished_message
 from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
-from mqlite.engine.state import job_states, message_refs, removal, text_truncation
+from mqlite.engine.state import control_sql, job_states, message_refs, removal, text_truncation
 from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -58,6 +58,7 @@ _FIELD_SQL: Final = {
     "waiting_for": "j.waiting_for",
     "step": "j.step",  # the depth in the job's workflow; 0 for a job without predecessors
     "parent_id": "j.parent_id",
+    "paused": f"""CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND {control_sql.task_is_paused("j.subject")} THEN 'task' END""",
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
@@ -65,6 +66,7 @@ JOBS_WITH_MESSAGES: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON 
 
 _OPERATOR_COLUMNS: Final = f"""
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
+    CASE WHEN j.forget_at = 0 AND j.limit_key <> '' THEN {control_sql.paused_until("j.limit_key")} END,
     CASE WHEN j.phase = 'canceled' AND {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
          THEN {job_notes.latest_sql("canceled_by")} END,
     {job_notes.latest_sql("updated_by")}"""
@@ -147,10 +149,26 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     rows = yield (FinalStatement(select) if is_outermost else select)
     if not rows:
         raise job_not_found_error(job_id)
-    [(full_error, result, arguments, properties, *job_columns, paused, canceler, updater)] = rows
+    [
+        (
+            full_error,
+            result,
+            arguments,
+            properties,
+            *job_columns,
+            paused,
+            limit_paused_until,
+            canceler,
+            updater,
+        )
+    ] = rows
     job = job_from_row(tuple(job_columns))
     job.error = full_error
-    job.paused = "queue" if paused and job.state != "running" else ""
+    if not job.paused and job.state != "running":
+        if limit_paused_until and limit_paused_until > (yield GET_TIME):
+            job.paused = "limit"
+        elif paused:
+            job.paused = "queue"
     job.canceled_by = msgspec.json.decode(canceler) if canceler else ""
     job.updated_by = msgspec.json.decode(updater) if updater else ""
     job_arguments.set_arguments(job, arguments)

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from mqlite.engine.activity import task_history, workers
+from mqlite.engine.activity import limit_overrides, task_history, task_pauses, workers
 from mqlite.engine.effects import (
     LEASE_EXPIRY_DUE,
     LIMIT_SLOT_DUE,
@@ -115,6 +115,8 @@ def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
     """
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
+    # This has no deadline, and clients decode the names of passes, so it shares a frequent one.
+    yield from task_pauses.release_leftovers()
 
 
 def _delete_expired_history_and_values() -> TransactionPlan[None]:
@@ -124,6 +126,7 @@ def _delete_expired_history_and_values() -> TransactionPlan[None]:
     yield from _run_until_done(job_retention.forget_jobs, job_retention.JOBS_PER_TRANSACTION)
     yield from _run_until_done(task_history.forget_history, task_history.MAX_PERIODS_PER_DELETE)
     yield workers.forget_workers()
+    yield limit_overrides.forget_ended_pauses()
     yield from _run_until_done(stored_values.delete_expired, stored_values.EXPIRED_KEYS_PER_CHUNK)
 
 

@@ -16,7 +16,8 @@ A claim chooses its batch in three steps:
    of 60, 60 and 60, the batch has two messages.
 3. Take nothing if any candidate is on *standby*. Such a message is a job that shares a limit, such
    as "one at a time", with jobs in other queues, and has not been chosen to run yet. The caller
-   must first choose among those jobs, and then claim again.
+   must first choose among those jobs, and then claim again. A job that has bypassed a pause or an
+   override stops the claim in the same way.
 
 Statements are in SQLite's dialect. `postgres=` gives a separate version for PostgreSQL, where
 concurrent claims must skip each other's rows. Fragments of those versions are named `_PG_...`.
@@ -30,6 +31,7 @@ from typing import Final
 from mqlite.engine import columns
 from mqlite.engine.messages.restoring import DELETED_MESSAGE_COLUMNS
 from mqlite.engine.sizes import MESSAGE_SIZE_SQL
+from mqlite.engine.state import control_sql
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Row
@@ -59,6 +61,11 @@ def sort_in_claim_order(rows: list[Row]) -> None:
     rows.sort(key=itemgetter(_PRIORITY_INDEX), reverse=True)
 
 
+def _stops_claim(message: str = "mqlite_messages") -> str:
+    """Returns SQL that is 1 if step 3 applies to a message, and otherwise 0."""
+    return f"CASE WHEN {control_sql.has_bypassed_control(message)} THEN 1 ELSE standby END"
+
+
 # Choosing a batch on SQLite.
 
 _READY_IN_ORDER: Final = """
@@ -76,7 +83,7 @@ _MORE_READY: Final = """
 """An expression for a RETURNING clause: whether the queue has another ready message. Expiry is not
 checked, so an expired message can count too."""
 
-_CANDIDATES_TEMPLATE: Final = f"""SELECT seq, {{size}} AS size, standby FROM mqlite_messages AS this
+_CANDIDATES_TEMPLATE: Final = f"""SELECT seq, {{size}} AS size, {_stops_claim("this")} AS standby FROM mqlite_messages AS this
                  WHERE {_READY_IN_ORDER} LIMIT ?"""
 """Lists the candidates (step 1). `{size}` is later replaced with the SQL for a message's size. That
 SQL can refer to the message's row as `this`."""
@@ -145,7 +152,7 @@ LEASE_ONE: Final = Sql.write(
     f"""
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
-     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1) AND standby = 0
+     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1) AND {_stops_claim()} = 0
     RETURNING {_LEASED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
@@ -153,7 +160,7 @@ LEASE_ONE: Final = Sql.write(
         SELECT seq AS batch_seq FROM mqlite_messages WHERE {_PG_READY_TO_LEASE} LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
-     WHERE {_PG_IS_IN_BATCH} AND standby = 0
+     WHERE {_PG_IS_IN_BATCH} AND {_stops_claim()} = 0
     RETURNING {_LEASED_COLUMNS}, {_PG_MORE_READY.format(queue_id="$3", message_limit="1")}
     """,
     only_changes_leases=True,
@@ -184,7 +191,7 @@ LEASE_BATCH: Final = Sql.write(
     """,
     postgres=f"""
     WITH candidates AS MATERIALIZED (
-        SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, standby FROM mqlite_messages
+        SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, {_stops_claim()} AS standby FROM mqlite_messages
          WHERE {_PG_READY_TO_LEASE} LIMIT $5 FOR UPDATE SKIP LOCKED),
     {_PG_BATCH_TABLE.format(byte_limit="$6")}
     UPDATE mqlite_messages
@@ -235,7 +242,7 @@ DELETE_BATCH: Final = Sql.write(
     """,
     postgres=f"""
     WITH candidates AS MATERIALIZED (
-        SELECT seq, {_SIZE_FOR_DELETE} AS size, priority, sort_at, standby FROM mqlite_messages AS this
+        SELECT seq, {_SIZE_FOR_DELETE} AS size, priority, sort_at, {_stops_claim("this")} AS standby FROM mqlite_messages AS this
          WHERE {_PG_READY_TO_DELETE} LIMIT $3 FOR UPDATE SKIP LOCKED),
     {_PG_BATCH_TABLE.format(byte_limit="$4")}
     DELETE FROM mqlite_messages WHERE {_PG_IS_IN_BATCH}
@@ -257,13 +264,14 @@ time, the message limit and the byte limit."""
 SELECT_OBSTACLES: Final = Sql.no_lock(f"""
     SELECT (SELECT max(standby) FROM (
                 SELECT standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?) AS candidates),
-           (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)
+           (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1), {control_sql.ANY_CONTROL}
 """)
-"""Finds out why a claim took nothing. It selects two values:
+"""Finds out why a claim took nothing. It selects three values:
 
 - 1 if a candidate has `standby = 1`, 0 if none has, or NULL if there are no candidates.
 - The id of a due follow-up, or NULL. A follow-up is work that an earlier transaction postponed, and
   that can make messages ready.
+- Whether any task is paused or any limit is overridden.
 
 Parameters: the queue id, the current time, the message limit, and the current time again.
 """
@@ -273,3 +281,7 @@ LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
 )
 """Locks the candidates' rows until the commit, so that the caller can decide whether those on
 standby may run. Parameters: the queue id, the current time and the message limit."""
+SELECT_FRONT_WITH_BYPASSES: Final = Sql.no_lock(f"""
+    SELECT seq, {control_sql.has_bypassed_control("mqlite_messages")}
+      FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?
+""")

@@ -39,12 +39,15 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {MESSAGE_SIZE_SQL} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_phases.JOB_PHASE_SQL}, 'open') = 'open'
+       AND (SELECT h.task FROM mqlite_held_jobs AS h
+             WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
 """)
 """Locks the rows of deferred messages, and selects their sizes.
 
 mqlite also uses the state 'deferred' for the message of a job that must not run yet, for example
 because it waits for another job. A receiver must not get such a message. The last condition
-therefore requires that the message has no job, or that its job is free to run ('open').
+therefore requires that the message has no job, or that its job is free to run ('open'), and is
+not held by a pause.
 """
 
 

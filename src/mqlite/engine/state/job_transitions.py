@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine import content
+from mqlite.engine.state import control_sql
 from mqlite.engine.statements import Sql
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
@@ -15,14 +16,17 @@ _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 # An unfinished job moves between "open", "blocked" and "limited".
 
+_IS_PAUSED: Final = control_sql.task_is_paused("mqlite_jobs.subject || ''")
+"""Without the `|| ''`, SQLite scans the paused tasks in a RETURNING clause."""
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' THEN 'limited' ELSE 'open' END
-     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key
+                        WHEN limit_key <> '' AND NOT ({_IS_PAUSED}) THEN 'limited' ELSE 'open' END
+     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END
 """)
 """Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
-can run. `limit_key` names the job's limit, and is empty if it has none."""
+can run. `limit_key` names the job's limit, and is empty if it has none. The last column names the
+job's task if that is paused; such a job does not compete for a slot."""
 SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
 """Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
 `missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is

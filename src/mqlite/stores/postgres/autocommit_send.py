@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import insertion
+from mqlite.engine.state import control_sql
 from mqlite.engine.steps import InsertSingleMessage, Operation
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
 
@@ -97,7 +98,13 @@ _PROPERTIES_CTE: Final = f""", job_properties AS (
 
 
 @cache
-def build_sql(version_check: str, *, separate_payload: bool, with_properties: bool = False) -> str:
+def build_sql(
+    version_check: str,
+    *,
+    separate_payload: bool,
+    with_properties: bool = False,
+    unless_paused: bool = False,
+) -> str:
     """Returns the statement that inserts a message which is in no FIFO group. It is one WITH query
     that chains up to three inserts:
 
@@ -109,13 +116,16 @@ def build_sql(version_check: str, *, separate_payload: bool, with_properties: bo
     `version_check` is a query that returns a row only if the catalog version equals `$1`.
 
     The statement returns the message's sequence number. It writes nothing and returns no row if the
-    catalog version has changed, or if the job's id is already taken.
+    catalog version has changed, or if the job's id is already taken. With `unless_paused`, that also
+    holds if the job's task is paused.
     """
     # The first INSERT selects from this clause, which has one row if the send may go ahead.
     from_checks = f"""
         FROM ({version_check} LIMIT 1) AS same
        WHERE {_SET_SHORT_LOCK_TIMEOUT} AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = {_PLACEHOLDERS["job_id"]})
     """
+    if unless_paused:
+        from_checks += f"AND NOT ({control_sql.task_is_paused(_PLACEHOLDERS['job_subject'])})"
     value_by_column = _PLACEHOLDERS | {
         "group_id": f"nullif({_PLACEHOLDERS['group_id']}, '')",
         "payload_id": "NULL",

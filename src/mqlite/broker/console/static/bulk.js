@@ -1,4 +1,4 @@
-// Retrying, canceling or deleting everything that a view's filter matches.
+// Retrying, canceling, deleting or prioritizing everything that a view's filter matches.
 
 import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
@@ -11,6 +11,7 @@ import { copies, notice, notify } from "./parts.js";
 const ACTIONS = {
   retry: { verb: "Retry", done: "retried", effect: "will be retried now" },
   cancel: { verb: "Cancel", done: "canceled", effect: "will be canceled, with every job that depends on them" },
+  update: { verb: "Prioritize", done: "updated", effect: "will get this priority" },
   delete: { verb: "Delete", done: "deleted", effect: "will be deleted permanently" },
 };
 
@@ -50,7 +51,7 @@ async function run({ method, body }, shouldContinue, report, onStep) {
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
   const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
-  const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(state.restore && { restore: true }), ...(state.reason && { reason: state.reason }), ...more });
+  const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(action === "update" && { priority: state.priority ?? 0 }), ...(state.restore && { restore: true }), ...(state.reason && { reason: state.reason }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
   // Only a dry run without `restore` lists the canceled steps.
@@ -89,6 +90,7 @@ async function confirm(action, filter, noun) {
           h("input", { id: "restore", type: "checkbox", checked: state.restore, onchange: ({ target }) => update({ restore: target.checked }) }),
           h("small", "Otherwise they stay canceled, and failed children are not retried."),
         ),
+      action === "update" && h("label.field", h("span", "Priority (higher runs first)"), h("input", { name: "priority", type: "number", required: true, min: -1000, max: 1000, oninput: ({ target }) => (state.priority = Number(target.value)) })),
       action === "cancel" && h("label.field", h("span", "Reason"), h("input", { name: "reason", autocomplete: "off", oninput: ({ target }) => (state.reason = target.value) })),
       action === "delete" && h("label.field", h("span", "Type ", h("b", "delete"), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
       state.problem && notice("bad", state.problem),
@@ -97,7 +99,7 @@ async function confirm(action, filter, noun) {
         "footer",
         state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(buildRequest),
         h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Close"),
-        h("button", { class: action === "retry" ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.counted ? count(state.found) : "all"}`),
+        h("button", { class: ["retry", "update"].includes(action) ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.counted ? count(state.found) : "all"}`),
       ),
     ),
   );

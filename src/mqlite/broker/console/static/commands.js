@@ -177,12 +177,18 @@ const COMMANDS = {
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
   FindJobs: ({ queue, state, workflow, task, error, arguments: text, properties, before_seq, limit }) =>
     ["jobs list", [], { queue, state, workflow, task, error, arguments: text, prop: pairs(properties), before: before_seq, limit }],
-  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore, reason }) => [
+  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore, reason, priority }) => [
     `bulk ${action}`,
     [],
-    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore, reason },
+    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore, reason, priority },
   ],
   DrainWorker: ({ id }) => ["workers drain", [id]],
+  PauseTask: ({ name }) => ["tasks pause", [name]],
+  ResumeTask: ({ name }) => ["tasks resume", [name]],
+  SetLimit: ({ key, concurrency, rate, per_ms, paused, pause_ms }) =>
+    ["limits set", [key], { concurrency, rate, per: durationFlag(per_ms), pause: paused, resume: paused === false, "pause-for": durationFlag(pause_ms) }],
+  ResetLimit: ({ key }) => ["limits reset", [key]],
+  UpdateJob: ({ id, kwargs, priority, scheduled_at_ms }) => ["jobs update", [id], { kwargs: JSON.stringify(kwargs), priority, at: moment(scheduled_at_ms) }],
   RetryJob: ({ id }) => ["jobs retry", [id]],
   CancelJob: ({ id, reason }) => ["jobs cancel", [id], { reason }],
   SignalJob: ({ id, name, value }) => ["jobs signal", value === undefined ? [id, name] : [id, name, JSON.stringify(value)]],

@@ -5,6 +5,7 @@ import { failureGroup, failures } from "./pages/failures.js";
 import { job } from "./pages/job.js";
 import { jobs } from "./pages/jobs.js";
 import { keys } from "./pages/keys.js";
+import { limits } from "./pages/limits.js";
 import { message } from "./pages/message.js";
 import { overview } from "./pages/overview.js";
 import { published } from "./pages/published.js";
@@ -15,4 +16,4 @@ import { tasks } from "./pages/tasks.js";
 import { topic, topics } from "./pages/topics.js";
 import { workers } from "./pages/workers.js";
 
-export const pages = [overview, queues, queue, message, jobs, job, failures, failureGroup, tasks, workers, topics, topic, published, schedules, schedule, keys, broker];
+export const pages = [overview, queues, queue, message, jobs, job, failures, failureGroup, tasks, limits, workers, topics, topic, published, schedules, schedule, keys, broker];

@@ -14,8 +14,13 @@ The generators here yield SQL for the store to run; see `engine/steps.py`.
 from __future__ import annotations
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.messages.claim_sql import LOCK_NEXT_READY_ROWS, SELECT_OBSTACLES
+from mqlite.engine.messages.claim_sql import (
+    LOCK_NEXT_READY_ROWS,
+    SELECT_FRONT_WITH_BYPASSES,
+    SELECT_OBSTACLES,
+)
 from mqlite.engine.state import follow_up_runner
+from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.state.limits import standbys
 from mqlite.engine.steps import FinalStatement, OperationSteps, Statement
 
@@ -38,9 +43,16 @@ def remove_obstacles(
     # The check usually finds nothing to do, so `FinalStatement` lets the store commit in the same
     # round trip. If more statements follow after all, they may get a new transaction.
     commit_now = may_commit and is_first_try
-    [(any_standby, follow_up_id)] = yield (FinalStatement(check) if commit_now else check)
+    [(any_standby, follow_up_id, any_control)] = yield (
+        FinalStatement(check) if commit_now else check
+    )
     # `any_standby` is None if no message is ready, and otherwise 1 or 0.
     has_ready_messages = any_standby is not None
+    if has_ready_messages and any_control:
+        depth = max_messages + held_jobs.CHUNK_ROWS
+        front = yield Statement(SELECT_FRONT_WITH_BYPASSES, (queue.id, now, depth))
+        if (yield from held_jobs.apply_controls([seq for seq, bypassed in front if bypassed])):
+            return True
     if any_standby:
         rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, max_messages))
         standby_seqs = [seq for seq, is_standby in rows if is_standby]

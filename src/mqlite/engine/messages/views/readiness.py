@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.names import check_nonempty_text
+from mqlite.engine.state import control_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
@@ -30,7 +31,7 @@ SELECT_NEXT: Final = Sql.no_lock("""
 """Selects each named queue, whether it or its topic is paused, and its next ready message as
 "<sequence number>.<delivery count>". `head = 1` excludes messages that wait behind another in a
 FIFO group. Parameters: the current time and the names."""
-SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock("""
+SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL AND q.paused = 0
        AND coalesce((SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -42,7 +43,8 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock("""
           ORDER BY locked_until LIMIT 1),
         (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= ? AND queue_id + 0 = q.id
           ORDER BY visible_at LIMIT 1),
-        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id LIMIT 1),
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id
+            AND {control_sql.paused_until("j.limit_key")} <= ? AND NOT ({control_sql.task_is_paused("j.subject")}) LIMIT 1),
         (SELECT id FROM mqlite_schedules
           WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= ? AND target || '' = q.name LIMIT 1),
         (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)) IS NOT NULL
@@ -89,4 +91,4 @@ def has_work(names: Sequence[str]) -> OperationSteps[bool]:
     Raises InvalidArgument."""
     check_queue_names(names)
     now: int = yield GET_TIME
-    return bool((yield Statement(SELECT_QUEUE_WITH_WORK, (json.dumps(names), now, now, now))))
+    return bool((yield Statement(SELECT_QUEUE_WITH_WORK, (json.dumps(names), now, now, now, now))))

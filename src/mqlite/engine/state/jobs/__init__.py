@@ -11,6 +11,7 @@ if not TYPE_CHECKING:
         "job_dependents",
         "job_ending",
         "job_notes",
+        "held_jobs",
         "job_phases",
         "job_propagation",
         "job_properties",

@@ -50,6 +50,9 @@ ACTIVATE: Final = Sql.write(f"""
 """)
 """Makes deferred messages active. The returned `head` is 1 if a worker can claim (receive) the
 message now, and 0 if an earlier message of its FIFO group comes first."""
+RECORD_HELD: Final = Sql.write(
+    "INSERT INTO mqlite_held_jobs (task, held_seq) VALUES (?, ?) ON CONFLICT (task, held_seq) DO NOTHING"
+)
 RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key
@@ -76,20 +79,24 @@ that it spent blocked. The statement resets each message's age, its position in 
 Parameters: the current time (three times), and the sequence numbers."""
 
 
-def set_phases_of_due_jobs(seqs: Sequence[int]) -> OperationSteps[list[int]]:
+def set_phases_of_due_jobs(
+    seqs: Sequence[int], freed_keys: Collection[str] = ()
+) -> OperationSteps[list[int]]:
     """Decides whether each of these jobs, which have become due, is open, blocked or limited.
 
-    Hides the messages of the blocked and limited jobs, and then gives any free slots to the limited
-    jobs. Returns the sequence numbers of the open jobs.
+    Hides the messages of the blocked, limited and paused jobs, and then assigns the slots of their
+    keys and of `freed_keys`. Returns the sequence numbers of the other jobs.
     """
     if not seqs:
         return []
     rows = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
-    if seqs_to_defer := [seq for seq, phase, _ in rows if phase != "open"]:
+    if held := [(paused, seq) for seq, phase, _, paused in rows if paused and phase == "open"]:
+        yield ExecuteMany(RECORD_HELD, held)
+    if seqs_to_defer := [seq for seq, phase, _, paused in rows if paused or phase != "open"]:
         yield ExecuteMany(slot_changes.DEFER, [(json.dumps(seqs_to_defer),)])
-        limit_keys = (limit_key for _, phase, limit_key in rows if phase == "limited")
+        limit_keys = [*freed_keys, *(key for _, phase, key, _ in rows if phase == "limited")]
         yield from admission.assign_slots(limit_keys, newly_due_seqs={*seqs_to_defer})
-    return [seq for seq, phase, _ in rows if phase == "open"]
+    return [seq for seq, phase, _, paused in rows if phase == "open" and not paused]
 
 
 def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> OperationSteps[None]:
@@ -169,7 +176,12 @@ def unblock_jobs(phase_by_seq: Mapping[int, str]) -> OperationSteps[None]:
     if expiry_times := [expires_at for (expires_at,) in rows if expires_at]:
         yield WorkDue(TTL_EXPIRY_DUE, min(expiry_times))
     due_seqs = [seq for seq, phase in phase_by_seq.items() if phase == "blocked"]
-    open_seqs = yield from set_phases_of_due_jobs(due_seqs)
+    yield from make_due(due_seqs)
+
+
+def make_due(seqs: Sequence[int], freed_keys: Collection[str] = ()) -> OperationSteps[None]:
+    """Like `set_phases_of_due_jobs`, for jobs whose messages may be deferred."""
+    open_seqs = yield from set_phases_of_due_jobs(seqs, freed_keys)
     if open_seqs:
         activated = yield Statement(ACTIVATE, (json.dumps(open_seqs),))
         claimable_by_queue = Counter(queue_id for queue_id, is_head in activated if is_head)

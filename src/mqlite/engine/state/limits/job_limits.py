@@ -103,11 +103,15 @@ def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
     """
     if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return
+    yield from vacate_without_assigning(seqs)
+    yield from admission.assign_slots(limit_key_by_seq[seq] for seq in seqs)
+
+
+def vacate_without_assigning(seqs: Sequence[int]) -> OperationSteps[None]:
     now: int = yield GET_TIME
     rows = yield Statement(VACATE_SLOTS, (now, json.dumps(seqs)))
     if future_expiries := [free_at for (free_at,) in rows if free_at > now]:
         yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
-    yield from admission.assign_slots(limit_key_by_seq[seq] for seq in seqs)
 
 
 def hold_running_and_return_rest(

@@ -79,7 +79,8 @@ INSERT_SLOT: Final = Sql.write("""
 
 - `per_ms` is the period of the job's rate limit, or 0 for none.
 - `attempts` is the message's delivery count now. Once that count rises, the job has started.
-- `kept_until` is the end of the slot's reservation, or 0 for none.
+- `kept_until` is the end of the slot's reservation, or 0 for none. It is negated, and at most -1, if
+  the slot was given under the key's current override.
 """
 DELETE_SLOTS: Final = Sql.write(
     f"DELETE FROM mqlite_slots WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
@@ -129,8 +130,11 @@ def give_slots(
         key.add_holder(job.priority)
         attempts = delivery_count_by_seq[job.seq]
         reserved_until = now + SLOT_RESERVATION_MS if job.missed_claim else 0
+        per_ms = job.per_ms
+        if key.override:
+            per_ms, reserved_until = key.override.period_ms(per_ms), -max(reserved_until, 1)
         slot_rows.append(
-            (key.name, job.seq, job.per_ms, attempts, job.queue_id, job.priority, reserved_until)
+            (key.name, job.seq, per_ms, attempts, job.queue_id, job.priority, reserved_until)
         )
     if slot_rows:
         missed_claim = 0

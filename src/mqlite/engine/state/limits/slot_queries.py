@@ -24,12 +24,20 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from mqlite.engine.state import control_sql
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
 _WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
 """The columns of a `WaitingJob`."""
+_OVERRIDE_COLUMNS: Final = ", ".join(
+    control_sql.override_column(column, "?1")
+    for column in ("concurrency", "rate", "per_ms", "paused_until")
+)
+_DEFAULT_PERIOD_MS: Final = 60_000
+_FREE_WHILE_PAUSED: Final = -(2**62)
+"""So low that revoking other jobs' slots never makes room."""
 _FROM_WAITING_JOBS: Final = "FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'"
 """SQL for the waiting jobs of the key `?1`."""
 
@@ -59,7 +67,7 @@ DELETE_EXPIRED_SLOTS: Final = Sql.with_advisory_lock(
 of the keys, and the current time."""
 SELECT_USAGE: Final = Sql.no_lock(f"""
     SELECT count(seq), count(*), min({_if_occupied_sql("priority")}),
-           min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")})
+           min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")}), {_OVERRIDE_COLUMNS}
       FROM mqlite_slots WHERE limit_key = ?1
 """)
 """Selects these values for the key `?1`:
@@ -68,6 +76,7 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
 - The number of slot rows, including the rows of attempts that have ended.
 - The lowest priority among the holders.
 - The lowest and the highest queue id among the holders. If they differ, there are several queues.
+- The fields of `Override`, which are NULL if the key has none.
 """
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
     SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id LIMIT 1),
@@ -101,7 +110,7 @@ run on Turso, a SQLite-compatible database without recursive queries. It therefo
 job of the next queue, and the caller repeats the query.
 """
 SELECT_UNSTARTED: Final = Sql.no_lock("""
-    SELECT job.priority, -job.seq, job.queue_id, job.queue_name, slot.kept_until,
+    SELECT job.priority, -job.seq, job.queue_id, job.queue_name, abs(slot.kept_until),
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
       FROM mqlite_slots AS slot CROSS JOIN mqlite_jobs AS job ON job.seq = slot.seq
      WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND slot.attempts = (
@@ -162,16 +171,31 @@ class UnstartedJob(NamedTuple):
         return -self.negative_seq
 
 
+class Override(NamedTuple):
+    """A row of `mqlite_limit_overrides`."""
+
+    concurrency: int = 0
+    rate: int = 0
+    per_ms: int = 0
+    paused_until: int = 0
+
+    def period_ms(self, own_period_ms: int) -> int:
+        """Returns the period that applies to a job."""
+        return self.per_ms or own_period_ms or (_DEFAULT_PERIOD_MS if self.rate else 0)
+
+
 class LimitKeyState:
     """The slots of one limit key, and the next job that waits for one."""
 
-    def __init__(self, name: str, usage_row: Row, next_waiting_row: Row) -> None:
+    def __init__(self, name: str, usage_row: Row, next_waiting_row: Row, now: int) -> None:
         """Takes the key, and its rows from `SELECT_USAGE` and `SELECT_NEXT_WAITING_JOB`."""
-        occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row
+        occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row[:5]
         *job_columns, min_waiting_queue_id, max_waiting_queue_id = next_waiting_row
         # The lowest and highest ids are enough to show whether more than one queue is involved.
         queue_ids = {*holder_queue_ids, min_waiting_queue_id, max_waiting_queue_id} - {None}
         self.name = name
+        self.override = None if usage_row[5] is None else Override(*usage_row[5:])
+        self._now = now
         self.occupied_slots: int = occupied_slots
         """The number of slots that jobs hold now."""
         self.slots_in_rate_period: int = all_slots
@@ -188,11 +212,16 @@ class LimitKeyState:
         message, or the message's state has changed."""
 
     def free_slot_count(self, job: WaitingJob) -> int:
-        """Returns how many slots are free under the limit that this job was enqueued with. The
+        """Returns how many slots are free under this job's limit and the key's override. The
         result is negative if more slots are in use than that limit allows."""
+        concurrency, rate = job.concurrency, job.rate
+        if override := self.override:
+            if override.paused_until > self._now:
+                return _FREE_WHILE_PAUSED
+            concurrency, rate = override.concurrency or concurrency, override.rate or rate
         unlimited = MAX_CONCURRENCY_OR_RATE
-        free_by_rate = job.rate - self.slots_in_rate_period if job.rate else unlimited
-        free_by_concurrency = (job.concurrency or unlimited) - self.occupied_slots
+        free_by_rate = rate - self.slots_in_rate_period if rate else unlimited
+        free_by_concurrency = (concurrency or unlimited) - self.occupied_slots
         return min(free_by_concurrency, free_by_rate)
 
     def jobs_that_fit(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
@@ -234,7 +263,7 @@ def lock_limit_keys(names: Sequence[str]) -> OperationSteps[list[LimitKeyState]]
     names_with_jobs = list(next_job_by_name)
     usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in names_with_jobs])
     return [
-        LimitKeyState(name, usage_row, next_job_by_name[name])
+        LimitKeyState(name, usage_row, next_job_by_name[name], now)
         for name, [usage_row] in zip(names_with_jobs, usage_results, strict=True)
     ]
 

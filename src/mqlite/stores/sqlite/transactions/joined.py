@@ -72,7 +72,18 @@ _BUSY_RETRY_DELAY_S: Final = 0.002
 
 
 class _JoinedRunner(SqliteRunner):
-    may_lack_tables = True
+    """Runs an operation in the savepoint, and checks for missing tables only after meeting one."""
+
+    def run(self, operation: Operation[T]) -> T:
+        try:
+            return super().run(operation)
+        except sqlite3.OperationalError as error:
+            if "no such table" not in str(error):
+                raise
+        self.execute("ROLLBACK TO mqlite_joined")
+        self.take_effects()
+        self.may_lack_tables = True
+        return super().run(operation)
 
 
 class SqliteJoinedTransaction:

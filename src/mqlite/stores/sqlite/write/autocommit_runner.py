@@ -126,6 +126,8 @@ class AutocommitRunner(SqliteRunner):
                     self.execute(sql)
                 self._has_properties_trigger = True
             insert, values = autocommit_send.INSERT_WITH_PROPERTIES, (*values, step.job_properties)
+        if checks_pause := step.job_subject and not self.may_lack_tables:
+            insert = autocommit_send.unless_task_is_paused(insert)
         changes_before = self._connection.total_changes
         try:
             self.execute(insert, values)
@@ -133,6 +135,8 @@ class AutocommitRunner(SqliteRunner):
             # A job with this id already exists. Dealing with that takes more than one statement.
             raise CannotAutocommit from None
         if self._connection.total_changes == changes_before:
+            if checks_pause and self._sqlite_name_cache.verify(self.execute):
+                raise CannotAutocommit  # The task is paused, so the job must be held.
             raise StaleNameCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
         if not is_first_in_group:

@@ -25,6 +25,7 @@ from typing import Final
 
 from mqlite.engine import columns
 from mqlite.engine.messages import insertion
+from mqlite.engine.state import control_sql
 from mqlite.stores.sqlite.name_cache import CATALOG_VERSION_SQL
 
 
@@ -142,3 +143,12 @@ CREATE_PROPERTIES_TRIGGER_STATEMENTS: Final = (
 INSERT_WITH_PROPERTIES: Final = f"INSERT INTO mqlite_append_properties VALUES ({_PLACEHOLDERS}, ?)"
 SELECT_TRIGGER_RESULT: Final = "SELECT seq, head FROM mqlite_appended"
 """Reads the trigger's result; see `_CREATE_RESULT_TABLE`."""
+
+
+@cache
+def unless_task_is_paused(insert: str) -> str:
+    """Makes an insert into a view write nothing for a paused task, by withholding the version."""
+    is_paused = control_sql.task_is_paused(f"?{_VIEW_COLUMNS.index('job_subject') + 1}")
+    return insert.replace(
+        _PLACEHOLDERS, f"{_PLACEHOLDERS[:-1]}CASE WHEN {is_paused} THEN NULL ELSE ? END"
+    )

@@ -42,7 +42,7 @@ export const jobs = {
     const filter = filled({ queue, workflow, task, error, properties: propertiesOf(property) });
     const narrowed = Object.keys(filter).length > 0 || Boolean(text);
     // Bulk actions cannot filter by arguments, so they would change more jobs than are listed.
-    const tools = !text && (state || narrowed) && (found?.length || next) && bulkButtons(actionsFor(state), { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
+    const tools = !text && (state || narrowed) && (found?.length || next) && bulkButtons([...actionsFor(state), ...(["running", "completed", "failed", "canceled"].includes(state) ? [] : ["update"])], { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
     const nothing =
       state || narrowed || before
         ? empty("Nothing found", next ? "There are older jobs to search." : "No job matches. Finished jobs are kept for a day, by default.")

@@ -1,6 +1,7 @@
 // The start page: overall health, totals, and the queues that need attention.
 
 import { can } from "../api.js";
+import { describeOverride, loadOverrides, loadPausedTasks } from "../controls.js";
 import { h } from "../dom.js";
 import { brief, count, counted, duration, now, time } from "../format.js";
 import { href } from "../page.js";
@@ -19,7 +20,8 @@ export const overview = {
   name: "Overview",
   path: "",
   async load(page, counting) {
-    await Promise.all([loadHistory(page), observe(page), explain(page, counting)]);
+    const [paused, overrides] = await Promise.all([loadPausedTasks(page), can("manage") ? loadOverrides(page) : [], loadHistory(page), observe(page), explain(page, counting)]);
+    return { paused, overrides };
   },
   view(page) {
     const { queues } = page.stats;
@@ -59,14 +61,15 @@ function leases(queues) {
   return ends > now() ? ["next lease ends ", time(ends)] : "a lease has expired";
 }
 
-/** Renders the queues that need attention, with the reasons. Returns null if there are none. */
+/** Renders the queues, tasks and limits that need attention, with the reasons. Returns null if there are none. */
 function attention(page) {
   const { groups = [] } = page.part("errors");
   const found = page.stats.queues.flatMap((queue) => problems(queue, causes(queue.queue, groups)));
+  found.push(...controls(page.data));
   if (!found.length) return null;
   found.sort((one, other) => other.weight - one.weight);
-  const line = ({ queue, state, tone, what, why }) =>
-    h("li", { key: `${queue} ${what}` }, h("a", { href: href("queues", queue, { state }) }, queue), badge(tone, what), h("span.quiet", why));
+  const line = ({ queue, state, tone, what, why, name = queue, link = href("queues", queue, { state }) }) =>
+    h("li", { key: `${name} ${what}` }, h("a", { href: link }, name), badge(tone, what), h("span.quiet", why));
   const more = found.length - MAX_QUEUES;
   return card(
     "Needs attention",
@@ -74,6 +77,18 @@ function attention(page) {
     more > 0 && h("p.quiet", `and ${count(more)} more`),
   );
 }
+
+const controls = ({ paused, overrides }) => [
+  ...paused.map(({ name, held, changed_by }) => ({ name, link: href("tasks"), tone: "warn", what: "task paused", why: `${count(held)} held, by ${changed_by}`, weight: held })),
+  ...overrides.map(({ key, waiting, override }) => ({
+    name: key,
+    link: href("limits", { show: "overridden" }),
+    tone: "warn",
+    what: override.paused ? "limit paused" : "limit overridden",
+    why: [`${count(waiting)} waiting; `, describeOverride(override)],
+    weight: waiting,
+  })),
+];
 
 function problems({ queue, active, locked, limited = 0, dead_lettered, paused, topic_paused, oldest_message_age_ms: age }, error) {
   const found = [];

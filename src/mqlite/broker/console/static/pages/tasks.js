@@ -1,10 +1,11 @@
 // Tasks: their jobs by state, and the throughput, failure rate and times of their recent attempts.
 
 import { can } from "../api.js";
+import { changeButton, loadPausedTasks, pauseTask, resumeTask } from "../controls.js";
 import { h } from "../dom.js";
-import { brief, count, duration, readDuration } from "../format.js";
+import { brief, count, duration, readDuration, time } from "../format.js";
 import { href } from "../page.js";
-import { card, clipStart, countedAt, empty, heading, switcher } from "../parts.js";
+import { badge, card, clipStart, countedAt, empty, heading, switcher } from "../parts.js";
 import { table } from "../table.js";
 
 const WINDOWS = ["5m", "1h", "24h", "7d"];
@@ -15,22 +16,41 @@ const chosen = ({ query }) => (WINDOWS.includes(query.window) ? query.window : "
 export const tasks = {
   name: "Tasks",
   path: "tasks",
-  load: (page) => page.call("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }),
+  async load(page) {
+    const [stats, paused] = await Promise.all([page.call("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }), loadPausedTasks(page)]);
+    return { ...stats, paused };
+  },
   view(page) {
-    const { tasks } = page.data;
+    const { tasks, paused } = page.data;
     const shared = { rows: tasks, key: ({ queue, task }) => `${queue}\n${task}`, sort: "task" };
-    if (!tasks.length) return [heading("Tasks"), card(null, empty("No tasks", "Jobs and messages are counted here by their subject."))];
+    if (!tasks.length) return [heading("Tasks"), pausedCard(paused), card(null, empty("No tasks", "Jobs and messages are counted here by their subject."))];
     return [
       heading("Tasks", switcher("Window", chosen(page), WINDOWS.map((window) => [window, page.href({ window })]))),
+      pausedCard(paused),
       card(
         `Attempts in the last ${chosen(page)}`,
-        table(page, { ...shared, columns: ATTEMPTS, filter: "Find a task", label: "Attempts by task" }),
+        table(page, { ...shared, columns: can("manage") ? [...ATTEMPTS, pauseColumn(paused)] : ATTEMPTS, filter: "Find a task", label: "Attempts by task" }),
         h("small.wide", "Times are the 50th, 95th and 99th percentile."),
       ),
       card("Jobs by state", table(page, { ...shared, id: "states", columns: STATES, filter: "Find a task's jobs", label: "Jobs by task and state" }), countedAt(tasks[0])),
     ];
   },
 };
+
+function pausedCard(paused) {
+  const line = ({ name, held, changed_at_ms, changed_by }) =>
+    h("div.tools", { key: name }, clipStart(name), h("span.quiet", `${count(held)} held, paused `, time(changed_at_ms), ` by ${changed_by}`), can("manage") && changeButton("Resume", name, () => resumeTask(name)));
+  return paused.length > 0 && card("Paused tasks", paused.map(line));
+}
+
+const pauseColumn = (paused) => ({
+  name: "actions",
+  label: "Actions",
+  cell({ task }) {
+    if (paused.some(({ name }) => name === task)) return badge("warn", "paused");
+    return task && task !== "(other)" && changeButton("Pause", task, () => pauseTask(task));
+  },
+});
 
 const TASK = {
   name: "task",

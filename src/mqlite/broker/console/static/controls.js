@@ -1,0 +1,102 @@
+// Pausing tasks, overriding limits and updating jobs, for all pages that offer it.
+
+import { request } from "./api.js";
+import { parseExactly } from "./checkpoints.js";
+import { act, dialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { form, readJson } from "./form.js";
+import { count, duration, readDuration, time } from "./format.js";
+import { notify } from "./parts.js";
+
+/** An older broker has no controls, so it has none to list. */
+function noneIfUnknown(problem) {
+  if (problem.status !== 404) throw problem;
+  return [];
+}
+
+export const loadPausedTasks = (page) => page.call("AdminService/ListPausedTasks").then(({ tasks }) => tasks, noneIfUnknown);
+export const loadOverrides = (page) => page.call("QueueService/ListLimits", { only_overridden: true }).then(({ limits }) => limits, noneIfUnknown);
+
+export const changeButton = (text, target, onclick) => h("button.changes", { type: "button", key: text, "aria-label": `${text} ${target}`, onclick }, text);
+
+export const numbersOf = ({ concurrency, rate, per_ms }) =>
+  [concurrency && `${count(concurrency)} at a time`, rate && `${count(rate)} per ${per_ms ? duration(per_ms) : "period"}`].filter(Boolean).join(", ");
+
+export const describeOverride = (override) => [
+  [numbersOf(override), override.paused && "paused"].filter(Boolean).join(", "),
+  override.paused_until_ms > 0 && [", resumes ", time(override.paused_until_ms)],
+  `, by ${override.changed_by}`,
+];
+
+function withWarning({ warning }, text) {
+  if (warning) notify(warning, "warn");
+  return text;
+}
+
+export const pauseTask = (name) =>
+  act({
+    title: "Pause this task",
+    text: `Present and future jobs of ${name} are held, in all queues. Running jobs finish.`,
+    button: "Pause",
+    request: request("AdminService/PauseTask", { name }),
+    done: (response) => withWarning(response, "Paused"),
+  });
+
+export const resumeTask = (name) =>
+  act({ title: "Resume this task", text: `The held jobs of ${name} run again.`, button: "Resume", request: request("AdminService/ResumeTask", { name }), done: "Resumed" });
+
+export const resetLimit = (key) =>
+  act({ title: "Reset this limit", text: `The override and pause of ${key} end, and each job's own limit applies.`, button: "Reset", request: request("AdminService/ResetLimit", { key }), done: "Override removed" });
+
+/** Reads a number or duration of at least `lowest`, or undefined from an empty field. */
+function optional(values, field, lowest) {
+  if (!values[field].trim()) return undefined;
+  const isDuration = field.endsWith("_ms");
+  const value = (isDuration ? readDuration : Number)(values[field]);
+  if (Number.isInteger(value) && value >= lowest) return value;
+  throw Object.assign(new Error(isDuration ? "This must be a duration such as 30s or 1h." : `This must be a whole number, at least ${lowest}.`), { field });
+}
+
+export const overrideLimit = (key = "") =>
+  dialog("Override a limit", ({ part, close }) =>
+    form(part("limit"), {
+      fields: [
+        { name: "key", label: "Key", value: key, hint: "An empty field below stays as it is." },
+        { name: "concurrency", label: "Concurrency" },
+        { name: "rate", label: "Rate", half: true },
+        { name: "per_ms", label: "Per", half: true },
+        { name: "paused", label: "Pause", kind: "choice", half: true, options: [["", "Unchanged"], ["yes", "Pause"], ["no", "Resume"]] },
+        { name: "pause_ms", label: "Pause only for", half: true },
+      ],
+      request(values) {
+        const numbers = Object.fromEntries(["concurrency", "rate", "per_ms", "pause_ms"].map((name) => [name, optional(values, name, 1)]));
+        const paused = { yes: numbers.pause_ms ? undefined : true, no: false }[values.paused];
+        return request("AdminService/SetLimit", { key: values.key, ...numbers, paused });
+      },
+      submit: "Override",
+      cancel: () => close(),
+      done: (response) => (close(), withWarning(response, "Override saved")),
+    }),
+  );
+
+export const updateJob = ({ id }) =>
+  dialog("Update this job", ({ part, close }) =>
+    form(part("update"), {
+      fields: [
+        { name: "kwargs", label: "Arguments to replace", kind: "area", hint: 'JSON, such as {"language": "de"}. Finished steps do not run again. An empty field stays as it is.' },
+        { name: "priority", label: "Priority", half: true },
+        { name: "at", label: "Run at", kind: "time", half: true },
+      ],
+      request(values) {
+        const kwargs = values.kwargs.trim() ? (readJson(values.kwargs, "kwargs"), parseExactly(values.kwargs)) : undefined;
+        return request("AdminService/UpdateJob", { id, kwargs, priority: optional(values, "priority", -1000), scheduled_at_ms: values.at || undefined });
+      },
+      submit: "Update",
+      cancel: () => close(),
+      done({ state, kept_steps = [], kept_signals = [] }) {
+        close();
+        const kept = [...new Set([...kept_steps, ...kept_signals])];
+        return `Updated${kept.length ? `, keeping ${kept.slice(0, 5).join(", ")}${kept.length > 5 ? " and more" : ""}` : ""}${state === "failed" ? ". It needs a retry" : ""}`;
+      },
+    }),
+  );

@@ -1,0 +1,47 @@
+// Limit keys, with their jobs and overrides.
+
+import { changeButton, describeOverride, numbersOf, overrideLimit, resetLimit } from "../controls.js";
+import { h } from "../dom.js";
+import { count } from "../format.js";
+import { badge, card, clipStart, empty, heading, switcher } from "../parts.js";
+import { table } from "../table.js";
+
+const KEYS_PER_RESPONSE = 200;
+
+export const limits = {
+  name: "Limits",
+  path: "limits",
+  needs: "manage",
+  load: (page) => page.call("QueueService/ListLimits", { after_key: page.query.after, only_overridden: page.query.show === "overridden" }),
+  view(page) {
+    const { limits: rows } = page.data;
+    const views = ["all", "overridden"].map((show) => [show, page.href({ show, after: "" })]);
+    return [
+      heading("Limits", switcher("Keys", page.query.show ?? "all", views), h("button.changes", { type: "button", onclick: () => overrideLimit() }, "New override")),
+      card(
+        null,
+        rows.length ? table(page, { rows, columns: COLUMNS, key: ({ key }) => key, sort: "key", label: "Limits" }) : empty("No limits", "A key is listed while it is in use or overridden."),
+        rows.length === KEYS_PER_RESPONSE && h("a", { href: page.href({ after: rows.at(-1).key }) }, "Further keys"),
+      ),
+    ];
+  },
+};
+
+const number = (name, label, wide) => ({ name, label, wide, number: true, value: (limit) => limit[name], cell: (limit) => count(limit[name]) });
+
+const COLUMNS = [
+  {
+    name: "key",
+    label: "Limit",
+    width: "45%",
+    value: ({ key }) => key,
+    cell: (limit) => [clipStart(limit.key), h("small", numbersOf(limit)), limit.override && h("div", badge("warn", "overridden"), " ", describeOverride(limit.override))],
+  },
+  number("running", "Running", true),
+  number("waiting", "Waiting"),
+  {
+    name: "actions",
+    label: "Actions",
+    cell: ({ key, override }) => h("div.actions", changeButton("Override", key, () => overrideLimit(key)), override && changeButton("Reset", key, () => resetLimit(key))),
+  },
+];

@@ -1,0 +1,231 @@
+"""Overrides, pauses and lists limit keys. Admission reads an override with the key's slots."""
+
+from __future__ import annotations
+
+import json
+from typing import Final, NamedTuple
+
+from mqlite.engine.activity import workers
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
+from mqlite.engine.jobs import checkpoints
+from mqlite.engine.names import check_name, check_range
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.jobs import held_jobs
+from mqlite.engine.state.limits import admission, slot_queries, standbys
+from mqlite.engine.state.limits.slot_queries import Override
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    ExecuteMany,
+    OperationSteps,
+    Row,
+    Statement,
+    operation,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitOverride
+from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
+
+_FOREVER: Final = 2**62
+_MAX_DURATION_MS: Final = 100 * 365 * 24 * 3600 * 1000
+_MAX_PAUSE_BY_JOB_MS: Final = 3600 * 1000
+_COLUMNS: Final = "concurrency, rate, per_ms, paused_until, changed_at, changed_by"
+_ID_IN_LIST: Final = "id IN (SELECT value FROM json_each(?))"
+_HAS_ENDED: Final = "concurrency + rate = 0 AND paused_until > 0 AND paused_until <= ?"
+
+SELECT_OVERRIDE: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_limit_overrides WHERE limit_key = ?1"
+)
+INSERT_OVERRIDE: Final = Sql.write(
+    f"INSERT INTO mqlite_limit_overrides (limit_key, {_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?)"
+)
+DELETE_OVERRIDE: Final = Sql.write("DELETE FROM mqlite_limit_overrides WHERE limit_key = ?")
+SELECT_ENDED_PAUSES: Final = Sql.no_lock(
+    f"SELECT limit_key FROM mqlite_limit_overrides WHERE {_HAS_ENDED} LIMIT 1000"
+)
+DELETE_ENDED_PAUSE: Final = Sql.write(
+    f"DELETE FROM mqlite_limit_overrides WHERE limit_key = ? AND {_HAS_ENDED}"
+)
+LOCK_SLOTS: Final = Sql.skip_locked("SELECT id, seq FROM mqlite_slots WHERE limit_key = ?")
+UNMARK_SLOTS: Final = Sql.write(
+    f"UPDATE mqlite_slots SET kept_until = abs(kept_until) WHERE {_ID_IN_LIST}"
+)
+"""Makes a claim check these slots against the new override, if their running jobs are released."""
+SET_PERIOD: Final = Sql.write(
+    f"UPDATE mqlite_slots SET free_at = free_at - per_ms + ?, per_ms = ? WHERE {_ID_IN_LIST}"
+)
+SELECT_OWN_NUMBERS: Final = Sql.no_lock("""
+    SELECT concurrency, rate, per_ms FROM mqlite_jobs WHERE seq = coalesce(
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = ?1 AND j.phase = 'limited' ORDER BY j.priority DESC, j.seq LIMIT 1),
+        (SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = ?1 AND s.free_at IS NULL LIMIT 1))
+""")
+_COUNT_HOLDERS: Final = """(
+    SELECT count(*) FROM mqlite_slots AS s WHERE s.limit_key = ?1 AND s.free_at IS NULL
+       AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = '{}')"""
+COUNT_RUNNING_AND_WAITING: Final = Sql.no_lock(f"""
+    SELECT {_COUNT_HOLDERS.format("locked")}, {_COUNT_HOLDERS.format("active")}
+           + (SELECT count(*) FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited')
+""")
+SELECT_OVERRIDDEN_KEYS: Final = Sql.no_lock(f"""
+    SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > ? AND NOT ({_HAS_ENDED})
+     ORDER BY limit_key LIMIT {LIMITS_PER_PAGE}
+""")
+SELECT_KEYS_WITH_SLOTS: Final = Sql.no_lock(
+    f"SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key > ? ORDER BY limit_key LIMIT {LIMITS_PER_PAGE}"
+)
+"""A key with waiting jobs has a slot in use, unless it is paused."""
+COUNT_OVERRIDES: Final = Sql.no_lock("""
+    SELECT count(CASE WHEN concurrency + rate > 0 THEN 1 END), count(CASE WHEN paused_until > ? THEN 1 END)
+      FROM mqlite_limit_overrides WHERE limit_key > ''
+""")
+COUNT_JOBS_OF_PAUSED_KEYS: Final = Sql.no_lock("""
+    SELECT j.queue_name, count(*) FROM mqlite_limit_overrides AS o
+     CROSS JOIN mqlite_jobs AS j ON j.limit_key = o.limit_key
+     WHERE o.paused_until > ? AND j.phase = 'limited' GROUP BY j.queue_name
+""")
+
+
+class OverrideCounts(NamedTuple):
+    changed_keys: int
+    paused_keys: int
+    paused_jobs_by_queue: dict[str, int]
+
+
+@operation()
+def set_limit(
+    key: str,
+    concurrency: int,
+    rate: int,
+    per_ms: int,
+    paused: bool | None,
+    pause_ms: int,
+    operator: str,
+) -> OperationSteps[str]:
+    """Changes the given parts of a key's override. Returns a warning or ""."""
+    check_range("concurrency", concurrency, 0, MAX_CONCURRENCY_OR_RATE)
+    check_range("rate", rate, 0, MAX_CONCURRENCY_OR_RATE)
+    check_range("per_ms", per_ms, 0, _MAX_DURATION_MS)
+    check_range("pause_ms", pause_ms, 0, _MAX_DURATION_MS)
+    if per_ms and not rate:
+        raise InvalidArgument("per is the period of rate, which is missing")
+    if pause_ms and paused is not None:
+        raise InvalidArgument("give either paused or pause_ms, not both")
+    if not (concurrency or rate or pause_ms) and paused is None:
+        raise InvalidArgument("give at least one of concurrency, rate and paused")
+    old = yield from _lock_override(key)
+    now: int = yield GET_TIME
+    until = old.paused_until
+    if paused is not None:
+        until = _FOREVER if paused else 0
+    elif pause_ms:
+        until = max(until, now + pause_ms)
+    new = Override(concurrency or old.concurrency, rate or old.rate, per_ms or old.per_ms, until)
+    yield from _replace_override(key, old, new, operator)
+    return (yield from workers.describe_old_workers("overridden limits").create_steps())
+
+
+@operation()
+def reset_limit(key: str) -> OperationSteps[None]:
+    yield from _replace_override(key, (yield from _lock_override(key)), Override(), "")
+
+
+@operation(is_settlement=True)
+def pause_own_limit(queue_name: str, seq: int, token: str, pause_ms: int) -> OperationSteps[None]:
+    """Pauses the key of a leased job. Raises InvalidArgument, NotFound, LockLost."""
+    check_range("pause_ms", pause_ms, 0, _FOREVER)
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    job_id, _ = yield from checkpoints.require_lease((seq, queue.id, token, now), lock=True)
+    [(_, key, _)] = yield Statement(standbys.SELECT_LIMIT_KEYS, (json.dumps([seq]),))
+    if not key:
+        raise InvalidArgument(f"job {job_id!r} has no limit to pause")
+    old = yield from _lock_override(key)
+    until = max(old.paused_until, now + min(pause_ms, _MAX_PAUSE_BY_JOB_MS))
+    yield from _replace_override(key, old, old._replace(paused_until=until), f"job {job_id}")
+
+
+def _lock_override(key: str) -> OperationSteps[Override]:
+    check_name(key, "key")
+    yield MARK_SAFE_TO_RETRY
+    yield from slot_queries.lock_limit_keys([key])
+    rows = yield Statement(SELECT_OVERRIDE, (key,))
+    return Override(*rows[0][:4]) if rows else Override()
+
+
+def _replace_override(
+    key: str, old: Override, new: Override, operator: str
+) -> OperationSteps[None]:
+    if new == old:
+        return
+    now: int = yield GET_TIME
+    yield ExecuteMany(DELETE_OVERRIDE, [(key,)])
+    if any(new):
+        yield ExecuteMany(INSERT_OVERRIDE, [(key, *new, now, operator)])
+    if max(now, old.paused_until) < new.paused_until < _FOREVER:
+        yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key], due_at_ms=new.paused_until)
+    slots = yield Statement(LOCK_SLOTS, (key,))
+    yield ExecuteMany(UNMARK_SLOTS, [(json.dumps([id_ for id_, seq in slots if seq]),)])
+    if (new.per_ms, bool(new.rate)) != (old.per_ms, bool(old.rate)):
+        # Recent attempts count for the new period. Without a job, the key's own one is unknown.
+        own = yield Statement(SELECT_OWN_NUMBERS, (key,))
+        if own or new.per_ms != old.per_ms:
+            period = new.period_ms(own[0][2] if own else 0)
+            yield ExecuteMany(SET_PERIOD, [(period, period, json.dumps([id_ for id_, _ in slots]))])
+            yield WorkDue(LIMIT_SLOT_DUE, now)
+    if not (yield from held_jobs.apply_controls([seq for _, seq in slots if seq])):
+        yield from admission.assign_slots([key])
+
+
+@operation(try_without_write_lock=True)
+def forget_ended_pauses() -> OperationSteps[None]:
+    now: int = yield GET_TIME
+    if rows := (yield Statement(SELECT_ENDED_PAUSES, (now,))):
+        yield ExecuteMany(DELETE_ENDED_PAUSE, [(key, now) for (key,) in sorted(rows)])
+
+
+@operation(read_only=True)
+def list_limits(after_key: str, only_overridden: bool) -> OperationSteps[list[LimitInfo]]:
+    """Returns the next page of the keys that are in use or overridden."""
+    if after_key:
+        check_name(after_key, "after_key")
+    now: int = yield GET_TIME
+    overridden = {*(yield Statement(SELECT_OVERRIDDEN_KEYS, (after_key, now)))}
+    in_use = [] if only_overridden else (yield Statement(SELECT_KEYS_WITH_SLOTS, (after_key,)))
+    keys = sorted({*overridden, *in_use})[:LIMITS_PER_PAGE]
+    numbers = yield from slot_queries.select_each(SELECT_OWN_NUMBERS, keys)
+    overrides = yield from slot_queries.select_each(SELECT_OVERRIDE, keys)
+    counts = yield from slot_queries.select_each(COUNT_RUNNING_AND_WAITING, keys)
+    limits = []
+    for key, own, override, [(running, waiting)] in zip(
+        keys, numbers, overrides, counts, strict=True
+    ):
+        limit = LimitInfo(key=key[0], running=running, waiting=waiting)
+        if own:
+            [(limit.concurrency, limit.rate, limit.per_ms)] = own
+        if override and key in overridden:
+            limit.override = _override_from_row(override[0], now)
+        limits.append(limit)
+    return limits
+
+
+def _override_from_row(row: Row, now: int) -> LimitOverride:
+    concurrency, rate, per_ms, until, changed_at, changed_by = row
+    return LimitOverride(
+        concurrency=concurrency,
+        rate=rate,
+        per_ms=per_ms,
+        paused=until > now,
+        paused_until_ms=until if now < until < _FOREVER else 0,
+        changed_at_ms=changed_at,
+        changed_by=changed_by,
+    )
+
+
+@operation(read_only=True)
+def count_overrides() -> OperationSteps[OverrideCounts]:
+    now: int = yield GET_TIME
+    [(changed, paused)] = yield Statement(COUNT_OVERRIDES, (now,))
+    rows = (yield Statement(COUNT_JOBS_OF_PAUSED_KEYS, (now,))) if paused else []
+    return OverrideCounts(changed, paused, dict(rows))

@@ -1,0 +1,195 @@
+"""Changes the arguments, priority or due time of a job that is waiting or has failed."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from mqlite.engine import content
+from mqlite.engine.effects import MessagesReady
+from mqlite.engine.jobs import debouncing, job_tracking
+from mqlite.engine.messages import send
+from mqlite.engine.names import check_name, check_range
+from mqlite.engine.state import delayed, job_transitions
+from mqlite.engine.state.jobs import job_notes
+from mqlite.engine.state.limits import admission
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    operation,
+)
+from mqlite.errors import InvalidArgument, NotFound
+from mqlite.runtime.text_input import to_utf8_without_bom
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE, UPDATED_PROPERTY, Job
+from mqlite.types.limits import MAX_PRIORITY
+from mqlite.types.messages import OutMessage
+
+_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+_MAX_TIME_MS: Final = 2**47
+
+LOCK_MESSAGE: Final = Sql.for_update(
+    "SELECT seq FROM mqlite_messages WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ?)"
+)
+SELECT_KEYS_AND_WAIT: Final = Sql.no_lock("""
+    SELECT j.unique_key || j.former_key || j.debounce_key, (
+        SELECT c.name FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in
+           AND (j.phase = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at)))
+      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq = ?
+""")
+SELECT_CONTENT: Final = Sql.no_lock(
+    f"SELECT {content.BODY_SQL}, {content.PROPERTIES_SQL}, content_type, payload_id FROM mqlite_messages WHERE seq = ?"
+)
+SET_JOB_ID: Final = Sql.write("UPDATE mqlite_messages SET job_id = ? WHERE seq = ?")
+"""A released trigger on PostgreSQL keeps version 0.2 from debouncing a job that has steps, by
+refusing any new body. It ignores a message without a job id, so an update briefly removes that."""
+COPY_ARGUMENTS: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET arguments = {job_transitions.JOB_ARGUMENTS_SQL.format("mqlite_jobs")}
+     WHERE seq = ? AND arguments IS NOT NULL
+""")
+SELECT_RECORDS: Final = Sql.no_lock(
+    "SELECT id, kind, name FROM mqlite_checkpoints WHERE job_id = ? AND id + 0 > 0"
+)
+LOCK_STATES: Final = Sql.for_update(
+    f"SELECT seq, state, queue_id FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
+)
+SET_MESSAGE_PRIORITY: Final = Sql.write(
+    f"UPDATE mqlite_messages SET priority = ? WHERE {_SEQ_IN_LIST}"
+)
+SET_JOB_PRIORITY: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET priority = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key"
+)
+SET_SLOT_PRIORITY: Final = Sql.write(
+    f"UPDATE mqlite_slots SET priority = ? WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
+)
+
+
+@operation()
+def update_job(
+    job_id: str,
+    *,
+    kwargs: Mapping[str, msgspec.Raw],
+    unset: Sequence[str],
+    priority: int | None,
+    at_ms: int | None,
+    delay_ms: int | None,
+    max_bytes: int,
+    operator: str,
+) -> OperationSteps[Job]:
+    """Raises InvalidArgument, NotFound, MessageTooLarge."""
+    check_name(job_id, "id")
+    now: int = yield GET_TIME
+    due_at = _due_time(at_ms, delay_ms, now)
+    if not (kwargs or unset) and priority is None and due_at is None:
+        raise InvalidArgument("give at least one of kwargs, priority and at")
+    check_priority(priority or 0)
+    has_message = yield Statement(LOCK_MESSAGE, (job_id,))
+    job = yield from job_tracking.get_job(job_id).create_steps()
+    if job.state in ("running", "completed", "canceled"):
+        raise InvalidArgument(
+            f"job {job_id!r} is {job.state}; only a waiting or failed job can be updated"
+        )
+    if not has_message:
+        raise NotFound(f"job {job_id!r} cannot be updated: its dead letter was deleted")
+    seq = job.seq_number
+    [(unique_key, wait)] = yield Statement(SELECT_KEYS_AND_WAIT, (seq,))
+    if unique_key and (kwargs or unset):
+        raise InvalidArgument(
+            f"job {job_id!r} has a unique key, which may stand for its arguments; cancel it and enqueue another"
+        )
+    if due_at is not None and (wait or job.finished):
+        reason = "has failed, and runs when it is retried" if job.finished else f"waits in {wait!r}"
+        raise InvalidArgument(f"at cannot be set: job {job_id!r} {reason}")
+
+    if kwargs or unset:
+        yield from _replace_arguments(job, kwargs, unset, max_bytes)
+    if due_at is not None:
+        yield from debouncing.postpone({seq: due_at})
+        if due_at == now:
+            yield from delayed.deliver_now(job.queue, [seq]).create_steps()
+    if priority is None:
+        yield from job_notes.add("updated_by", [(seq, operator)])
+    else:
+        yield from set_priority([seq], priority, operator)
+
+    job = yield from job_tracking.get_job(job_id).create_steps()
+    records = sorted((yield Statement(SELECT_RECORDS, (job_id,))))
+    job.kept_steps = [name for _, kind, name in records if kind != "signal"][:MAX_JOBS_PER_PAGE]
+    job.kept_signals = [name for _, kind, name in records if kind == "signal"][:MAX_JOBS_PER_PAGE]
+    return job
+
+
+def _due_time(at_ms: int | None, delay_ms: int | None, now: int) -> int | None:
+    if at_ms is None and delay_ms is None:
+        return None
+    if at_ms is not None and delay_ms is not None:
+        raise InvalidArgument("delay_ms cannot be combined with scheduled_at_ms")
+    check_range("at", at_ms or delay_ms or 0, 0, _MAX_TIME_MS)
+    return max(at_ms or 0, now + (delay_ms or 0))
+
+
+def _replace_arguments(
+    job: Job, kwargs: Mapping[str, msgspec.Raw], unset: Sequence[str], max_bytes: int
+) -> OperationSteps[None]:
+    [(data, stored_properties, content_type, payload_id)] = yield Statement(
+        SELECT_CONTENT, (job.seq_number,)
+    )
+    not_a_call = InvalidArgument(
+        f"job {job.id!r} has no kwargs, because its body is not a task's call"
+    )
+    try:
+        # The other values stay as they are encoded, so that no number is rounded.
+        body: dict[str, Any] = msgspec.json.decode(
+            to_utf8_without_bom(bytes(data)) or b"{}", type=dict[str, msgspec.Raw]
+        )
+        named = msgspec.json.decode(body.get("kwargs", b"{}"), type=dict[str, msgspec.Raw])
+        positional = msgspec.json.decode(body.get("args", b"[]"), type=list[msgspec.Raw])
+    except (ValueError, RecursionError):
+        raise not_a_call from None
+    if body and body.keys().isdisjoint(("args", "kwargs")):
+        raise not_a_call
+    body["kwargs"] = {name: value for name, value in named.items() if name not in unset} | {
+        **kwargs
+    }
+    properties = content.decode_properties(stored_properties)
+    if positional and (
+        added := [name for name in kwargs if name not in named and name.isidentifier()]
+    ):
+        properties[UPDATED_PROPERTY] = " ".join(
+            sorted({*added, *properties.get(UPDATED_PROPERTY, "").split()})
+        )
+    message = OutMessage(body=msgspec.json.encode(body), properties=properties)
+    send.check_messages([message], max_bytes, "")
+    [stored] = yield from content.store_contents([message])
+    yield ExecuteMany(SET_JOB_ID, [("", job.seq_number)])
+    yield ExecuteMany(
+        debouncing.REPLACE_CONTENT, [(content_type, len(message.body), *stored, job.seq_number)]
+    )
+    yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
+    yield from content.delete_unreferenced_payloads([payload_id])
+    yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
+
+
+def check_priority(priority: int) -> None:
+    check_range("priority", priority, -MAX_PRIORITY, MAX_PRIORITY)
+
+
+def set_priority(seqs: Sequence[int], priority: int, operator: str) -> OperationSteps[int]:
+    """Sets the priority of the jobs and messages that are not running, and returns how many."""
+    rows = yield Statement(LOCK_STATES, (json.dumps(seqs),))
+    waiting = [seq for seq, state, _ in rows if state != "locked"]
+    parameters = (priority, json.dumps(waiting))
+    yield ExecuteMany(SET_MESSAGE_PRIORITY, [parameters])
+    jobs = yield Statement(SET_JOB_PRIORITY, parameters)
+    yield ExecuteMany(SET_SLOT_PRIORITY, [parameters])
+    yield from job_notes.add("updated_by", [(seq, operator) for seq, _ in jobs])
+    yield from admission.assign_slots(key for _, key in jobs if key)
+    # A claim may have skipped these messages while they were locked.
+    for queue_id in {queue_id for _, state, queue_id in rows if state == "active"}:
+        yield MessagesReady(queue_id, 1)
+    return len(waiting)

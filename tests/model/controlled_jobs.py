@@ -1,0 +1,84 @@
+"""The job model, with paused tasks, overridden limits and updates."""
+
+import json
+
+import pytest
+from msgspec.structs import replace
+
+import mqlite
+
+from .jobs import LIMITS
+from .waiting_jobs import WaitingJobModel
+
+
+class ControlledJobModel(WaitingJobModel):
+    """A held job is `ready` here, and may not start. No handler defers its job."""
+
+    rare_settlements = ("reject", "release")
+
+    def __init__(self, database, seed):
+        super().__init__(database, seed)
+        self.paused_tasks, self.overrides, self.paused_until = set(), {}, {}
+
+    def actions(self):
+        return super().actions() | {self.pause_task: 6, self.set_limit: 8, self.update: 8}
+
+    def pause_task(self, queue):
+        task = self.random.choice("st")
+        self.paused_tasks ^= {task}
+        (self.mq.pause_task if task in self.paused_tasks else self.mq.resume_task)(task)
+
+    def set_limit(self, queue):
+        limit = self.random.choice(LIMITS)
+        key, number = limit.key, self.random.randint(1, 4)
+        part = self.random.choice(
+            ("reset", "paused", "concurrency", "rate" if limit.rate else "reset")
+        )
+        print("  ", key, part, number)
+        if part == "reset":
+            self.mq.reset_limit(key)
+            self.overrides[key], self.paused_until[key] = {}, 0
+            return
+        self.mq.set_limit(key, **{part: number})
+        if part == "paused":
+            until = self.clock.now() + 1000 * number
+            self.paused_until[key] = max(self.paused_until.get(key, 0), until)
+        else:
+            self.overrides.setdefault(key, {})[part] = number
+
+    def update(self, queue):
+        if not (jobs := self._in(queue)):
+            return
+        job, priority = self.random.choice(jobs), self.random.randint(-1, 2)
+        print("  ", job.given.id, priority)
+        if job.state in ("running", "completed", "canceled", "failed") and not job.dead_letter:
+            with pytest.raises((mqlite.InvalidArgument, mqlite.NotFound)):
+                self.mq.update_job(job.given.id, priority=priority)
+            return
+        changes = {"priority": priority}
+        job.given = replace(job.given, message=replace(job.given.message, priority=priority))
+        if not job.given.unique:
+            changes["kwargs"], job.body = {"a": priority}, b'{"kwargs":{"a":%d}}' % priority
+        if job.state in ("ready", "scheduled") and not job.parked_in and priority >= 0:
+            changes["at"] = priority
+            self._schedule(job, self.clock.now() + 1000 * priority)
+            job.expires = job.expires and job.due + job.given.ttl_ms
+        self.mq.update_job(job.given.id, **changes)
+
+    def _some_job(self, *args, **options):
+        job = super()._some_job(*args, **options)
+        body = json.dumps({"kwargs": {"a": job.id}}).encode()
+        return replace(
+            job, message=replace(job.message, subject=self.random.choice("stu"), body=body)
+        )
+
+    def _may_start(self, job):
+        return job.given.message.subject not in self.paused_tasks and super()._may_start(job)
+
+    def _overridden(self, limit):
+        return replace(limit, **self.overrides.get(limit.key, {}))
+
+    def _room(self, limit, taken):
+        """Running jobs may exceed a limit that was lowered."""
+        is_paused = self.paused_until.get(limit.key, 0) > self.clock.now()
+        return 0 if is_paused else max(super()._room(limit, taken), 0)

@@ -1,0 +1,117 @@
+"""Runs every command of docs/incidents.md, in order, next to a real worker."""
+
+import os
+import re
+import shlex
+import shutil
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import mqlite
+from patience import PATIENCE_S, eventually
+from tasks.test_inspection import output
+from tasks.test_worker import kill
+
+HERE = Path(__file__).parent
+
+
+@pytest.mark.slow
+def test_each_incident_is_resolved_in_two_commands(tmp_path):
+    sections = (HERE.parents[1] / "docs/incidents.md").read_text().split("\n## ")[1:]
+    by_incident = [re.findall(r"\$ mqlite (.*)", section) for section in sections]
+    assert [1 <= len(commands) <= 2 for commands in by_incident] == [True] * 11
+    commands = [command for each in by_incident for command in each]
+    shutil.copy(HERE / "documents.py", tmp_path)
+
+    def start(command, stdout=subprocess.PIPE):
+        process = subprocess.Popen(
+            [sys.executable, "-m", "mqlite", *shlex.split(command)],
+            cwd=tmp_path,
+            env=os.environ | {"MQLITE_DB": str(tmp_path / "q.db")},
+            start_new_session=True,
+            stdout=stdout,
+            stderr=subprocess.STDOUT,
+            text=True,
+        )
+        stack.callback(kill, stack.enter_context(process))
+        return process
+
+    def run(name):
+        assert commands[0].startswith(name)
+        return output(start(commands.pop(0)))
+
+    def enqueue(task, *args, tenant="acme", **options):
+        return mq.enqueue(
+            "default", json={"args": args}, subject=task, properties={"tenant": tenant}, **options
+        )
+
+    def page(tenant="acme"):
+        return enqueue("page", 0, tenant=tenant, limit=mqlite.limit("api", concurrency=1))
+
+    def ended(job):
+        return mq.get_job(job, wait=PATIENCE_S)
+
+    with ExitStack() as stack:
+        mq = stack.enter_context(mqlite.open(tmp_path / "q.db"))
+        worker = start("worker documents:app --processes=1", stdout=None)
+        eventually(mq.list_workers)
+
+        run("tasks pause")
+        held = page()
+        enqueue("throttled", tenant="other", limit=mqlite.limit("other api", concurrency=1))
+        eventually(lambda: any(each.override for each in mq.list_limits()))
+        assert "its task is paused" in output(start(f"jobs show {held.id}"))
+        assert "page held=1" in output(start("tasks paused"))
+        run("tasks resume")
+        assert ended(held).attempts == 1
+
+        run("limits set")
+        pages = [page() for _ in range(3)]
+        ended(pages[1])
+        assert "waiting=1 concurrency=1 override-rate=2" in output(start("limits list"))
+        run("limits reset")
+        assert ended(pages[2]).state == "completed"
+
+        mq.pause_queue("default")
+        flood, small = [page() for _ in range(9)], page("small")
+        assert "updated=9" in run("bulk update")
+        mq.resume_queue("default")
+        assert ended(small).finished_at_ms <= min(ended(job).finished_at_ms for job in flood)
+
+        (tmp_path / "bad deploy").touch()
+        assert ended(enqueue("document", "xx", id="doc-1")).state == "failed"
+        assert "AssertionError" in run("jobs show")
+        assert "splitting" in run("attempts")
+
+        (tmp_path / "bad deploy").unlink()
+        run("bulk retry")
+        assert "KeyError" in ended(mq.signal_job("doc-1", "approved", "yes")).error
+
+        assert "kept-signals=approved" in run("jobs update")
+        run("jobs retry")
+        assert ended("doc-1").result == [[1, 2], "yes", "German"]
+
+        run("schedules run")
+        eventually((tmp_path / "report").exists)
+
+        enqueue("export", id="export-1")
+        eventually((tmp_path / "exporting").exists)
+        assert "documents.py" in run("jobs stack")
+        run("jobs cancel")
+        assert re.search("canceled-by +user", run("jobs show"))
+
+        assert "would_delete=17" in run("bulk delete")
+        assert "deleted=17" in run("bulk delete")
+        assert {job.properties.get("tenant") for job in mq.list_jobs()} == {"small", "other", None}
+
+        worker.terminate()
+        assert worker.wait(PATIENCE_S) == 0
+        mq.pause_task("export")
+        jobs = [enqueue("export"), page(), page()]
+        run("worker")
+        assert [mq.get_job(job).state for job in jobs] == ["deferred", "completed", "completed"]
+        assert commands == []
