@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import count
 
@@ -277,6 +278,71 @@ def test_an_error_that_only_a_wait_has_caused_does_not_fail_the_job(app):
         return name
 
     assert run(app, flow) == "set"
+
+
+@pytest.mark.parametrize("error", [OSError("flush failed"), Reject("flush failed")])
+def test_the_tasks_own_error_during_a_wait_fails_the_attempt(app, caplog, error):
+    def flow():
+        try:
+            current_task().wait_signal("go")
+        finally:
+            throw(error)
+
+    with pytest.raises(mqlite.JobFailed, match="flush failed"):
+        run(app, flow)
+    assert "'go'), and fails the attempt" in caplog.text
+
+
+def test_an_immutable_exception_fails_its_job_in_a_worker():
+    @dataclass(frozen=True)
+    class Frozen(Exception):
+        code: int
+
+    with mqlite.open(":memory:") as mq:
+        app = mqlite.App(mq)
+        job = app.task(name="flow", retries=0)(lambda: throw(Frozen(7))).enqueue()
+        worker = threading.Thread(target=app.run, kwargs={"handle_signals": False}, daemon=True)
+        worker.start()
+        try:
+            with pytest.raises(mqlite.JobFailed, match="Frozen: 7"):
+                job.result(timeout=30)
+        finally:
+            app.stop()
+            worker.join(30)
+
+
+@pytest.mark.parametrize("order", ["abc", "cba", "bca"])
+def test_concurrent_steps_finish_in_the_same_order_in_every_run(app, calls, order):
+    async def flow():
+        task, seen = current_task(), []
+
+        async def quote(name):
+            await may_finish[order.index(name)].wait()
+            return name
+
+        may_finish = [asyncio.Event() for _ in order]
+        pending = {asyncio.create_task(task.astep(name, quote, name)) for name in "abc"}
+        while pending:
+            may_finish[len(seen)].set()
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            seen.append([each.result() for each in done])
+        calls.append(seen)
+        await task.asleep("nap", 1)
+
+    run(app, flow)
+    assert calls == [[[name] for name in order]] * 2
+
+
+def test_a_deadline_that_has_passed_does_not_cancel_a_stored_step(app, calls):
+    async def flow():
+        task = current_task()
+        await task.arestore("row")
+        async with asyncio.timeout(-1 if calls else None):
+            await task.astep("charge", calls.append, 1)
+        await task.asleep("nap", 1)
+
+    run(app, flow)
+    assert calls == [1]
 
 
 def test_a_drain_does_not_interrupt_a_step_that_cannot_continue_at_its_checkpoint(app, calls):

@@ -8,7 +8,8 @@ import subprocess
 import sys
 import urllib.error
 from contextlib import closing, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 from http import HTTPStatus
 
 import aiosqlite
@@ -68,6 +69,13 @@ def requests_error():
     response.raise_for_status()
 
 
+def chained_error():
+    try:
+        throw(KeyError(1))
+    except KeyError:
+        throw(ValueError())
+
+
 def sqlalchemy_error():
     engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
     with engine.connect() as connection:
@@ -96,15 +104,23 @@ STORED = {
         lambda error: repr(error.exceptions),
     ),
     "snooze": (lambda: throw(mqlite.Snooze(timedelta(1))), lambda error: error.delay.days),
+    "truth": (requests_error, lambda error: [bool(error.response), repr(error.response)]),
+    "repr": (lambda: throw(KeyError({1}, 2)), repr),
+    "values": (
+        lambda: throw(ValueError(Decimal("1.50"), b"\xff", datetime(2030, 1, 1, tzinfo=UTC))),
+        lambda error: error.args,
+    ),
+    "context": (chained_error, lambda error: repr(error.__context__)),
     "large": (lambda: throw(ValueError("x\0" * 3000)), lambda error: error.args),
 }
 NOT_STORED = {
     "httpx body": (httpx_error, lambda error: error.response.text),
     "requests body": (requests_error, lambda error: error.response.text),
     "bytes": (
-        lambda: throw(subprocess.CalledProcessError(1, "ls", b"out")),
+        lambda: throw(subprocess.CalledProcessError(1, "ls", bytearray(b"out"))),
         lambda error: bool(re.search(b"o", error.output)),
     ),
+    "attribute repr": (lambda: throw(Declined(code={1})), lambda error: repr(error.code)),
     "isinstance": (lambda: throw(KeyError({1})), lambda error: isinstance(error.args[0], set)),
     "pydantic": (
         lambda: pydantic.TypeAdapter(int).validate_python("x"),

@@ -115,6 +115,6 @@ def _finish_generator(
             raise
         # The generator has re-raised the `with` body's exception. The `with` statement raises it
         # again when this returns, so restore its original traceback.
-        raised.__traceback__ = traceback
+        raised.with_traceback(traceback)
     finally:
         generator.close()

@@ -10,10 +10,12 @@ import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import timedelta
+from datetime import date, datetime, timedelta
+from decimal import Decimal
 from enum import Enum
 from types import BuiltinFunctionType, MemberDescriptorType
 from typing import Any, Final, NoReturn, cast
+from uuid import UUID
 
 import msgspec
 
@@ -21,10 +23,11 @@ _MAX_BYTES: Final = 60_000
 _MAX_NESTING: Final = 20
 _BUDGETS: Final = ((50_000, 4), (4000, 3), (200, 2))
 """The size of one value and the depth of nested exceptions, tried in turn until the JSON fits."""
+_TEXT_TYPES: Final = {cls.__name__: cls for cls in (bytes, date, datetime, Decimal, UUID)}
 
 
 class UnstoredValue:
-    """Stands for a value that was not stored. Any use but `repr` calls `on_use`."""
+    """Stands for a value that was not stored. Any use beyond what is `known` calls `on_use`."""
 
     def __init__(self, on_use: Callable[[], None], known: dict[str, Any]) -> None:
         vars(self).update(known, _on_use=on_use)
@@ -44,9 +47,14 @@ class UnstoredValue:
         return object.__getattribute__(self, name)
 
     def __repr__(self) -> str:
-        return "<not stored>"
+        if "_repr" not in vars(self):
+            self._on_use()
+        return str(vars(self).get("_repr", "<not stored>"))
 
-    __bool__ = __str__ = __format__ = __bytes__ = __int__ = __float__ = __index__ = _use
+    def __bool__(self) -> bool:
+        return bool(self._is_true)
+
+    __str__ = __format__ = __bytes__ = __int__ = __float__ = __index__ = _use
     __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = _use
     __len__ = __iter__ = __contains__ = __getitem__ = __call__ = _use
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = _use
@@ -70,12 +78,14 @@ def _encode_exception(error: BaseException, max_bytes: int, depth: int) -> dict[
             # An OSError's text depends on whether its slots were ever set.
             if value is not None or slot.__objclass__.__module__ != "builtins":
                 attributes[name] = value
+    has_own_repr = type(error).__repr__ is not BaseException.__repr__
     encoded: dict[str, Any] = {
         "classes": [_name_of(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)],
         "text": _text_of(error)[:max_bytes].encode(errors="replace").decode(),
-        "args": [_encode_value(value, max_bytes, depth) for value in error.args],
+        "args": [_encode_value(value, max_bytes, depth, with_repr=True) for value in error.args],
         "attributes": {
-            name: _encode_value(value, max_bytes, depth) for name, value in attributes.items()
+            name: _encode_value(value, max_bytes, depth, with_repr=has_own_repr)
+            for name, value in attributes.items()
         },
     }
     if isinstance(error, BaseExceptionGroup):
@@ -83,11 +93,14 @@ def _encode_exception(error: BaseException, max_bytes: int, depth: int) -> dict[
         encoded["group"] = [error.message, members]
     if isinstance(error.__cause__, Exception) and depth > 1:
         encoded["cause"] = _encode_exception(error.__cause__, max_bytes, depth - 1)
+    elif isinstance(error.__context__, Exception) and depth > 1 and not error.__suppress_context__:
+        encoded["context"] = _encode_exception(error.__context__, max_bytes, depth - 1)
     return encoded
 
 
-def _encode_value(value: Any, max_bytes: int, depth: int) -> list[Any]:
-    """Returns a tag, and the data from which `_rebuild_value` restores the value."""
+def _encode_value(value: Any, max_bytes: int, depth: int, *, with_repr: bool) -> list[Any]:
+    """Returns a tag, and the data from which `_rebuild_value` restores the value. `with_repr`
+    says that the exception's `repr` may show the value, so that logging it needs no new call."""
     if isinstance(value, Exception) and depth > 1:
         return ["error", _encode_exception(value, max_bytes, depth - 1)]
     if isinstance(value, Enum):
@@ -98,10 +111,19 @@ def _encode_value(value: Any, max_bytes: int, depth: int) -> list[Any]:
     with suppress(ValueError, RecursionError, TypeError):
         if _is_json(data, _MAX_NESTING) and len(text := msgspec.json.encode(data)) <= max_bytes:
             return [tag, msgspec.json.decode(text)]  # The handler may change the original.
+        if type(value) in _TEXT_TYPES.values():
+            text = msgspec.to_builtins(value)
+            # The text of a datetime lacks the name of its time zone.
+            if len(text) <= max_bytes and repr(msgspec.convert(text, type(value))) == repr(value):
+                return [type(value).__name__, text]
+    known: dict[str, Any] = {}
     with suppress(Exception):
         if isinstance(status_code := value.status_code, int):
-            return ["unstored", int(status_code)]
-    return ["unstored", None]
+            known = {"status_code": int(status_code), "_is_true": bool(value)}
+    if with_repr or known:
+        with suppress(Exception):
+            known["_repr"] = repr(value)[: max_bytes // 10].encode(errors="replace").decode()
+    return ["unstored", known]
 
 
 def _is_json(value: Any, depth: int) -> bool:
@@ -162,8 +184,8 @@ def _instantiate(cls: Any, encoded: Any, on_use: Callable[[], None]) -> Exceptio
             slots[name].__set__(error, _rebuild_value(value, on_use))
         elif name == "__notes__" or not name.startswith("__"):
             vars(error)[name] = _rebuild_value(value, on_use)
-    if "cause" in encoded:
-        vars(BaseException)["__cause__"].__set__(error, rebuild_exception(encoded["cause"], on_use))
+    for link in encoded.keys() & {"cause", "context"}:
+        vars(BaseException)[f"__{link}__"].__set__(error, rebuild_exception(encoded[link], on_use))
     return cast(Exception, error)
 
 
@@ -180,8 +202,10 @@ def _rebuild_value(encoded: Any, on_use: Callable[[], None]) -> Any:
         case ["enum", [name, member]] if (cls := _find_class(name, Enum)) is not None:
             if member in cls.__members__:
                 return cls.__members__[member]
-        case ["unstored", int(status_code)]:
-            return UnstoredValue(on_use, {"status_code": status_code})
+        case [tag, text] if tag in _TEXT_TYPES:
+            return msgspec.convert(text, _TEXT_TYPES[tag])
+        case ["unstored", dict(known)]:
+            return UnstoredValue(on_use, known)
     return UnstoredValue(on_use, {})
 
 

@@ -188,6 +188,8 @@ class JobRun:
         self.park_outcome: ParkOutcome | None = None
         """Says how to park the job, or is None if the run may continue. Keeping this here lets the
         worker park the job even if the task catches `Parked`."""
+        self.is_restarting = False
+        """Whether the run ends because a rebuilt exception lacks something."""
         self.last_refusal: MqliteError | None = None
         """The latest error of mqlite's own that a step has raised."""
         self.flag_changes: list[SaveCheckpoint] = []
@@ -438,6 +440,7 @@ class JobRun:
     def restart_for(self, error: StepError) -> None:
         """Raises `Parked`, so that a new run gets the original exception from the error's step."""
         if self.failed_in is None and self.park_outcome is None and not self.message.claim.settled:
+            self.is_restarting = True
             self.step_errors.stop_replaying(error)
             reason = f"step {error.data.step!r} must run again"
             self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import cast
+from typing import Final, cast
 
 from mqlite.receiver.outcomes import Complete, Parked, Reject
 from mqlite.serialization.exceptions import UnstoredValue
@@ -11,6 +11,9 @@ from mqlite.tasks.exception_groups import deciding_exception, leaves_of
 from mqlite.tasks.record_errors import linked_exceptions
 from mqlite.tasks.resumable import JobRun
 
+_MISSING_VALUE_ERRORS: Final = (NameError, AttributeError, TypeError, LookupError, AssertionError)
+"""What a `finally` block raises if it uses a value that the interrupted block has yet to set."""
+
 
 def stop_run(run: JobRun, error: BaseException) -> BaseException:
     """Keeps further steps from beginning. Returns the error, or `Parked` if the task has failed
@@ -18,8 +21,10 @@ def stop_run(run: JobRun, error: BaseException) -> BaseException:
     is_single = isinstance(error, Exception) and not isinstance(error, ExceptionGroup)
     is_concurrent = _is_from_step_or_wait(run, error) or run.concurrency.has_steps()
     if run.park_outcome and is_single and not is_concurrent:
-        # For example, a `finally` block has used the result of the wait. A real error will recur.
-        return Parked(run.park_outcome)
+        if run.is_restarting or isinstance(error, _MISSING_VALUE_ERRORS):
+            run.warn("ignored error", type(error).__name__, run.park_outcome.reason)
+            return Parked(run.park_outcome)
+        run.warn("error while parking", type(error).__name__, run.park_outcome.reason)
     for leaf in leaves_of(error):
         if isinstance(leaf, AttributeError) and issubclass(type(leaf.obj), BaseException):
             suspects = [cast(BaseException, leaf.obj)]

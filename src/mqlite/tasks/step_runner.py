@@ -62,6 +62,8 @@ class StepCall:
                 while error := self._errors.next_to_replay(self._name, self._position):
                     await self._wait_as_before(error)
                     self._replay(error)
+                if record:
+                    await run.concurrency.wait_for_result_turn(record.number)
                 value = record.value if record else await self._call_and_store_async()
             return self._decode(value)
 
@@ -98,7 +100,7 @@ class StepCall:
         """Lets concurrent steps end in the same order as in the run that stored the error."""
         try:
             if error.data.kind != "canceled":
-                await self._run.concurrency.wait_for_turn(error.index)
+                await self._run.concurrency.wait_for_error_turn(error.index)
                 return
             # Only the timeout or task group that canceled the step can do so again.
             wait_s = min(error.data.after_s, _MAX_CANCELLATION_WAIT_S) + _CANCELLATION_MARGIN_S

@@ -51,6 +51,14 @@ _TEXT_BY_CAUSE: Final = {
         "asyncio.timeout and asyncio.wait_for cannot end the wait %r, because a waiting job runs"
         " no code; pass timeout= to await_signal"
     ),
+    "ignored error": (
+        "%s was raised while the run was ending (%s), and is ignored because the code runs again;"
+        " wait outside of try/finally and with blocks"
+    ),
+    "error while parking": (
+        "%s was raised while the run was ending (%s), and fails the attempt; wait outside of"
+        " try/finally and with blocks"
+    ),
     "changed checkpoint": (
         "JSON changes the value of checkpoint %r, so a later run gets another one; pass type= to"
         " restore"

@@ -164,7 +164,7 @@ def _drop_tracebacks(error: BaseException | None) -> None:
     pending: list[BaseException | None] = [error] if isinstance(error, Exception) else []
     while pending:
         if (error := pending.pop()) is not None and error.__traceback__ is not None:
-            error.__traceback__ = None
+            error.with_traceback(None)  # A frozen dataclass would refuse an assignment.
             pending += [error.__cause__, error.__context__]
             if isinstance(error, BaseExceptionGroup):
                 pending += error.exceptions
