@@ -88,6 +88,9 @@ def test_a_job_pauses_its_key_for_an_hour_at_most_and_shortens_no_pause(world, m
     world.later(SECOND)
     one(mq, "q").complete()
     assert mq.list_limits()[0].override is None
+    mq.set_limit("api", rate=9)
+    ask(mq, PauseOwnLimit, first, pause_ms=SECOND)
+    assert mq.list_limits()[0].override.changed_by != "job a"
     mq.set_limit("api", paused=True)
     ask(mq, PauseOwnLimit, first, pause_ms=SECOND)
     first.release()

@@ -783,6 +783,7 @@ HOT: Final[dict[str, list[str]]] = {
     "held_jobs.SELECT_HELD": ["key (task=? AND held_seq>?)"],
     "held_jobs.DELETE_HELD": ["key (task=? AND held_seq=?)"],
     "job_phases.RECORD_HELD": [],
+    "job_inspection.SELECT_CANCELED": [ROWID],
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"

@@ -1679,6 +1679,11 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
        AND retain_ms <> -1
  FOR UPDATE;
 
+-- job_inspection.SELECT_CANCELED (no_lock, uses_jobs_table)
+    SELECT seq, attempts, lease_until FROM mqlite_jobs
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
+       AND retain_ms <> -1;
+
 -- job_inspection.SELECT_LEASES (no_lock)
     SELECT seq, lock_token, job_id FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job_id <> '' AND locked_until > $2;

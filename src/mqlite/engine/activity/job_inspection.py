@@ -50,6 +50,9 @@ LOCK_CANCELED: Final = Sql.for_update(f"""
      WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
        AND retain_ms <> {job_states.ERASED_RETAIN_MS}
 """)
+SELECT_CANCELED: Final = Sql.no_lock(LOCK_CANCELED.text)
+"""For the transaction that has canceled the jobs. A lock would wait for any open transaction that
+has enqueued a dependent."""
 SELECT_STACK: Final = Sql.no_lock(f"""
     SELECT coalesce({job_notes.latest_sql("stack", "id")}, 0), {job_notes.latest_sql("stack")}
       FROM mqlite_jobs AS j WHERE j.job_id = ?
@@ -187,7 +190,7 @@ def wrap_to_record_operator(cancellation: Operation[T], seq: int, operator: str)
 def record_cancellations(seqs: Sequence[int], operator: str) -> OperationSteps[None]:
     """Records who has just canceled these jobs. It also copies each running job's entry from the
     heartbeats, because a dead or older worker sends no snapshot."""
-    rows = (yield Statement(LOCK_CANCELED, (json.dumps(seqs),))) if seqs else []
+    rows = (yield Statement(SELECT_CANCELED, (json.dumps(seqs),))) if seqs else []
     yield from job_notes.add("canceled_by", [(seq, operator) for seq, _, _ in rows])
     if interrupted := [(seq, deliveries) for seq, deliveries, lease_until in rows if lease_until]:
         running = yield from workers.running_jobs()

@@ -143,7 +143,10 @@ def pause_own_limit(queue_name: str, seq: int, token: str, pause_ms: int) -> Ope
         raise InvalidArgument(f"job {job_id!r} has no limit to pause")
     old = yield from _lock_override(key)
     until = max(old.paused_until, now + min(pause_ms, _MAX_PAUSE_BY_JOB_MS))
-    yield from _replace_override(key, old, old._replace(paused_until=until), f"job {job_id}")
+    author = f"job {job_id}"
+    if old.concurrency or old.rate:  # The numbers outlast the pause, so they keep their author.
+        [(*_, author)] = yield Statement(SELECT_OVERRIDE, (key,))
+    yield from _replace_override(key, old, old._replace(paused_until=until), author)
 
 
 def _lock_override(key: str) -> OperationSteps[Override]:
