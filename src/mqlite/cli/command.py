@@ -45,20 +45,9 @@ _LISTING_COMMANDS: Final = (
 not exist. Scripts rely on their output and exit code."""
 _READING_COMMANDS: Final = (
     *_LISTING_COMMANDS,
-    *(
-        "message",
-        "peek",
-        "metrics",
-        "test-filter",
-        "failures",
-        "jobs show",
-        "jobs stack",
-        "tasks paused",
-        "limits list",
-        "jobs wait",
-        "attempts",
-    ),
-    *("failure-groups", "task-stats", "workers list", "health", "schedules next", "schedules runs"),
+    *("message", "peek", "metrics", "test-filter", "failures", "attempts", "failure-groups"),
+    *("jobs show", "jobs stack", "jobs wait", "tasks paused", "limits list", "task-stats"),
+    *("workers list", "health", "schedules next", "schedules runs"),
     *("backup", "copy", "doctor", "console", "mcp"),
 )
 """The commands that leave the schema of their database as it is."""

@@ -60,7 +60,7 @@ def assert_wakes(receiver, send):
     waiting = start(receiver.receive, "q", wait="20s")
     eventually(lambda: store.waiters.active_channels() and not insight.merging(store))
     woken, wake_one = [], store.waiters.wake_one_receiver
-    store.waiters.wake_one_receiver = lambda id_: (woken.append(id_), wake_one(id_))
+    store.waiters.wake_one_receiver = lambda id_, **how: (woken.append(id_), wake_one(id_, **how))
     send()
     [message] = waiting.result()
     del store.waiters.wake_one_receiver
