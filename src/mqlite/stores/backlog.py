@@ -1,8 +1,7 @@
 """The bounded queue in which requests wait for a store's thread.
 
-Each request is a `Ticket`. It asks the thread either to run a database operation, or to hand over
-the *writer lock*, so that the caller can use the store's connection itself. The SQLite store uses
-`Backlog`. The stores on a server have their own queues, and use only `BacklogLimits`.
+The SQLite store uses `Backlog`. The stores on a server have their own queues, and use only
+`BacklogLimits`.
 """
 
 from __future__ import annotations
@@ -111,7 +110,6 @@ class Backlog:
             self._wakeup.acquire()
 
     def first(self) -> Ticket | None:
-        """Returns the next ticket without removing it."""
         with self._lock:
             return next(iter(self._tickets), None)
 

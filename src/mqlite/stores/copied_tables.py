@@ -49,7 +49,6 @@ class CopiedTable(NamedTuple):
     """If true, the table must never reuse an id, even that of a deleted row."""
 
     def key_of(self, row: Row) -> Row:
-        """Returns the row's primary key."""
         return tuple(row[index] for index in self.key_indexes)
 
     def describe_row(self, row: Row) -> str:
@@ -65,7 +64,6 @@ class CopiedTable(NamedTuple):
 
     @property
     def key_columns_sql(self) -> str:
-        """The columns of the primary key, as an SQL list."""
         return ", ".join(self.key_names)
 
     def where_after(self, key: Row) -> str:
@@ -96,7 +94,6 @@ def tables_to_copy() -> Sequence[CopiedTable]:
 def _read_table_schema(
     connection: sqlite3.Connection, name: str, has_autoincrement: bool
 ) -> CopiedTable:
-    """Reads the columns and the primary key of a table."""
     columns = connection.execute(f"PRAGMA table_info({name})").fetchall()
     # Each row starts with a column's index, name and type. It ends with the column's position in
     # the primary key, which is 0 if it is not part of the key.

@@ -79,8 +79,6 @@ class CopyBackend(Protocol):
 
 
 class CopyResult(NamedTuple):
-    """The result of a copy."""
-
     source: str
     target: str
     rows: dict[str, int]
@@ -160,8 +158,6 @@ def _check_source(source: CopyDatabase) -> list[str]:
 
 
 class _SourceReader:
-    """Reads the source and reports progress."""
-
     def __init__(self, database: CopyDatabase, progress: ProgressCallback) -> None:
         self.database = database
         self.tables = {*database.table_names()}

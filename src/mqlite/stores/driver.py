@@ -1,13 +1,6 @@
 """Runs the queue's operations, such as sending a message. This code is shared by all databases.
 
-An *operation* is written as a generator that does no I/O. It yields *steps*, such as SQL
-statements. A `Driver` executes each step, and sends the step's result back to the generator.
-
-Some steps must not happen before the transaction commits, such as waking a receiver. These steps
-are called *effects*. The driver only collects the effects in a list.
-
-Each database has a *store*, the object that manages connections and transactions. The store uses a
-subclass of `Driver` to run the SQL, and applies the effects after the commit.
+The store uses a subclass of `Driver` to run the SQL, and applies the effects after the commit.
 """
 
 from __future__ import annotations
@@ -110,15 +103,14 @@ class Driver(ABC):
         database that allows concurrent writers.
 
         The application may keep its transaction open for a long time, so the operation must not
-        lock rows that other writers need. The operation inserts a *follow-up* instead: a row that
-        tells background maintenance to update those rows after the commit.
+        lock rows that other writers need. The operation inserts a follow-up instead.
         """
         self.expects_follow_ups: Callable[[], bool] = lambda: False
         """Returns whether follow-ups may be waiting to run, because some were inserted recently."""
         self.lease_holder_id = ""
-        """The *process mark*: a text that identifies this process. A process holds a lease on each
-        message that it has received, and the lease's token includes the mark. So if the process
-        dies, the store can find and end its leases. The mark is "" unless the store sets it."""
+        """The *process mark*: a text that identifies this process. So if the process dies, the
+        store can find and end its leases. The mark is "" unless the store sets it.
+        """
         self.get_expiry_postponed_until: Callable[[], int] = lambda: 0
         """Returns the time before which no worker's lease may expire. Workers cannot renew their
         leases while the database is locked, so the store gives them extra time afterwards."""
@@ -185,14 +177,10 @@ class Driver(ABC):
             return result
 
     @abstractmethod
-    def _execute_statement(self, step: Statement) -> list[Row]:
-        """Runs one statement, and returns its rows."""
-        ...
+    def _execute_statement(self, step: Statement) -> list[Row]: ...
 
     @abstractmethod
-    def _execute_many(self, step: ExecuteMany) -> None:
-        """Runs one statement for each row of parameters."""
-        ...
+    def _execute_many(self, step: ExecuteMany) -> None: ...
 
     @abstractmethod
     def _insert(self, step: Insert) -> list[int]:
@@ -206,10 +194,8 @@ class Driver(ABC):
         )
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
-        """Deletes messages, and returns how many were deleted.
-
-        A client may retry its request if the response is lost. So this method first writes a
-        *receipt* for each message: a row that shows the retry that the deletion has succeeded.
+        """Writes a receipt for each message, deletes the messages, and returns how many were
+        deleted.
         """
         self._execute_statement(Statement(step.receipt_sql, step.params))
         return self._execute_and_count(ExecuteAndCount(step.sql, step.params))

@@ -1,8 +1,7 @@
 """Tracks when each kind of maintenance work, such as expiring leases, is next due.
 
-The work is done in *passes*. A pass does the due work of one kind, and then reads that kind's next
-due time from the database. Passes run at fixed intervals, but the maintenance thread also wakes at
-these due times, so that due work need not wait for the next interval.
+Passes run at fixed intervals, but the maintenance thread also wakes at these due times, so that due
+work need not wait for the next interval.
 
 A commit between passes can move a due time earlier. For example, if the next lease expires in 60
 seconds and a commit adds a 10-second lease, the next pass is due in 10 seconds.

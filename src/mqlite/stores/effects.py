@@ -1,8 +1,5 @@
 """Publishes the effects of a committed transaction.
 
-An effect announces something that the transaction has done. Publishing it wakes waiting receivers,
-records when maintenance is next due, or counts a message event for the metrics.
-
 If the store commits a transaction itself, the committing thread publishes the effects directly. If
 an application commits on its own SQLite connection, the effects are stored as JSON in the table
 `mqlite_effects`, and are published when the store reads them from there.

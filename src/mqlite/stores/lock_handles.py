@@ -1,7 +1,6 @@
 """Handles that record whether a caller holds a lock, so that the lock is released exactly once.
 
-A signal handler can raise an exception, such as KeyboardInterrupt, almost anywhere in Python code.
-These classes make sure that such an interrupt cannot leak the lock.
+These classes make sure that an interrupt cannot leak the lock.
 """
 
 from __future__ import annotations
@@ -28,7 +27,6 @@ class LockHandle:
         self.lock = lock
 
     def try_acquire(self) -> bool:
-        """Acquires the lock if it is free. Returns whether it did."""
         (self.held,) = map(self.lock.acquire, (False,))
         return self.held
 
@@ -38,7 +36,6 @@ class LockHandle:
         return self.held
 
     def release_if_held(self) -> None:
-        """Releases the lock if this handle holds it."""
         if self.held:
             self.held = False
             self.lock.release()

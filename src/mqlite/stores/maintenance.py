@@ -1,20 +1,19 @@
 """Schedules the background work that a database needs, such as deleting old rows.
 
-Each kind of work is done by a *pass*: a series of database operations, each in its own transaction.
-Every pass runs at a fixed interval.
+Each pass runs at a fixed interval.
 
-Some work should not wait for the interval. For example, a message's lease (its temporary lock)
-should expire as soon as its deadline arrives. The pass for such work is *timed*: it also runs
-whenever its work becomes due. `MaintenanceDueTimes` records when each kind of work is next due, and
-a timed pass names its kind in `due_kind`.
+Some work should not wait for the interval. For example, a message's lease should expire as soon as
+its deadline arrives. The pass for such work is *timed*: it also runs whenever its work becomes due.
+`MaintenanceDueTimes` records when each kind of work is next due, and a timed pass names its kind in
+`due_kind`.
 
 All passes share one thread, so a slow pass could delay the others. A pass that is timed or has a
 short interval therefore counts as *urgent*. Urgent passes may run between the operations of a slow
 pass.
 
 Several processes can share a SQLite file, and they need not all do the same work. One process, such
-as a broker (mqlite's HTTP server), can have priority for maintenance. The other processes then have
-*low priority*: they delay their passes, and usually find the work already done.
+as a broker, can have priority for maintenance. The other processes then have *low priority*: they
+delay their passes, and usually find the work already done.
 """
 
 from __future__ import annotations
@@ -100,11 +99,9 @@ class Maintenance:
         meter.register_tasks([pass_.name for pass_ in passes])
 
     def mark_enabled_in_metrics(self) -> None:
-        """Marks the passes as enabled in the metrics."""
         self._meter.enable([pass_.name for pass_ in self._passes])
 
     def start(self) -> None:
-        """Starts the thread that runs the passes."""
         import_lazy_modules()
         self.mark_enabled_in_metrics()
         self._due_times.on_due_time_moved_earlier = self._wakeup.set

@@ -10,8 +10,6 @@ from mqlite.engine.catalog import Queue, Topic
 
 
 class NameCache(Protocol):
-    """The interface of the caches."""
-
     def get_by_name(self, name: str, /) -> Queue | Topic | None:
         """Returns the queue or topic with this name, or None if it is not cached."""
 

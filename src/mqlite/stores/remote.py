@@ -1,10 +1,8 @@
 """The base class of the stores on a database server: PostgreSQL and libSQL.
 
-An *operation* is one piece of database work, such as sending a message. The store wraps each
-operation in a *ticket*, which is a kind of future. A thread pool runs the operation while the
-caller waits on the ticket. (When its thread pool is idle, the PostgreSQL store runs some operations
-on the caller's thread instead.) Separate background threads run the maintenance, such as expiring
-leases.
+A thread pool runs each operation while the caller waits on its ticket. (When its thread pool is
+idle, the PostgreSQL store runs some operations on the caller's thread instead.) Separate background
+threads run the maintenance, such as expiring leases.
 
 A pre-forking web server such as uWSGI can open the store in its master process, which must not run
 background threads. In that case the store *defers* its background threads: it starts them only when
@@ -47,8 +45,6 @@ T = TypeVar("T")
 
 
 class RemoteStore(Store):
-    """A store on a database server: a few threads run the operations, and callers wait for them."""
-
     is_on_server = True
     merges_operations = True
     _thread_pool: OperationPool
@@ -170,8 +166,7 @@ class RemoteStore(Store):
         return async_wrapper
 
     def publish_effects(self, effects: Sequence[Effect]) -> None:
-        """Carries out the *effects* of a committed transaction in this process. An effect is an
-        action that had to wait for the commit, such as waking the receivers of a queue."""
+        """Publishes the effects of a committed transaction in this process."""
         if effects:
             with self._publish_lock:  # several threads can commit at the same time
                 try:
@@ -219,7 +214,6 @@ class RemoteStore(Store):
             self._maintenance.run_due()
 
     def _status_fields(self, probe: HealthProbe) -> dict[str, Any]:
-        """Returns the fields that this store adds to a status report."""
         return {"remote": True, "warnings": self._warnings()}
 
     @abstractmethod

@@ -1,8 +1,7 @@
 """Protects the main thread's transactions on a database server from signal handlers.
 
-A signal handler can raise an exception, such as KeyboardInterrupt, anywhere in the main thread.
-This is called an *interrupt* here. An interrupt inside a database library can leave the library's
-connection unusable. The transaction then cannot be rolled back, and its locks stay held.
+An interrupt inside a database library can leave the library's connection unusable. The transaction
+then cannot be rolled back, and its locks stay held.
 
 Signal handlers run only in the main thread. So another thread runs the transaction, and the main
 thread only waits.
@@ -59,9 +58,7 @@ class ShieldedTransaction(HeldTransaction):
         self._was_interrupted = False
         """Whether a signal handler has raised during the wait for a call."""
         self._thread_ended = InterruptibleEvent()
-        # `release_resources` cannot be an ordinary method. An interrupt can stop a Python function
-        # before its first line, and the transaction would then stay open. So it is the `close`
-        # method of a paused generator: C code that jumps straight to the generator's `finally`.
+        # `release_resources` cannot be an ordinary method; see `TransactionLockHandle`.
         release_generator = self._release_in_finally()
         next(release_generator)  # pauses inside the `try`
         self.release_resources = release_generator.close

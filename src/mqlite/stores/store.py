@@ -1,12 +1,6 @@
 """The base class of the SQLite, PostgreSQL and libSQL stores: their interface and shared lifecycle.
 
-The *engine* is the part of mqlite that implements queues in SQL. It defines *operations*, such as
-sending a message. A *store* runs these operations on one database. Several operations may share a
-transaction.
-
-A store also runs the *maintenance passes*, which are recurring background work. For example, one
-pass ends expired leases. A *lease* is a worker's time-limited lock on a message. The passes run in
-one of three ways:
+The maintenance passes run in one of three ways:
 
 - Normally, a background thread of the store runs them.
 - While the store has no such thread, its callers run them, with `run_overdue_maintenance`.
@@ -122,7 +116,6 @@ class Store(ABC):
         self.waiters = Waiters(self.clock)
         """The receivers in this process that wait for messages."""
         self.due_times = MaintenanceDueTimes()
-        """When each kind of maintenance is next due."""
         self._logger = InterruptSafeLogger(logger or logging.getLogger("mqlite"))
         self.meters = StoreMeters(self.clock.now, self._cached_queue_name, self._logger)
         self._storage_meter = self.meters.storage

@@ -1,8 +1,7 @@
 """The thread pool that runs database operations on a PostgreSQL or libSQL server.
 
-A caller enqueues a *ticket*: its operation, and a future for the result. The ticket waits in one of
-several FIFO queues, called *lanes*. A pool thread takes a batch of tickets from one lane, and runs
-the batch as one transaction. There are three kinds of lane:
+A ticket waits in one of several FIFO queues, called *lanes*. A pool thread takes a batch of tickets
+from one lane, and runs the batch as one transaction. There are three kinds of lane:
 
 - A *merge lane* holds operations that can be merged into one, so that they share round trips and a
   commit. Such operations have the same `merge_spec.key`, and each key has its own lane.
@@ -35,9 +34,7 @@ from mqlite.stores.store import LockContended
 from mqlite.stores.tickets import Ticket, deliver_outcomes
 
 MAX_MERGED_OPERATIONS: Final = 128
-"""The maximum number of operations that are merged into one."""
 MAX_MERGED_BYTES: Final = 1024 * 1024
-"""The maximum total size of the operations that are merged into one."""
 _BATCHES_IN_FLIGHT: Final = 2
 """How many batches of one merge key run concurrently. Two are enough to prepare one batch while the
 other commits. A higher number would only spread the tickets over smaller batches."""

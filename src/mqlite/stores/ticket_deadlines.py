@@ -1,9 +1,5 @@
 """Times out the asyncio tasks that wait too long for a store's thread.
 
-A task that needs the database hands a *ticket* to the store's thread. The ticket holds a database
-operation, a future for the result, and a deadline by which the operation must start. To *deliver*
-a ticket is to pass its result or error to that future.
-
 The event loop enforces the deadlines, so that a wait ends even if the store's thread is stuck. All
 tickets of one loop share a single timer.
 """
@@ -88,8 +84,6 @@ class TicketDeadlineWatcher:
 
 
 class DeadlineWatchersByLoop:
-    """Keeps one `TicketDeadlineWatcher` for each event loop."""
-
     def __init__(self, withdraw: RemoveTicket, on_timeout: Callable[[], Exception]) -> None:
         self._withdraw = withdraw
         self._on_timeout = on_timeout
@@ -99,7 +93,6 @@ class DeadlineWatchersByLoop:
         self._lock_for_new_loops = new_lock()
 
     async def wait(self, ticket: AsyncTicket) -> Any:
-        """See `TicketDeadlineWatcher.wait`."""
         return await self.for_loop(ticket.loop).wait(ticket)
 
     def for_loop(self, loop: asyncio.AbstractEventLoop) -> TicketDeadlineWatcher:

@@ -1,9 +1,5 @@
 """Tickets: the futures with which callers wait for their database operations.
 
-A *store* (a database backend) has one or more threads that run operations for its callers. A caller
-puts a ticket into the store's *backlog*, the queue of waiting work. The store's thread takes the
-ticket, runs the ticket's operation, and delivers the *outcome*: a result or an error.
-
 A thread waits with a `SyncTicket`, and a coroutine waits with an `AsyncTicket`. If no caller waits
 for the outcome, a plain `Ticket` is enough.
 
@@ -113,8 +109,7 @@ class Ticket:
 class SyncTicket(Ticket):
     """The ticket of a waiting thread.
 
-    A signal handler, such as the handler for Ctrl-C, can raise an exception at almost any point in
-    that thread. `wait` then withdraws the ticket, or reports its result as abandoned.
+    After an interrupt, `wait` withdraws the ticket, or reports its result as abandoned.
     """
 
     __slots__ = ("_caller_left", "_pending_lock")
@@ -190,7 +185,6 @@ class AsyncTicket(Ticket):
         super().__init__(operation, deadline, on_abandoned, lock_handle)
         self.loop = asyncio.get_running_loop()
         self.result_sink: Any = result_sink or self.loop.create_future()
-        """Receives the outcome."""
         self.deadline_watch_set: dict[AsyncTicket, None] = {}
         """All tickets that this event loop checks for timeouts, as dict keys. `deliver` removes
         this ticket from them. The dict is a placeholder until `TicketDeadlineWatcher` sets it."""

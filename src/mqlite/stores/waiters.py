@@ -1,11 +1,9 @@
 """Tracks and wakes the threads and tasks that wait for something to happen in a store.
 
-Such a thread or task is a *waiter*. It waits on a *channel*, which is an integer. A queue's channel
-is the queue's id. Other channels stand for other events, such as the end of a job. There are two
-kinds of waiter:
+There are two kinds of waiter:
 
-- A receiver waits to *claim* a message from one queue, that is, to lock it for processing. Each new
-  message wakes one receiver, in FIFO order.
+- A receiver waits to claim a message from one queue. Each new message wakes one receiver, in FIFO
+  order.
 - A watcher claims nothing, so every event on its channels wakes it.
 
 A receiver works like this:
@@ -58,7 +56,6 @@ class Waiters:
         self._sleeping: dict[int, list[_BaseWaiter]] = {}
         """The sleeping receivers by queue id, sorted by position. Waking a receiver removes it."""
         self._watchers: dict[int, set[_BaseWaiter]] = {}
-        """The watchers, by channel."""
 
     def register_thread(self, queue_id: int) -> ThreadWaiter:
         """Creates and adds a receiver for the calling thread. Raises Closed."""
@@ -181,7 +178,6 @@ class Waiters:
             self.on_wait(waiter.queue_id)
 
     def _remove_sleeping(self, waiter: _BaseWaiter) -> None:
-        """Removes the receiver from `_sleeping`, if it is there."""
         receivers = self._sleeping.get(waiter.queue_id, [])
         index = bisect_left(receivers, waiter.position, key=_position_of)
         if receivers[index : index + 1] == [waiter]:  # a slice, as `index` can be past the end
@@ -261,8 +257,6 @@ class _BaseWaiter:
 
 
 class ThreadWaiter(_BaseWaiter):
-    """A waiting thread."""
-
     event: threading.Event
     loop = None
 
@@ -282,8 +276,6 @@ class ThreadWaiter(_BaseWaiter):
 
 
 class TaskWaiter(_BaseWaiter):
-    """A waiting asyncio task."""
-
     event: asyncio.Event
 
     def __init__(self, waiters: Waiters, clock: Clock, queue_id: int) -> None:

@@ -36,7 +36,6 @@ if TYPE_CHECKING:
 
 _TIMEOUT_S: Final = 30.0
 _MAX_PARAMETERS: Final = 30_000
-"""The most parameters in one statement."""
 _MAX_PAGE_ROWS: Final = 2_000
 _MAX_PAGE_BYTES: Final = 4 * 1024 * 1024
 """The size of the values in one page of rows. It is well below the server's limit of 10 MB for a
@@ -53,8 +52,9 @@ class LibsqlCopyDatabase(SqliteCopyDatabase):
         self._transaction_stream: Stream | None = None
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
-        """Runs a statement in the open transaction, or else on a stream (a server session) that is
-        closed with the same request."""
+        """Runs a statement in the open transaction, or else on a stream that is closed with the
+        same request.
+        """
         stream = self._transaction_stream or Stream(self._server)
         deadline = monotonic() + _TIMEOUT_S
         [result] = stream.execute(

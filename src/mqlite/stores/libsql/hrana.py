@@ -58,7 +58,7 @@ _MAX_REASON_CHARS: Final = 500
 _EXPIRED_CODE: Final = "STREAM_EXPIRED"
 """The error code for a stream that the server has already closed."""
 _SHUTDOWN_MESSAGE: Final = "Namespace store has shutdown"
-"""The error message that sqld, libSQL's server program, sends while it shuts down."""
+"""The error message that sqld sends while it shuts down."""
 _MAX_PARAMETER_BYTES: Final = 5_000_000
 """sqld's size limit for one parameter of a statement."""
 _INVALID_RESPONSE: Final = "invalid libSQL response; check the database URL"

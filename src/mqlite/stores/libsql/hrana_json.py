@@ -30,8 +30,6 @@ class _Column(msgspec.Struct):
 
 
 class QueryResult(msgspec.Struct):
-    """The result of one statement."""
-
     encoded_rows: list[list[_EncodedValue]] = msgspec.field(name="rows", default_factory=list)
     cols: list[_Column] = []
     affected_row_count: int = 0

@@ -12,7 +12,6 @@ from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import validate_bearer_token
 
 TOKEN_ENV_VAR: Final = "MQLITE_DB_AUTH_TOKEN"
-"""The name of the environment variable that holds the token."""
 
 
 @dataclass(frozen=True)
@@ -34,7 +33,6 @@ class LibsqlLocation:
 
     @property
     def backend(self) -> str:
-        """The backend's name, as the status response reports it."""
         return "remote libSQL/Turso"
 
     @property

@@ -1,10 +1,7 @@
-"""A libSQL store's cache of the catalog, which is the set of queues and topics.
+"""A libSQL store's cache of the catalog.
 
-Any process may change the catalog, and the caches of the other processes are then outdated. To
-detect that, the database holds a *catalog version*: a random string that every change replaces.
-
-The database is on a server, so reading the version separately would cost a round trip. Instead, a
-transaction puts one of two *version queries* at the start of a request that it sends anyway:
+Reading the catalog version separately would cost a round trip. Instead, a transaction puts one of
+two *version queries* at the start of a request that it sends anyway:
 
 - `_CHECK_VERSIONS`, if the request's statements were built from cached data, such as a queue's id.
   If the cache is outdated, the server skips those statements, and the store starts over.

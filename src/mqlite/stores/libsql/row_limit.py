@@ -5,7 +5,7 @@ operation fails for that reason, the store runs the operation again with a *row 
 halves the row limit after each further failure. The row limit affects two kinds of statement:
 
 - A query fetches its result in pages of that many rows.
-- A *claim*, which takes ready messages for a receiver, takes at most that many messages.
+- A claim takes at most that many messages.
 """
 
 from __future__ import annotations

@@ -1,17 +1,10 @@
 """Runs the engine's operations on a libSQL server, in as few round trips as possible.
 
-An operation, such as a send, is a generator that yields steps, such as SQL statements. The store
-creates a runner for each attempt of an operation. The runner's base class, `Driver`, passes each
-step to a method here.
+The store creates a runner for each attempt of an operation.
 
-`Driver` also collects the operation's *effects*: things that must happen after the commit, such as
-waking the callers that wait for a job to end. To wake callers in other processes, the runner writes
-a *signal* to the database, which those processes poll.
-
-To save round trips, each process keeps the settings of queues and topics in a *catalog cache*. The
-cache becomes outdated when another process changes a queue. So the runner adds a *version check* to
-a request: a query that compares the cache's version with the database's. If the versions differ,
-the runner raises OutdatedCatalogCache, and the store runs the operation again.
+The runner adds a *version check* to a request: a query that compares the catalog cache's version
+with the database's. If the versions differ, the runner raises OutdatedCatalogCache, and the store
+runs the operation again.
 """
 
 from __future__ import annotations
@@ -83,8 +76,8 @@ class LibsqlRunner(Driver):
         With `use_catalog_cache=False`, the runner reads queues and topics from the database.
 
         `row_limit` is 0 (no limit) unless an earlier attempt has exceeded the server's size limits.
-        A query then fetches its result in pages of that many rows. A *claim*, the statement that
-        takes messages for a receiver, takes at most that many messages.
+        A query then fetches its result in pages of that many rows. A claim takes at most that many
+        messages.
         """
         self.row_limiter = RowLimiter(row_limit)
         self._read_only = operation is not None and operation.read_only
@@ -92,8 +85,6 @@ class LibsqlRunner(Driver):
             shared_catalog_cache, read_only=self._read_only, use_shared_cache=use_catalog_cache
         )
         super().__init__(clock, self.catalog_cache, get_due_time)
-        # An operation yields `GetProcessMark` to get an id for this process. The id records which
-        # process has received a message.
         self._handlers[GetProcessMark] = lambda _: get_lease_holder_id()
         self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
         self._is_app_transaction = operation is None
@@ -325,8 +316,7 @@ class LibsqlRunner(Driver):
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
         """Deletes messages that a receiver has finished with, and returns how many.
 
-        For each message, this method also writes a *receipt*. If the receiver retries its request,
-        the receipt shows that the first request succeeded.
+        For each message, this method also writes a receipt.
 
         If no transaction is open yet, BEGIN and COMMIT go into the same request, to save a round
         trip.

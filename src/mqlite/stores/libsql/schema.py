@@ -1,8 +1,7 @@
 """Checks and migrates the schema of a remote libSQL database.
 
 Several processes may try to migrate at once, and a worker of an older mqlite may still be using the
-database. `HranaClient` talks to the server (Hrana is libSQL's protocol), and a `Stream` is one
-connection to it. Deadlines are in seconds on the monotonic clock.
+database. Deadlines are in seconds on the monotonic clock.
 """
 
 from __future__ import annotations
@@ -90,7 +89,6 @@ def migrate(
                     "upgraded: stop all of that version's processes first"
                 )
 
-    # Apply the migrations.
     while pending:
         try:
             Stream(server).execute(

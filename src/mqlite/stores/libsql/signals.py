@@ -1,5 +1,4 @@
-"""Passes signals to other processes. A signal wakes the threads and tasks that wait for an event,
-such as the end of a job. The event is identified by a number, its channel.
+"""Passes signals to other processes.
 
 A transaction writes its signals to one row of `mqlite_meta` when it commits, and each process polls
 that row. So a poll reads one row, however many callers wait. The row holds a text of fixed-width
@@ -40,8 +39,6 @@ _SELECT_NEW: Final = f"""
 
 
 def queries_to_record_signals(effects: Sequence[Effect]) -> list[Query]:
-    """Returns the statement that records a transaction's signals, if it has any. `effects` lists
-    what must happen once the transaction commits, and each `WakeWaiters` in it is a signal."""
     channels = [*{each.channel for each in effects if isinstance(each, WakeWaiters)}]
     if not channels:
         return []

@@ -1,14 +1,8 @@
 """Stores queues in a remote libSQL database, which any number of processes can share.
 
-Each piece of database work, such as sending a message, is an *operation*. Operations run in thread
-pools, each in a transaction, and are retried after a transient error.
+Operations run in thread pools, each in a transaction, and are retried after a transient error.
 
-*Maintenance* is background work, such as ending expired leases. (A lease is a receiver's temporary
-lock on a message.) A `Watcher` polls the server to learn when maintenance is due, and what other
-processes have done.
-
-The *catalog* is the set of all queues and topics. The store caches the catalog, so that looking up
-a queue by name needs no request to the server.
+A `Watcher` polls the server to learn when maintenance is due, and what other processes have done.
 """
 
 from __future__ import annotations
@@ -75,8 +69,6 @@ _SELECT_SIZE: Final = Query(
 
 
 class LibsqlStore(RemoteStore):
-    """A store whose database is on a libSQL server."""
-
     short_lived_process_skips_maintenance = True
     counts_in_background = False  # Turso bills each row that is read.
     location: LibsqlLocation
@@ -161,7 +153,6 @@ class LibsqlStore(RemoteStore):
         self._watcher.use_short_refresh_interval()
 
     def _pool_for(self, ticket: Ticket) -> OperationPool:
-        """Chooses the read pool or the write pool. A `Ticket` holds a submitted operation."""
         is_read = ticket.operation is not None and ticket.operation.read_only
         return self._read_pool if is_read else self._thread_pool
 

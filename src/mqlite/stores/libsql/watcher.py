@@ -1,11 +1,11 @@
 """Polls the server for what other processes have done, because libSQL has no notifications.
 
-Threads and tasks in this process (*waiters*) wait on numbered *channels*. There are two kinds:
+It covers both kinds of channel:
 
-- A queue's channel is the queue's id. Each poll checks whether the queue has a message to receive.
-  So a poll also finds messages whose wake-up was lost in an outage or a crash.
-- Any other channel stands for an event, such as the end of a job. The process that causes the event
-  stores a notice, called a *signal*, in the database. Each poll reads the new signals.
+- Each poll checks whether an awaited queue has a message to receive. So a poll also finds messages
+  whose wake-up was lost in an outage or a crash.
+- The process that causes any other event stores a signal in the database. Each poll reads the new
+  signals.
 
 At regular intervals, a poll also includes a *refresh*. It reads the server's time, whether any
 queue or topic has changed, and when background maintenance is next due.
@@ -82,7 +82,6 @@ SELECT_DUE_TIMES: Final = Query(f"SELECT {due_times.NEXT_DUE_COLUMNS}")
 
 
 def _is_queue_channel(channel: int) -> bool:
-    """Whether the channel is a queue's id, rather than the channel of another event."""
     return channel < WakeWaiters.FIRST_CHANNEL
 
 
@@ -106,7 +105,7 @@ class Watcher:
         self._logger = logger
         self._signal_reader = SignalReader()
         self._catalog_version: str | None = None
-        """The catalog version at the last refresh. It changes whenever a queue or topic changes."""
+        """The catalog version at the last refresh."""
         self._awaited_channels: set[int] = set()
         """The channels that had waiters at the last poll."""
         self._ready_queues: set[int] = set()

@@ -59,9 +59,8 @@ class SharedWriteLock:
         This method sets `lock_handle.held` to record whether it has acquired `self.lock`. The
         method can still raise after that, so the caller must release the handle in every case.
         """
-        # The next line means `lock_handle.held = self.lock.acquire(True, timeout)`. With that plain
-        # call, Ctrl-C could raise between the call and the assignment, and the lock would never be
-        # released. When `map` makes the call, Python runs no signal handler between the two.
+        # The next line means `lock_handle.held = self.lock.acquire(True, timeout)`, but is safe
+        # from interrupts; see `LockHandle`.
         (lock_handle.held,) = map(self.lock.acquire, (True,), (max(0.0, deadline - monotonic()),))
         if not lock_handle.held:
             raise _timeout_error()

@@ -1,13 +1,9 @@
 """Builds the statement that inserts a message, and any job that it has, in one round trip.
 
-A *job* is a message whose progress and result are tracked, in an extra row of `mqlite_jobs`.
-
 To save the round trips for BEGIN and COMMIT, the statement runs in autocommit mode. Its values are
 computed from the queue's settings, which this process has cached and which may be out of date.
 
-The *catalog version* detects outdated settings. It is a counter in the database that increases
-whenever a queue or topic changes. The statement writes only if the version has not changed since
-the settings were cached.
+The statement writes only if the catalog version has not changed since the settings were cached.
 """
 
 from __future__ import annotations

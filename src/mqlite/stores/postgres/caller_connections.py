@@ -1,9 +1,7 @@
 """Adapts an application's own PostgreSQL connection, so that mqlite can send in its transaction.
 
 We create our own cursors on that connection, so that our type adapters and row factories and the
-application's do not affect each other. The code that uses these cursors is synchronous. For an
-async connection it runs in a greenlet, which `await_from_greenlet` suspends while the event loop
-awaits the driver's call.
+application's do not affect each other. The code that uses these cursors is synchronous.
 """
 
 from __future__ import annotations

@@ -1,8 +1,6 @@
 """The SQL that reads, checks and increments the catalog version.
 
-The *catalog* is the set of queues and topics, with their settings. Each process caches it. The
-catalog version is a counter in the table `mqlite_catalogue`. Every change to a queue or topic
-increments the counter, so a process can check whether its cache is still current.
+The catalog version is a counter in the table `mqlite_catalogue`.
 
 The table also serves as a lock. Writers normally hold a shared lock on it. A transaction that must
 keep all other writers out, for example to delete a queue, locks the table exclusively.

@@ -1,9 +1,7 @@
-"""One transaction's view of the cached queues and topics, which together are called the *catalog*.
+"""One transaction's view of the catalog cache.
 
-All connections of a store share one cache, which becomes stale when another process changes the
-catalog. So each change increments a *catalog version* in the database, and the cache remembers the
-version that it was filled from. If an operation, such as a send, has used the cache and the two
-versions differ, the operation restarts with an empty cache.
+If an operation, such as a send, has used the cache and its version differs from the database's, the
+operation restarts with an empty cache.
 
 A transaction that changes the catalog switches to a private cache, so that other transactions do
 not see the change before the commit.

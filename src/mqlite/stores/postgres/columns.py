@@ -23,8 +23,6 @@ _VALUES_OF_PLACEHOLDERS: Final = re.compile(r"\bVALUES \((\?(?:, \?)*)\)")
 
 
 class ColumnType(NamedTuple):
-    """How one column is sent."""
-
     sql_type: str | None
     """None if all values are NULL. Such a column needs no parameter."""
     is_array: bool
@@ -221,8 +219,6 @@ def build_select_for_each_sql(sql: str, types: ColumnTypes) -> str:
 
 
 class InsertParts(NamedTuple):
-    """The parts of a single-row INSERT."""
-
     before_values: str
     placeholders: str
     after_values: str

@@ -117,13 +117,11 @@ class PostgresCopyDatabase:
         return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
 
     def last_assigned_id(self, table: CopiedTable) -> int:
-        """Returns the highest id that the table has ever assigned."""
         sql = f"SELECT coalesce(pg_sequence_last_value({_ID_SEQUENCE_SQL}), 0)"
         [(last_id,)] = self._connection.execute(sql, self._sequence_parameters(table)).fetchall()
         return int(last_id)
 
     def continue_ids_after(self, table: CopiedTable, last_id: int) -> None:
-        """Makes the table assign only ids above `last_id`."""
         # A sequence cannot be set to 0. It is then set to 1, and marked as not yet used.
         sql = f"SELECT setval({_ID_SEQUENCE_SQL}, greatest($3, 1), $3 > 0)"
         self._connection.execute(sql, (*self._sequence_parameters(table), last_id))

@@ -14,7 +14,6 @@ from psycopg.pq import Conninfo
 from mqlite.errors import InvalidArgument
 
 DEFAULT_POOL_SIZE: Final = 8
-"""The default size of a process's connection pool."""
 _OWN_PARAMETERS: Final = ("schema", "connections")
 """The URL parameters that mqlite handles itself, and does not pass to libpq."""
 _URL: Final = re.compile(r"(\w+://(?:[^/@]*@)?)([^?]*)\??(.*)", re.DOTALL)
@@ -66,7 +65,6 @@ class PostgresLocation:
 
     @property
     def backend(self) -> str:
-        """The backend's name, as the status response reports it."""
         return "postgresql"
 
 

@@ -1,8 +1,4 @@
-"""The cache of queues and topics that a store's connections share.
-
-Cached entries are valid for one catalog version. That is a counter in the database, which every
-change of a queue or topic increments.
-"""
+"""The cache of queues and topics that a store's connections share."""
 
 from __future__ import annotations
 

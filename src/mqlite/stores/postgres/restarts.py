@@ -1,8 +1,8 @@
 """Restarts an operation, such as a send, until its transaction has begun in the way that it needs.
 
 The first try is the cheapest: it takes no extra locks, and a send of one INSERT even runs without
-BEGIN and COMMIT. Partway through, the runner (which executes the operation's SQL) may find that
-this is not enough. It then raises an exception that says what the next try must do differently.
+BEGIN and COMMIT. Partway through, the runner may find that this is not enough. It then raises an
+exception that says what the next try must do differently.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ from mqlite.stores.retries import NeedsExclusiveLock
 T = TypeVar("T")
 
 _MAX_CATALOG_CONFLICTS: Final = 2
-"""The *catalog* is the set of queues and topics. An operation that changes the catalog must
-restart if another operation changes it at the same time. After this many restarts, the operation
-blocks all other catalog changes. Otherwise short changes could restart a long one indefinitely."""
+"""An operation that changes the catalog must restart if another operation changes it at the same
+time. After this many restarts, the operation blocks all other catalog changes. Otherwise short
+changes could restart a long one indefinitely.
+"""
 
 
 def run_with_restarts(

@@ -1,18 +1,11 @@
 """Runs the engine's operations over one connection to PostgreSQL.
 
-An *operation* is a generator that yields steps, such as SQL statements. The base class `Driver`
-passes each step to a handler. This module has the handlers that talk to the server. They call
-`render`, which translates a statement from SQLite's dialect and reports the locks that it needs.
-
-An operation also yields *effects*: actions that must wait for the commit, such as waking a
-receiver. To *publish* an effect means to carry it out.
+This module has the step handlers that talk to the server. They call `render`, which translates a
+statement from SQLite's dialect and reports the locks that it needs.
 
 Normally the runner begins a transaction before the first statement, and the caller commits it. To
 save the round trips for BEGIN and COMMIT, the runner sends some statements without a transaction.
 Such a statement *autocommits*: the server commits it immediately.
-
-Operations look up queues and topics (the *catalog*) in a cache. To detect a stale cache, the runner
-reads the *catalog version*, a counter that each change increments, and passes it to `CatalogView`.
 """
 
 from __future__ import annotations
@@ -82,8 +75,7 @@ class PostgresRunner(Driver):
         """`synchronous` says which commits wait for the disk:
 
         - "OFF": none.
-        - "NORMAL": all except those that only change leases. (A lease reserves a message for one
-          receiver.)
+        - "NORMAL": all except those that only change leases.
         - Any other value: all.
         """
         self.busy_s_since_plan_reset = 0.0
@@ -99,7 +91,8 @@ class PostgresRunner(Driver):
             floors_by_queue = ScanFloorsByQueue()
         self._scanner = FloorScanner(floors_by_queue, schema, run_probe=self._query_raw)
         """Runs statements. It speeds up those that search for messages to receive, by starting them
-        at the queue's *floor*: the index position after the entries of deleted messages."""
+        at the queue's floor; see `scan_floors.py`.
+        """
         self._locker = TransactionLocker(self.execute)
         self._may_autocommit = True
         """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
@@ -368,7 +361,7 @@ class PostgresRunner(Driver):
         """Inserts a message in one autocommitted statement, and returns its sequence number.
 
         Raises NeedsTransaction if one statement is not enough. That is the case for a message in a
-        FIFO group, whose messages must be delivered in order.
+        FIFO group.
         """
         queue_id = step.row[0]  # the first column of the message's row
         queue = self.catalog.get_queue_by_id(queue_id)
@@ -416,8 +409,7 @@ class PostgresRunner(Driver):
         """Deletes messages that a receiver has finished with, and returns how many were deleted.
         The statement autocommits if possible.
 
-        The same statement writes a *receipt* for each message. If the receiver retries its request,
-        the receipt shows that the first attempt succeeded.
+        The same statement writes a receipt for each message.
         """
         sql = render(self._schema, step.sql).sql
         parameters = self._adapt_to_encoding(step.sql, step.params)

@@ -1,8 +1,7 @@
 """Keeps claims fast while a long transaction stops PostgreSQL from removing finished messages.
 
-A *claim* is the statement that takes a queue's next messages for a receiver. A claim scans the
-index of the messages that are ready to be received. That index is sorted by priority, highest
-first, and then by time.
+A claim scans the index of the messages that are ready to be received. That index is sorted by
+priority, highest first, and then by time.
 
 PostgreSQL keeps the index entry of a finished message for as long as any open transaction might
 still see the message. These *dead entries* pile up in front of the ready messages of each priority,

@@ -1,12 +1,11 @@
 """Prepares the engine's SQL statements for PostgreSQL.
 
-The *engine* is the queue logic that all databases share. It writes each statement as an `Sql`
-object, which has the text in SQLite's dialect and declares the locks that the statement needs. This
-module translates the text, adds the locking clauses, and puts the schema's name before each table.
+The engine writes each statement as an `Sql` object, which has the text in SQLite's dialect and
+declares the locks that the statement needs. This module translates the text, adds the locking
+clauses, and puts the schema's name before each table.
 
 There are two kinds of lock. A *row lock* comes from a clause such as `FOR UPDATE`. An *advisory
-lock* is a lock on a name that mqlite chooses, such as the name of a FIFO group. A *FIFO group* is a
-set of messages that are delivered in order.
+lock* is a lock on a name that mqlite chooses, such as the name of a FIFO group.
 """
 
 from __future__ import annotations
@@ -54,9 +53,8 @@ class RenderedStatement(NamedTuple):
 def translate_with_locks(sql: Sql, *, async_lease_commit: bool = False) -> str:
     """Returns the statement in PostgreSQL's dialect, with its locking clauses.
 
-    A *lease* reserves a message for one receiver for a limited time. If `async_lease_commit` is
-    true and the statement changes only leases, its commit does not wait for the disk. A crash can
-    then lose a lease, but the message is simply delivered again.
+    If `async_lease_commit` is true and the statement changes only leases, its commit does not wait
+    for the disk. A crash can then lose a lease, but the message is simply delivered again.
     """
     # Strip trailing spaces, because the text may be stored in the database as part of a function.
     translated = translation.translate_statement(sql.postgres or sql.text).rstrip(" ")

@@ -1,9 +1,7 @@
-"""The store (mqlite's database backend) for PostgreSQL. Many processes can share one database.
+"""The store for PostgreSQL. Many processes can share one database.
 
-Each request reaches the store as an *operation*: a generator that yields SQL statements. The store
-borrows a pooled connection, whose *runner* executes those statements, and then commits. If the
-operation conflicts with another transaction, the store runs it again. After the commit, the store
-publishes the operation's *effects*, such as waking the receivers of a queue.
+For each operation, the store borrows a pooled connection, whose runner executes the statements, and
+then commits. If the operation conflicts with another transaction, the store runs it again.
 
 An operation normally runs in the store's thread pool. To save time, it sometimes runs *inline*,
 which means on the caller's own thread.
@@ -66,8 +64,9 @@ T = TypeVar("T")
 
 _SELECT_DATABASE_SIZE: Final = "SELECT pg_database_size(current_database())"
 _SETTLEMENT_CONNECTIONS: Final = 2
-"""The size of a second connection pool, for *settlements*: operations that complete, abandon or
-otherwise act on received messages. Workers can thus finish messages while the main pool is full."""
+"""The size of a second connection pool, for settlements. Workers can thus finish messages while the
+main pool is full.
+"""
 _SHORT_POOL_WAIT_S: Final = 1
 """How long a notification, poll or status query waits for a connection."""
 REPLAN_S: Final = 1.0
@@ -75,9 +74,9 @@ REPLAN_S: Final = 1.0
 operations. A plan that was made for a nearly empty table gets slow as the table grows. Idle time
 does not count, so the slower the plans are, the sooner they are discarded."""
 _EXPECT_FOLLOW_UPS_S: Final = 10.0
-"""An application can call mqlite inside its own transaction. Such a call may store *follow-ups*:
-work that mqlite must do after the application commits. For this long after the call, each receive
-checks for follow-ups."""
+"""For this long after an application's transaction has stored follow-ups, each receive checks for
+follow-ups.
+"""
 _INTERRUPTED_SEND_WAIT_S: Final = 1.0
 """How long closing the store waits for an inline send. A signal handler may have interrupted the
 send in order to close the store, and the send then cannot finish."""
@@ -100,7 +99,6 @@ class PostgresStore(RemoteStore):
 
     location: PostgresLocation
     name_cache: SharedNameCache
-    """The cache of queues and topics."""
 
     def __init__(
         self,
@@ -127,9 +125,9 @@ class PostgresStore(RemoteStore):
         self._settlement_connections = ConnectionPool(self._connect, _SETTLEMENT_CONNECTIONS)
         self._runners: dict[Connection, PostgresRunner] = {}
         self._scan_floors = ScanFloorsByQueue()
-        """For each queue, the index position at which a receive starts to look for messages.
-        Deleted messages stay in the index until PostgreSQL vacuums it. Starting at this position
-        avoids scanning past them again."""
+        """For each queue, the index position at which a receive starts to look for messages; see
+        `scan_floors.py`.
+        """
         self._inline_run_lock = new_lock()
         """Held while an operation runs inline. Only one operation at a time may do so."""
         self._is_inline_run_interruptible = False
@@ -222,9 +220,8 @@ class PostgresStore(RemoteStore):
             threading.current_thread() is threading.main_thread() or forks.is_gevent_patched()
         )
         if _may_run_inline(operation, is_interruptible) and not self._thread_pool.is_busy:
-            # This line means `acquired = lock.acquire(blocking=False)`. In that plain form, a
-            # signal handler could raise between the call and the assignment, and the lock would
-            # never be released. Python runs no signal handler while it unpacks a `map`.
+            # This line means `acquired = lock.acquire(blocking=False)`, but is safe from
+            # interrupts; see `LockHandle`.
             (acquired,) = map(self._inline_run_lock.acquire, (False,))
             if acquired:
                 self._is_inline_run_interruptible = is_interruptible
@@ -272,8 +269,8 @@ class PostgresStore(RemoteStore):
                 connection.commit()
         runner.catalog.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
-        # A received message is *leased*: reserved for its receiver for a limited time. The lease
-        # can expire during a slow commit, so let the result check its leases, if it has any.
+        # A lease can expire during a slow commit, so let the result check its leases, if it has
+        # any.
         check_leases = getattr(result, "check_leases_after_commit", None)
         return result if check_leases is None else check_leases(self.clock.now())
 
@@ -344,7 +341,7 @@ class PostgresStore(RemoteStore):
         self._expects_follow_ups_until = monotonic() + _EXPECT_FOLLOW_UPS_S
 
     def _create_maintenance(self, passes: Sequence[MaintenancePass]) -> Maintenance:
-        """Lengthens the intervals of the maintenance passes (the periodic background tasks)."""
+        """Lengthens the intervals of the maintenance passes."""
         slowed_passes = []
         for each in passes:
             # A pass with a `due_kind` is also started by the poller, as soon as the pass has work

@@ -4,9 +4,6 @@ mqlite's statements are written for SQLite, and the regular expressions here rew
 PostgreSQL needs in another form. The patterns match only SQL that mqlite itself uses. These rules
 do not handle concurrent writers: a statement that must differ for that reason has its own
 PostgreSQL text, in `Sql.postgres`.
-
-Two columns of the messages table appear often. `seq` is a message's sequence number. `line` names
-the message's FIFO group, a set of messages that are delivered in order.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keeps this process from relying on due times that another connection's commit has outdated.
 
-A *due time* says when some kind of timed work is next needed. For example, a receive skips its
-search for expired messages if no message is due to expire yet. This process keeps the due times in
-memory, so they can be wrong after another connection has added a message that expires sooner.
+A receive skips its search for expired messages if no message is due to expire yet. This process
+keeps the due times in memory, so they can be wrong after another connection has added a message
+that expires sooner.
 """
 
 from __future__ import annotations

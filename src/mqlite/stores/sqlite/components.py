@@ -44,8 +44,9 @@ from mqlite.stores.sqlite.write.writer import Writer
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, Store
 
 _ALL_LEASE_HOLDERS: Final = ""
-"""A *lease* reserves a message for the process that received it. `end_leases_of` takes the id of
-such a process, or this value to end the leases of all processes."""
+"""`end_leases_of` takes the id of a process that holds leases, or this value to end the leases of
+all processes.
+"""
 
 
 class SqliteComponents:
@@ -71,7 +72,6 @@ class SqliteComponents:
     small_read_reader: Reader | None = None
     """A second read-only connection, so that short reads do not wait behind a long scan."""
     checkpointer: Checkpointer | None = None
-    """Runs checkpoints, which copy SQLite's write-ahead log (WAL) into the database file."""
     checkpoint_schedule: CheckpointSchedule | None = None
     free_pages: FreePages | None = None
     """Shrinks the file after rows have been deleted."""
@@ -149,7 +149,7 @@ class SqliteComponents:
         )
 
     def maintenance_passes(self, transactions: SqliteTransactionFactory) -> list[MaintenancePass]:
-        """Returns the periodic tasks that the file needs. A database in memory needs none."""
+        """A database in memory needs no passes of its own."""
         if self.free_pages is None or self.disk_space is None or self.checkpoint_schedule is None:
             return []
         return file_passes(transactions, self.free_pages, self.disk_space, self.checkpoint_schedule)

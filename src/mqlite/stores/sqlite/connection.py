@@ -146,7 +146,6 @@ def read_reported_pragmas(connection: sqlite3.Connection) -> dict[str, str | int
 
 
 def read_pragma(connection: sqlite3.Connection, name: str) -> Any:
-    """Returns the value of a pragma."""
     row = connection.execute(f"PRAGMA {name}").fetchone()
     return row[0] if row else None
 
@@ -170,7 +169,6 @@ def _set_pragmas(connection: sqlite3.Connection, **values: str | int) -> None:
 
 
 def _enable_wal(connection: sqlite3.Connection, location: SqliteLocation) -> None:
-    """Switches to write-ahead logging."""
     try:
         (mode,) = retry_while_busy(
             lambda: connection.execute("PRAGMA journal_mode = WAL").fetchone()

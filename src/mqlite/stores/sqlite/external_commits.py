@@ -1,7 +1,6 @@
 """Detects *external commits*: the commits that other connections make to the SQLite file.
 
-Such a commit may have changed a queue or topic. So each detection also checks the *name cache*, in
-which this process keeps the queues and topics by name.
+Such a commit may have changed a queue or topic. So each detection also checks the name cache.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from mqlite.stores.sqlite.name_cache import SqliteNameCache
 
 _READ_DATA_VERSION: Final = "PRAGMA data_version"
 _RECENT_COMMIT_S: Final = 1.0
-"""For how many seconds a commit counts as recent."""
 
 
 class ExternalCommitWatcher:

@@ -1,4 +1,4 @@
-"""Lists the periodic maintenance tasks, or *passes*, that only a SQLite file needs."""
+"""Lists the maintenance passes that only a SQLite file needs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from mqlite.stores.sqlite.maintenance.free_pages import FreePages
 from mqlite.stores.sqlite.transactions.explicit import SqliteTransactionFactory
 
 CHECKPOINT_PASS: Final = "checkpoint"
-"""The name of the pass that copies SQLite's write-ahead log into the database file."""
 RESTORE_RESERVE_PASS: Final = "reserve"
 """The name of the pass that sets disk space aside, for consumers to use when the disk is full."""
 
@@ -25,7 +24,6 @@ def file_passes(
     disk_space: DiskSpaceManager,
     checkpoint_schedule: CheckpointSchedule,
 ) -> list[MaintenancePass]:
-    """Returns the passes, each with its name, its interval, and the function that does the work."""
     return [
         MaintenancePass("transactions", _SECOND_MS, transactions.warn_if_open_too_long),
         MaintenancePass("reclaim", _MINUTE_MS, free_pages.reclaim_if_due),

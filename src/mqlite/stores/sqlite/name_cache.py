@@ -1,10 +1,7 @@
-"""Caches a database's *catalog*, which is the list of its queues and topics.
+"""Caches a database's catalog.
 
-Another process can change the catalog at any time. So every change stores a new random *catalog
-version* in the database. The cache is out of date if its version differs from the database's.
-
-Reading the database's version takes a query, which is too slow to run for every lookup. So a
-process that changes the catalog also copies the new version to shared memory. A lookup trusts the
+Reading the database's catalog version takes a query, which is too slow to run for every lookup. So
+a process that changes the catalog also copies the new version to shared memory. A lookup trusts the
 cache for as long as this *shared version* stays the same.
 """
 
@@ -29,8 +26,6 @@ SET_VERSION: Final = Sql.write("""
 
 
 class SqliteNameCache(CatalogCache):
-    """Caches the catalog of one database file."""
-
     def __init__(self, shared_state: SharedMemoryState) -> None:
         super().__init__()
         self.catalog_version: str | None = None

@@ -1,9 +1,4 @@
-"""Collects the work that remains after the application has sent messages in its own transaction.
-
-Such a send is an *outbox send*. Like any send, it has *effects* that must wait for the commit, such
-as waking the receivers. But the application commits later, without calling mqlite. So the send
-saves its effects as a row of `mqlite_effects`, which this module finds after the commit.
-"""
+"""Collects the work that remains after the application has sent messages in its own transaction."""
 
 from __future__ import annotations
 

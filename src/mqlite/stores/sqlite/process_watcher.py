@@ -1,13 +1,11 @@
 """Runs the watcher thread, which notices what other processes do with the database file.
 
-After a commit, mqlite sends a *wake-up* to the processes that wait for new messages or events. The
-watcher thread passes each wake-up on to the *waiters*: the waiting threads and tasks of this
-process. The watcher thread also polls, to find commits that came without a wake-up, and to free the
-messages that dead processes had leased.
+The thread passes each wake-up on to this process's waiters. It also polls, to find commits that
+came without a wake-up, and to free the messages that dead processes had leased.
 
-An *outbox send* sends a message inside the application's own transaction. The application commits
-later, without calling mqlite, so no wake-up follows that commit. Instead, the send announces in
-advance that a commit is coming. The watcher thread then polls faster for a while.
+After an outbox send, the application commits later, without calling mqlite, so no wake-up follows
+that commit. Instead, the send announces in advance that a commit is coming. The watcher thread then
+polls faster for a while.
 """
 
 from __future__ import annotations
@@ -125,7 +123,6 @@ class ProcessWatcher:
         self._coordinator = coordinator
         self._listener = coordinator.listener
         self._committer = committer
-        """Runs this process's write transactions."""
         self._external_commits = committer.external_commits
         """Its `detection_count` grows whenever a check finds a commit by another connection."""
         self._outbox_effects = outbox_effects
@@ -173,8 +170,7 @@ class ProcessWatcher:
                 self._logger.exception("could not check for other processes' commits")
 
     def _handle_wakeups(self) -> None:
-        # A *bucket* is a number that says what a wake-up is about. `OUTBOX_BUCKET` means that an
-        # outbox send has announced a commit.
+        # `OUTBOX_BUCKET` means that an outbox send has announced a commit.
         signaled_buckets = self._listener.take_signaled_buckets()
         if signaled_buckets:
             self._relay.relay(signaled_buckets)
@@ -224,12 +220,7 @@ class ProcessWatcher:
             self._end_leases_of_dead_processes(deadline)
 
     def _publish_outbox_effects(self, deadline: float) -> None:
-        """Publishes the effects of committed outbox sends.
-
-        An *effect* is an action that must wait for the commit, such as waking a receiver. An outbox
-        send returns before the commit, so the send stores its effects as a row in the database.
-        This method removes those rows, and carries out the effects.
-        """
+        """Publishes the effects of committed outbox sends."""
         collect = self._outbox_effects.collect_operation(
             is_application_commit=self._application_must_have_committed()
         )
@@ -261,8 +252,8 @@ class ProcessWatcher:
     def end_leases_of(self, holder_id: str, deadline: float) -> None:
         """Ends the leases of a dead process, so that its messages are delivered again.
 
-        `holder_id` is the id under which the process took its leases. An empty `holder_id` ends the
-        leases of all processes, except those of remote clients and of queues with `keep_leases`.
+        An empty `holder_id` ends the leases of all processes, except those of remote clients and of
+        queues with `keep_leases`.
         """
         try:
             while self._run(lease_expiry.recover(holder_id), deadline) >= lease_expiry.CHUNK_ROWS:

@@ -64,8 +64,6 @@ class Reader:
         clock: Clock,
         get_expiry_postponed_until: Callable[[], int],
     ) -> None:
-        """`get_expiry_postponed_until` returns a time before which no worker's lease on a message
-        expires. Workers get that extra time when a locked database keeps them from renewing."""
         self.connection = connection
         self._file_monitor = file_monitor
         self.runner = _SnapshotRunner(connection.cursor(), clock)
@@ -136,7 +134,6 @@ class Reader:
 
     @property
     def busy(self) -> bool:
-        """Whether the connection is in use."""
         return self.lock.locked()
 
     def shutdown(self) -> None:

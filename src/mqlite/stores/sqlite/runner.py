@@ -1,9 +1,5 @@
 """Executes the engine's operations on one SQLite connection.
 
-An *operation* is a generator that yields *steps*, such as SQL statements. The base class, `Driver`,
-calls the handler method for each step's type, and sends the result back into the generator.
-`SqliteRunner` supplies the handlers that run SQL.
-
 Several operations can share a transaction. If one operation fails, only its own writes must be
 rolled back, which requires a savepoint. But an operation that only reads needs no savepoint. So the
 caller passes a callback, `before_write`, that opens the savepoint just before the first write.
@@ -74,14 +70,12 @@ class SqliteRunner(Driver):
         super().__init__(clock, names, get_due_time, effects)
 
     def _execute_statement(self, step: Statement) -> list[Row]:
-        """Runs one statement, and returns its rows."""
         if self.before_write is not None and not _only_reads(step.sql.text):
             self._call_before_write_once()
         self._execute_with_params(step.sql.text, step.params)
         return self._fetchall()
 
     def _execute_and_count(self, step: ExecuteAndCount) -> int:
-        """Runs a write, and returns the number of rows that it changed."""
         if self.before_write is not None:
             self._call_before_write_once()
         return self._execute_with_params(step.sql.text, step.params).rowcount
@@ -115,15 +109,14 @@ class SqliteRunner(Driver):
         return rows
 
     def _execute_many(self, step: ExecuteMany) -> None:
-        """Runs one statement for each row of parameters."""
         if self.before_write is not None:
             self._call_before_write_once()
         self._executemany(step.sql.text, step.rows)
 
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
-        """Handles a change to the catalog, which is the list of queues and topics. Every process
-        caches the catalog. This method stores a new random catalog version in the database, which
-        makes the other processes drop their caches."""
+        """Stores a new random catalog version in the database, which makes the other processes drop
+        their caches.
+        """
         super()._handle_catalog_change(step)
         version = os.urandom(7).hex()
         self._execute_statement(Statement(SET_VERSION, (version,)))
@@ -142,7 +135,6 @@ class SqliteRunner(Driver):
             callback()
 
     def _insert(self, step: Insert) -> list[int]:
-        """Inserts the rows, and returns their row ids."""
         if self.before_write is not None and step.rows:
             self._call_before_write_once()
         if len(step.rows) == 1:

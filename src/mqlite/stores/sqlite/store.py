@@ -1,20 +1,12 @@
 """The store that runs mqlite's operations on a SQLite file, or in memory.
 
-An *operation* is the work of one transaction, such as sending a message. SQLite allows only one
-writer at a time. So all operations that write go through one object, the *writer*, which has its
-own connection and can have its own thread. Read-only operations run on other connections, unless
-the database is in memory.
-
-The store also schedules two kinds of recurring work:
-
-- *Maintenance* is a list of periodic tasks, called *passes*. For example, one pass ends expired
-  *leases*, the temporary locks that receivers hold on messages.
-- *Upkeep* is the care of the database's files. An example is a checkpoint, which copies SQLite's
-  write-ahead log (WAL) into the main file.
+SQLite allows only one writer at a time. So all operations that write go through one object, the
+*writer*, which has its own connection and can have its own thread. Read-only operations run on
+other connections, unless the database is in memory.
 
 A new store has no background threads. The threads start with `start`, or with the first async call.
-Before that, the recurring work runs *inline*: an application's thread first does the work that is
-due, and then runs its own operation.
+Before that, maintenance and *upkeep* (the care of the database's files) run *inline*: an
+application's thread first does the work that is due, and then runs its own operation.
 
 Tests that control time pass their own `clock`. That turns the inherited flag `_auto_maintenance`
 off, so that maintenance runs only when `maintain` is called.
@@ -73,7 +65,6 @@ class SqliteStore(Store):
 
     location: SqliteLocation
     name_cache: SqliteNameCache
-    """Caches queues and topics by name."""
 
     def __init__(
         self,
@@ -97,13 +88,11 @@ class SqliteStore(Store):
         synchronous = parse_synchronous(synchronous)
         check_sqlite_library()
         self._coordinator = ProcessCoordinator(self.location.path, self.clock, self.meters)
-        """Coordinates this process with the others that have the file open."""
         self.name_cache = SqliteNameCache(self._coordinator.shared_state)
         self._is_shared = share
         self._threads_started = False
         self._next_inline_poll_at = 0.0
         self._backlog = Backlog(max_pending, max_pending_bytes)
-        """The operations that wait for the writer thread."""
         # A child that was forked now would inherit connections that are only partly set up.
         with delay_forks(), ExitStack() as cleanup:
             parts = SqliteComponents(
@@ -138,16 +127,13 @@ class SqliteStore(Store):
         self.may_lack_tables = parts.may_lack_tables
         self.file_monitor = parts.file_monitor
         self.reserve = parts.reserve
-        """Disk space that is set aside, so that workers can still finish jobs on a full disk."""
         self._pragmas = parts.pragmas
         self._connection = parts.connection
         self._committer = parts.committer
-        """Runs operations on the writer's connection, and commits them."""
         self._writer = parts.writer
         self._upkeep = parts.upkeep
         self._wal_reset_bug_monitor = parts.wal_reset_bug_monitor
         self._process_watcher = parts.process_watcher
-        """Notices the commits of other processes."""
         # These are None for a database in memory.
         self._reader = parts.reader
         self._small_read_reader = parts.small_read_reader
@@ -160,11 +146,6 @@ class SqliteStore(Store):
         timeout: float = DEFAULT_LOCK_TIMEOUT_S,
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """Runs and commits an operation, and returns its result.
-
-        An exception such as KeyboardInterrupt can end this call although the operation still
-        commits. `on_abandoned` is then called with the result that the caller has missed.
-        """
         self.check_usable()
         now = monotonic()
         if now >= self._upkeep.due_at:
@@ -190,7 +171,6 @@ class SqliteStore(Store):
         timeout: float = DEFAULT_LOCK_TIMEOUT_S,  # noqa: ASYNC109 - it limits only the wait to start
         on_abandoned: Callable[[T], object] | None = None,
     ) -> T:
-        """Like `run`, without blocking the event loop."""
         self.check_usable()
         if not self._threads_started:
             self._start_threads()
@@ -372,7 +352,6 @@ class SqliteStore(Store):
     def join_transaction(
         self, connection: Any
     ) -> joined.SqliteJoinedTransaction | joined.AsyncSqliteJoinedTransaction:
-        """Returns an object that runs operations in the application's own open transaction."""
         path = self.location.path
         if path is None:
             raise InvalidArgument("a queue in memory cannot be joined; use mq.transaction()")
@@ -411,7 +390,6 @@ class SqliteStore(Store):
             raise_if_database_failure(error)
 
     def vacuum(self, *, full: bool = False) -> None:
-        """Returns free pages to the disk. `full` rewrites the file, and blocks all writers."""
         self.check_usable()
         # A database in memory has no disk space to return.
         if self._free_pages is None:
@@ -480,7 +458,6 @@ class SqliteStore(Store):
         }
 
     def probe(self) -> HealthProbe:
-        """Checks that the database responds, and reads its size."""
         return health.probe_health(
             self._run_probe_query,
             self.location.path,

@@ -1,11 +1,7 @@
 """Wakes this process's waiting threads and tasks when another process commits a change for them.
 
-Such a thread or task is a *waiter*. A waiter waits on a *channel*, which is a number that stands
-for an event. A channel below `WakeWaiters.FIRST_CHANNEL` is a queue's id, and stands for a new
-message in that queue. The higher channels stand for other events, such as the end of a job.
-
-Processes wake each other through flags in shared memory. Space there is limited, so the channels
-are hashed into a fixed number of *buckets*, and each process has one flag for each bucket.
+A channel below `WakeWaiters.FIRST_CHANNEL` is a queue's id, and stands for a new message in that
+queue. The higher channels stand for other events, such as the end of a job.
 
 For example, a receiver waits for a message in queue 7:
 

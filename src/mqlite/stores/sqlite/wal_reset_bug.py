@@ -1,8 +1,8 @@
 """Warns if an application's connection could trigger SQLite's *WAL-reset bug*.
 
-A checkpoint copies the write-ahead log (WAL) into the database file. Some SQLite versions can lose
-data if two connections both write and run checkpoints. So the application should pass each of its
-own connections to `mqlite.configure`. Such a *configured* connection leaves checkpoints to mqlite.
+Some SQLite versions can lose data if two connections both write and run checkpoints. So the
+application should pass each of its own connections to `mqlite.configure`. Such a *configured*
+connection leaves checkpoints to mqlite.
 """
 
 from __future__ import annotations

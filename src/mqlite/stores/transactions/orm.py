@@ -1,7 +1,7 @@
 """Finds the driver's connection inside a SQLAlchemy or Django connection, or a tracing proxy.
 
-mqlite needs the driver's connection to run its own statements in the application's transaction,
-which is called *joining* that transaction. This module imports neither SQLAlchemy nor Django.
+mqlite needs the driver's connection to run its own statements in the application's transaction.
+This module imports neither SQLAlchemy nor Django.
 """
 
 from __future__ import annotations

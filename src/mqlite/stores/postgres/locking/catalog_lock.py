@@ -1,9 +1,8 @@
 """The SQL for the catalog lock, which keeps a queue from being deleted during a write to it.
 
-The catalog lock is a table lock on `mqlite_catalogue`. That table has a single row, with a counter
-of the changes to queues and topics. Every writing transaction takes the lock in shared mode. An
-operation that must run while nothing else writes, such as deleting a queue or switching it to
-strict FIFO order, takes the lock exclusively. Neither mode blocks readers.
+The catalog lock is a table lock on `mqlite_catalogue`. Every writing transaction takes the lock in
+shared mode. An operation that must run while nothing else writes, such as deleting a queue or
+switching it to strict FIFO order, takes the lock exclusively. Neither mode blocks readers.
 
 A table lock suits this purpose better than PostgreSQL's other locks:
 

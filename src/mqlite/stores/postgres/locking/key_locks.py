@@ -1,7 +1,7 @@
 """The SQL that locks a *key*, so that only one transaction at a time can work with that key.
 
-A key is a text, such as a deduplication id or the name of a FIFO group (a set of messages that are
-delivered in order). Each lock lasts until its transaction ends.
+A key is a text, such as a deduplication id or the name of a FIFO group. Each lock lasts until its
+transaction ends.
 
 mqlite's own transactions are short. But an application can also call mqlite inside the
 application's transaction, which may stay open for a long time. So there are two types of lock:

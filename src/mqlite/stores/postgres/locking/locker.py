@@ -4,12 +4,8 @@ A transaction either runs one of mqlite's *operations*, such as a send, or belon
 application. mqlite can restart an operation, but not an application's transaction.
 
 Some statements need exclusive use of a *key*, such as a deduplication id. PostgreSQL cannot lock a
-text, so the transaction locks a substitute, which `KeyLocks` chooses. Two types matter here:
-
-- A *row lock* locks a row of the table `mqlite_locks` that stands for the key. It blocks no other
-  key, so an application's transaction, which may stay open for a long time, can take it too.
-- A *coarse lock* is a PostgreSQL advisory lock on the key's hash. Unrelated keys can share a
-  coarse lock, so only operations, which are short, take coarse locks.
+text, so the transaction locks a substitute, which `KeyLocks` chooses. See `key_locks.py` for row
+locks and coarse locks.
 
 An operation that holds the coarse lock of key A never waits for a further key B, because B's holder
 might be waiting for A. If B is taken, the operation rolls back and restarts. Its new transaction

@@ -1,14 +1,5 @@
 """Builds the PostgreSQL notifications with which one process wakes the waiters in other processes.
 
-A *waiter* is a thread or task that is blocked until something happens. Each waiter waits on an id:
-
-- A receiver waits on the id of its queue.
-- Other waiters wait for a *signal*, which is an event such as the end of a job. Each signal has an
-  id too.
-
-A notification's payload is a comma-separated list of *wake codes*. The code "7" wakes one waiter on
-the id 7, and the code "-7" wakes all waiters on that id.
-
 PostgreSQL delivers a notification to every process that listens on the notification's channel. The
 ids are spread over many channels, so that a process receives few notifications that it does not
 need.
@@ -26,8 +17,7 @@ from mqlite.engine.effects import LIMIT_SLOT_DUE, Effect, WakeWaiters, WorkDue
 
 _FOLLOW_UP_ID: Final = 0  # no queue has this id
 FOLLOW_UP_WAKE_CODE: Final = str(_FOLLOW_UP_ID)
-"""The wake code that asks background maintenance to run follow-ups. A *follow-up* is work that an
-application's transaction has postponed until after its commit."""
+"""The wake code that asks background maintenance to run follow-ups."""
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
 """The name of the timer for the maintenance task that runs follow-ups. The same task also handles
 the concurrency and rate limits of jobs, which gave the timer its name."""
@@ -45,11 +35,7 @@ miss their code are woken later, by polling."""
 
 
 def has_follow_ups(effects: Sequence[Effect]) -> bool:
-    """Whether an application's transaction has postponed any work as a follow-up.
-
-    `effects` are the actions that must happen after the transaction commits. A `WorkDue` effect
-    sets the maintenance timer that its `kind` names.
-    """
+    """Whether an application's transaction has postponed any work as a follow-up."""
     return any(isinstance(effect, WorkDue) and effect.kind == FOLLOW_UP_DUE for effect in effects)
 
 

@@ -3,13 +3,6 @@
 Processes normally report their changes to each other with PostgreSQL's NOTIFY. A notification can
 be lost, so each process also polls.
 
-A *waiter* is a thread or asyncio task of this process that waits for a change. It waits on a
-*channel*, which is a number. A receiver that waits for a message uses the queue's id as its
-channel. Other channels stand for events, such as the end of a job.
-
-A *follow-up* is work that a transaction has stored in the database, to be done after its commit.
-*Maintenance* is mqlite's background work, which includes running the follow-ups.
-
 There are two kinds of poll. Each is a single statement, which keeps the load on the server low.
 
 - A *quick poll* finds the queues that have a message for a waiter, and checks for follow-ups.
@@ -85,7 +78,6 @@ class Poller:
         self._last_full_poll_at = float("-inf")
 
     def schedule_follow_ups(self) -> None:
-        """Makes maintenance run the follow-ups now."""
         self._maintenance_due_times.record_due_time(FOLLOW_UP_DUE, self._clock.now())
 
     def poll(self, connection: Connection, *, full_poll_interval_s: float) -> list[int]:

@@ -1,14 +1,7 @@
 """Wakes the waiters in other processes, using PostgreSQL's NOTIFY.
 
-A *waiter* is a thread or task that is blocked until something happens. Each waiter waits on an id.
-A receiver waits on the id of its queue. Other waiters wait on the id of a *signal*, which is an
-event such as the end of a job.
-
-A notification carries *wake codes*, which say whom to wake. The code "7" wakes one receiver of
-queue 7. The code "-7" wakes all waiters on the id 7.
-
 A thread that has committed should not have to wait for the NOTIFY. So that thread only adds its
-code to a set, and a background thread sends the collected codes in batches.
+wake code to a set, and a background thread sends the collected codes in batches.
 """
 
 from __future__ import annotations

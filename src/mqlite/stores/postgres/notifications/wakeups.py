@@ -1,9 +1,5 @@
 """Wakes this process's waiters when another process commits something that they wait for.
 
-A *waiter* is a blocked thread or asyncio task. A numeric id says what it waits for. A waiter that
-wants messages is a *receiver*, and uses the id of its queue. Other waiters use the id of an event,
-such as the end of a job.
-
 Each process runs two threads:
 
 - After a commit, the `NotificationSender` ("the sender") announces the ids to wake with
@@ -49,7 +45,6 @@ from mqlite.stores.postgres.silence import is_direct_connection
 from mqlite.stores.waiters import Waiters
 
 _POLL_S: Final = 1.0
-"""The normal interval between polls."""
 _FALLBACK_POLL_S: Final = 0.1
 """The interval between polls if notifications do not arrive."""
 _IDLE_CLOCK_SYNC_S: Final = 300.0
@@ -147,8 +142,7 @@ class Wakeups:
     def on_commit(self, effects: Sequence[Effect]) -> None:
         """Makes other processes wake all their waiters on the ids that a commit concerns.
 
-        `effects` describes what the committed transaction did. For example, if the transaction
-        deleted a queue, all receivers of that queue must wake up.
+        For example, if a transaction deleted a queue, all receivers of that queue must wake up.
 
         A new message needs only one receiver, so new messages take a different path: `Waiters`
         calls the sender's `wake_one_receiver`.
@@ -272,8 +266,7 @@ class Wakeups:
     def _handle_wake_codes(self, wake_codes: set[str]) -> None:
         """Acts on the entries of a notification's payload, each of which names an id to wake."""
         if FOLLOW_UP_WAKE_CODE in wake_codes:
-            # This special code wakes no waiter. It announces a *follow-up*: work that a
-            # transaction has left for background maintenance to do.
+            # This special code wakes no waiter. It announces a follow-up.
             self._poller.schedule_follow_ups()
         wake_whole_channels(self._waiters, wake_codes)
         self._contention.on_notification(wake_codes)

@@ -98,9 +98,8 @@ def migrate(
     The database role needs the privilege to change the schema only if a migration is missing, or
     the trigger that restricts older releases.
 
-    The command `mqlite copy` copies one database into another. If the command is interrupted, its
-    target is incomplete, and this function refuses that target. Set `allow_unfinished_copy` to
-    accept the target, so that the copy can be resumed.
+    Set `allow_unfinished_copy` to accept the incomplete target of an interrupted `mqlite copy`, so
+    that the copy can be resumed.
 
     Raises SchemaMismatch, and psycopg's errors.
     """
@@ -164,8 +163,6 @@ def _apply_with_retries(
 
 
 def _has_old_version_trigger(connection: Connection, location: PostgresLocation) -> bool:
-    """Whether the trigger that restricts older releases is installed; see
-    `_INSTALL_OLD_VERSION_TRIGGER`."""
     [(count,)] = connection.execute(_COUNT_OLD_VERSION_TRIGGERS, (location.schema,)).fetchall()
     return bool(count)
 

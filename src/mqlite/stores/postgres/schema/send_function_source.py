@@ -2,8 +2,8 @@
 
 With `mqlite_send`, a trigger or a program in any language can send a message in its own
 transaction. The function does what `engine/messages/send.py` does for one message. The sender names
-either a queue or a *topic*. A topic copies the message to the queue of each of its subscriptions.
-The function refuses a topic that has filters, because running a filter requires Python.
+either a queue or a topic. The function refuses a topic that has filters, because running a filter
+requires Python.
 
 Each phase of the function is a PL/pgSQL fragment below. The fragments are in the order in which
 they run, and `SEND_BYTES_SOURCE` joins them.

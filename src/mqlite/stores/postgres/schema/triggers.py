@@ -4,10 +4,6 @@ During an upgrade, processes of mqlite 0.2 may keep running on the new schema. T
 not know the newer features, so they would make mistakes. Most triggers here refuse or correct such
 a mistake. The exception is `_CHECK_LEASE_AT_COMMIT`, which the current version needs itself.
 
-Each job has a row in `mqlite_jobs`. A job that is waiting or running also has a message in
-`mqlite_messages`. A worker *claims* the message to run the job. The worker then holds a *lease* on
-the message, which the message's `lock_token` identifies.
-
 Several triggers must fire when a job ends, so they watch the job's column `forget_at`. That column
 is 0 until the job ends, and is then set to the time at which the job's row may be deleted.
 """

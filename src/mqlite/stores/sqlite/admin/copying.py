@@ -60,8 +60,6 @@ class SqliteCopyDatabase:
             yield
 
     def stream_rows(self, table: CopiedTable, after: Row = ()) -> Rows:
-        """Yields the table's rows in the order of their keys, starting after the key `after`, if
-        given."""
         last_row: Row = ()
         try:
             for last_row in self._connection.execute(table.select_after_sql(after), after):
@@ -87,12 +85,10 @@ class SqliteCopyDatabase:
         return [name for (name,) in self.execute(_SELECT_TABLES.format("sqlite_master"))]
 
     def last_assigned_id(self, table: CopiedTable) -> int:
-        """Returns the highest id that the table has ever assigned."""
         rows = self.execute(_SELECT_LAST_ID, (table.name,))
         return int(rows[0][0] or 0) if rows else 0
 
     def continue_ids_after(self, table: CopiedTable, last: int) -> None:
-        """Makes the table assign only ids above `last`."""
         # SQLite keeps each table's last id in `sqlite_sequence`, which has no key for an upsert.
         # DELETE followed by INSERT would not work on Turso (hosted SQLite), which ignores the
         # DELETE. So check whether the row exists.

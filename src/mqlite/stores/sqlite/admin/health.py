@@ -78,7 +78,6 @@ def _database_bytes(path: Path | None) -> int | None:
 def pool_stats(
     backlog: Backlog, writer: Writer, readers: Sequence[Reader], checkpointer: Checkpointer | None
 ) -> Pool:
-    """Returns the connection counts, and statistics on waits for the writer connection."""
     connections = 1 + len(readers)  # 1 is the writer's
     if checkpointer is not None:
         connections += 1

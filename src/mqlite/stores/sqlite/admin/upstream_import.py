@@ -27,7 +27,6 @@ from mqlite.stores.sqlite.location import SqliteLocation
 from mqlite.types.queues import QueueConfig
 
 UPSTREAM_SCHEMA_VERSION: Final = "5"
-"""The supported version of upstream's schema."""
 
 _HAS_ACCESS_KEYS: Final = "SELECT 1 FROM upstream.sqlite_master WHERE name = 'access_keys'"
 # Records the highest ids that the file has used, so that the destination never reuses an id.
@@ -41,9 +40,9 @@ _COPY_ID_COUNTERS: Final = """
 
 _FIFO_GROUP: Final = """CASE WHEN m.state = 'dead_lettered' THEN NULL
     WHEN q.ordering_mode = 'strict_fifo' THEN '' ELSE nullif(m.group_id, '') END"""
-"""SQL for our column `line`, which names the message's *FIFO group*: a set of messages that are
-delivered in order. NULL means no group. In a `strict_fifo` queue, all messages belong to the group
-''."""
+"""SQL for our column `line`, which names the message's FIFO group. NULL means no group. In a
+`strict_fifo` queue, all messages belong to the group ''.
+"""
 _IS_LARGE: Final = f"length(m.body) + length(coalesce(m.properties, '')) > {MAX_INLINE_BYTES}"
 """SQL: whether the body and properties belong in a separate row of `mqlite_payloads`."""
 _PROPERTIES: Final = """
@@ -65,7 +64,6 @@ UPSTREAM_TABLES: Final = (
     *("queues", "subscriptions", "messages", "dedup", "settlement_receipts", "receive_attempts"),
     *("access_keys", "meta"),
 )
-"""Upstream's own tables."""
 
 
 class _View(NamedTuple):
@@ -240,8 +238,7 @@ def bytes_of(hex_digits: str) -> bytes | None:
 
 
 def _digest_arguments(*parts: str) -> str:
-    """Returns the digest under which upstream stores the arguments of a *settlement*, a call such
-    as "complete" or "abandon" that ends a delivery."""
+    """Returns the digest under which upstream stores the arguments of a settlement."""
     return sha256("".join(f"{len(part)}:{part}" for part in parts).encode()).hexdigest()
 
 
@@ -263,7 +260,6 @@ recognize only the settlements that used the default arguments."""
 def receipt_of(
     queue_id: int, seq: int, token: str, operation: str, arguments_digest: str
 ) -> bytes | None:
-    """Converts a receipt: the record that lets a client safely retry a settlement. Returns our
-    digest for the receipt, or None if it cannot be converted."""
+    """Returns our digest for a receipt, or None if it cannot be converted."""
     settlement = _CONVERTIBLE_SETTLEMENTS.get((operation, arguments_digest))
     return receipts.digest(queue_id, seq, token, *settlement) if settlement else None

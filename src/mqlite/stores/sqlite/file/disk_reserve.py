@@ -1,13 +1,6 @@
 """Sets disk space aside, so that consumers can drain the queues on a full disk.
 
-A consumer writes to the database when it receives or completes a message, so it needs disk space.
-The *reserve* is a file next to the database that only occupies space. When a consumer finds the
-disk full, mqlite *releases* the reserve by deleting that file. mqlite then refuses *sends* (writes
-that add new messages) until it has restored the reserve.
-
-The database also needs space for data that is already committed. A commit only appends to SQLite's
-write-ahead log (WAL). The database file grows later, when a checkpoint copies the WAL into the
-file. The space that the next checkpoint will need is called the *pending growth*.
+The database also needs space for data that is already committed: the pending growth.
 
 If a checkpoint lacks space, it can borrow from the reserve. Three quarters of the reserve are meant
 for that, and the rest for consumers.
@@ -51,7 +44,6 @@ class DiskReserve:
     is_disk_low: bool
     """Whether the disk is nearly full. The free space must then be measured for every commit."""
     _pending_growth_bytes: int
-    """How much the database file will grow at the next checkpoint."""
     _send_budget_bytes: int
     """The estimated space that is left for sends. `update_send_budget` sets it, and each send
     lowers it."""

@@ -57,7 +57,6 @@ class DiskMeter:
         return 0 if self._database is None else size_bytes - file_size_or_zero(self._database)
 
     def wal_bytes(self) -> int:
-        """Returns the size of the write-ahead log."""
         return 0 if self._database is None else file_size_or_zero(wal_path_of(self._database))
 
     def _measure(self) -> _DiskBytes:

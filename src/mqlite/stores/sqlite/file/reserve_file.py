@@ -1,7 +1,4 @@
-"""A file next to the database whose only purpose is to occupy disk space.
-
-`DiskReserve` deletes this file when the disk is full, so that consumers can still write.
-"""
+"""A file next to the database whose only purpose is to occupy disk space."""
 
 from __future__ import annotations
 

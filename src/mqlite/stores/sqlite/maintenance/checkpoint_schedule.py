@@ -1,5 +1,4 @@
-"""Decides when the maintenance thread runs a checkpoint, which copies the commits in SQLite's
-write-ahead log (WAL) into the database file.
+"""Decides when the maintenance thread runs a checkpoint.
 
 The maintenance thread calls `checkpoint_if_due` periodically. Each such call is a *tick*. The
 database is *quiet* if no connection has committed since the previous tick.

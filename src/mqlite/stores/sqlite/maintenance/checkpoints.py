@@ -1,8 +1,6 @@
-"""Runs checkpoints, which copy SQLite's write-ahead log (WAL) into the database file.
+"""Runs checkpoints.
 
-Once all of the WAL's *frames* (changed pages) are copied, the next writer *resets* the WAL and
-writes from its beginning again. Another connection's open read can prevent both the copying and the
-reset.
+Another connection's open read can prevent both the copying and the WAL's reset.
 
 Some SQLite versions have a bug that can corrupt the database if the WAL is reset while a checkpoint
 is copying. So a checkpoint here uses two connections. The *checkpoint connection* copies the
@@ -101,8 +99,6 @@ class Checkpointer:
         self._wal = committer.wal
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Disk space that is set aside so that messages can still be processed on a full disk. A
-        checkpoint can borrow this space."""
         self._shared_state = shared_state
         self._hold_writer_connection = hold_writer_connection
         """Returns a context manager that gives this thread sole use of the writer connection. The
@@ -110,7 +106,6 @@ class Checkpointer:
         self.readers: Sequence[Reader] = ()
 
         self._last_was_complete = True
-        """Whether the last checkpoint copied the whole WAL."""
         self._last_attempt_at = float("-inf")
         self._retry_delay_s = _MAX_RETRY_DELAY_S
         self._copied_frames = 0
@@ -119,7 +114,6 @@ class Checkpointer:
         """Whether the last checkpoint without the write lock copied any new frames."""
 
     def wal_bytes(self) -> int:
-        """Returns the size of the WAL's file."""
         try:
             return os.stat(self.wal_path).st_size
         except OSError as error:
@@ -127,7 +121,6 @@ class Checkpointer:
             return 0
 
     def pending_growth_bytes(self) -> int:
-        """Returns how much the database file must grow at the next checkpoint."""
         page_count = read_pragma(self._writer_connection, "page_count")
         page_size = read_pragma(self._writer_connection, "page_size")
         try:

@@ -1,14 +1,4 @@
-"""Makes room when the disk of a SQLite database is full.
-
-Consumers must be able to empty the queues on a full disk, but receiving and completing messages are
-writes too. So a placeholder file, the *reserve*, sets some space aside for consumers. When the disk
-is full, mqlite releases the reserve by deleting that file. mqlite then refuses sends (writes that
-add new messages) until it has restored the reserve.
-
-SQLite's write-ahead log (WAL) also takes space. A commit only appends to the WAL. A *checkpoint*
-later copies the WAL into the database file, after which the WAL can be reused or truncated. But the
-copying can make the database file grow, by an amount that is called the *pending growth*.
-"""
+"""Makes room when the disk of a SQLite database is full."""
 
 from __future__ import annotations
 
@@ -29,8 +19,6 @@ from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 
 class DiskSpaceManager:
-    """Manages the disk space of one database file."""
-
     def __init__(
         self,
         connection: sqlite3.Connection,
@@ -43,17 +31,14 @@ class DiskSpaceManager:
         hold_writer_connection: Callable[[float], AbstractContextManager[None]],
     ) -> None:
         self._connection = connection
-        """The writer connection: the connection through which mqlite writes to the database."""
         self._hold_writer_connection = hold_writer_connection
         """Returns a context manager that gives this thread sole use of the connection. The argument
         is the deadline for acquiring the connection."""
         self._checkpointer = checkpointer
         self._free_pages = free_pages
-        """The unused parts of the database file. Reclaiming them shrinks the file."""
         self._wal = wal
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Manages the reserve, and also the *send budget*: the disk space that sends may use."""
 
     # Methods for a caller that already has sole use of the writer connection.
 

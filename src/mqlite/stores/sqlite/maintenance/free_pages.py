@@ -1,8 +1,8 @@
 """Shrinks a SQLite database file after rows have been deleted.
 
 Deleted rows leave unused *free pages* in the file. To *reclaim* those pages is to remove them. Like
-any write, reclaiming first goes to SQLite's write-ahead log (WAL). The file shrinks only when a
-*checkpoint* copies the WAL into it.
+any write, reclaiming first goes to the WAL. The file shrinks only when a checkpoint copies the WAL
+into it.
 
 The methods that reclaim are generators, so that the caller can stop them early. They yield
 `Pause(0)` wherever it is safe to stop.
@@ -31,8 +31,6 @@ _CHUNK_PAGES: Final = 512
 
 
 class FreePages:
-    """The free pages of one database file."""
-
     def __init__(
         self,
         connection: sqlite3.Connection,

@@ -3,13 +3,11 @@
 `FileUpkeep` has three duties:
 
 - It checks that the database file has not been moved or deleted.
-- It runs *checkpoints*, which copy commits from the write-ahead log (WAL) into the database file.
-- It refills the *reserve*, a file that sets disk space aside. When the disk is full, mqlite frees
-  that space so that consumers can still finish their messages.
+- It runs checkpoints.
+- It refills the reserve.
 
-The *store*, which runs all operations on the database, may have background threads for this work.
-If the store has none, the work runs *inline*: an application's thread does the work just before its
-own database operation.
+The store may have background threads for this work. If the store has none, the work runs *inline*:
+an application's thread does the work just before its own database operation.
 """
 
 from __future__ import annotations

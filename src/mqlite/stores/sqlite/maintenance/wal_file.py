@@ -1,9 +1,5 @@
 """Reads and syncs SQLite's write-ahead log (WAL) as a plain file, without a connection.
 
-The WAL is a header followed by *frames*, each of which holds one changed page. A *checkpoint*
-copies these pages into the database file. SQLite then *resets* the WAL, which means that it writes
-the next frames at the start of the file, over the old frames.
-
 Closing a file drops all of the process's POSIX locks on that file. SQLite holds no locks on the
 WAL, so this module can safely open and close it.
 """
@@ -40,9 +36,8 @@ def wal_has_reached(wal: Path, size_bytes: int) -> bool:
     has the same salt as the WAL's header, it was written after the last reset.
     """
     try:
-        # This line means `file = FileIO(wal)`, but is safe from Ctrl-C. Python checks for signals
-        # after an ordinary call, so KeyboardInterrupt could strike before the `with` and leave the
-        # file open. Python makes no such check after it unpacks a `map`.
+        # This line means `file = FileIO(wal)`, but is safe from Ctrl-C, which could leave the file
+        # open; see `LockHandle`.
         (file,) = map(FileIO, (wal,))
         with file:
             page_size, salt = _HEADER.unpack(file.read(_HEADER.size))

@@ -1,7 +1,7 @@
 """A store's single interface to the other processes that have its database file open.
 
-`ProcessCoordinator` locks the database, and registers this process under a number, its *slot*. It
-then shares three things with the other processes:
+`ProcessCoordinator` locks the database, and registers this process in a slot. It then shares three
+things with the other processes:
 
 - *Wake-ups*: datagrams that notify a waiting process that there is work for it.
 - *Heartbeats*: timestamps in shared memory, which show that a process is running the database's
@@ -45,8 +45,9 @@ class ProcessCoordinator:
     def __init__(self, database: Path | None, clock: Clock, meters: StoreMeters) -> None:
         self.shared_state = SharedMemoryState()
         self.is_server = False
-        """Whether this process is the broker (mqlite's HTTP server) or the main process of `mqlite
-        worker`. Other processes let such a *server* go first in running maintenance."""
+        """Whether this process is the broker or the main process of `mqlite worker`. Other
+        processes let such a *server* go first in running maintenance.
+        """
         self.access: FileAccess | None = None
         """The locks on the database. It stays None for a database in memory."""
         self._database = database = database or Path()
@@ -103,10 +104,9 @@ class ProcessCoordinator:
                 self.listen()
 
     def register_lease_holder(self) -> str:
-        """Records that this process is a *lease holder*: a process that may lease messages, that
-        is, lock them temporarily. If a lease holder dies, the other processes end its leases early.
-        Returns the id with which this process must mark its leases, or "" for a database in
-        memory."""
+        """Records that this process is a lease holder. Returns the id with which this process must
+        mark its leases, or "" for a database in memory.
+        """
         return "" if self.access is None else self.access.registry.register_as_lease_holder()
 
     def find_dead_lease_holders(self, *, read_slot_files: bool) -> Iterable[str]:
@@ -153,9 +153,6 @@ class ProcessCoordinator:
 
     def wake_other_processes(self, effects: Sequence[Effect]) -> None:
         """Wakes the processes that are waiting for a change that a commit has made.
-
-        `effects` describes the commit's changes. A process listens on one *bucket* for each kind of
-        maintenance work, and on a *channel* for each queue or event that it waits for.
 
         New messages are left to the store's `Waiters`, which first offers them to this process's
         own receivers.

@@ -1,9 +1,9 @@
 """Shares metrics counters between all processes that use one database file.
 
 Any process should be able to report the totals of all processes. So each process writes its counts
-to a memory-mapped file, which the other processes can read. Each running process has a unique
-number, its *slot*, and each slot has its own file. When a process exits, its file stays, and the
-next process that gets the slot continues to count in that file.
+to a memory-mapped file, which the other processes can read. Each slot has its own file. When a
+process exits, its file stays, and the next process that gets the slot continues to count in that
+file.
 
 A slot file is an array of fixed-size *records*, and each record is an array of integers. There are
 two types of record:

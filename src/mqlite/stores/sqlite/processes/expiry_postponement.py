@@ -1,9 +1,8 @@
 """Keeps leases from expiring when their workers have had no chance to renew them.
 
-A worker holds a *lease* on each message that it processes, and must renew the lease before the
-lease expires. Renewing is impossible while a long transaction holds the database's write lock, or
-while the machine is suspended (asleep). In both cases, mqlite postpones the expiry of all workers'
-leases, to give the workers time to renew them.
+Renewing is impossible while a long transaction holds the database's write lock, or while the
+machine is suspended (asleep). In both cases, mqlite postpones the expiry of all workers' leases, to
+give the workers time to renew them.
 
 The end time of the postponement is kept in shared memory, so that all processes honor it. Times are
 epoch milliseconds.

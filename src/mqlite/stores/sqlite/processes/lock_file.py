@@ -3,9 +3,6 @@
 A process takes a shared lock if it lets other processes open the database too (`share=True`), and
 otherwise an exclusive lock. Earlier versions of mqlite always take an exclusive lock. That keeps
 this version from migrating a database while an earlier version is using it.
-
-Error messages get the other process's name from the *owner file*, in which one of the processes
-that have the database open describes itself.
 """
 
 from __future__ import annotations

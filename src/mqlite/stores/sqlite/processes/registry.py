@@ -1,8 +1,7 @@
 """Tracks which processes have a SQLite database open, and which have died while holding leases.
 
-A lease reserves a received message for one process. If that process dies, the others can end its
-leases without waiting for them to expire. They notice the death through file locks, which the
-operating system releases when a process ends:
+If a process dies, the others can end its leases without waiting for them to expire. They notice the
+death through file locks, which the operating system releases when a process ends:
 
 - Each process holds a shared lock on the *state file*, `<database>-state`, and maps that file as
   shared memory. The lock is exclusive while the first process opens the database, and while the

@@ -5,9 +5,6 @@ The memory has two parts:
 
 1. An array of 64-bit integers, `SharedMemoryState.numbers`.
 2. One-byte *wake-up flags*, which let one process wake another that waits, for example on a queue.
-
-Each process gets a number, its *slot*, when it opens the database. The slot is the index of the
-process's own entries.
 """
 
 from __future__ import annotations
@@ -34,11 +31,9 @@ OTHER_PROCESS_JOINED: Final = 1
 SHARED_CATALOG_VERSION: Final = 2
 """A value that changes whenever a commit changes queues or topics."""
 SERVER_HEARTBEAT_AT: Final = 3
-"""When a broker (mqlite's server) or the main process of `mqlite worker` last recorded a
-heartbeat."""
+"""When a broker or the main process of `mqlite worker` last recorded a heartbeat."""
 CHECKPOINT_STARTED_AT: Final = 4
-"""When the running checkpoint (a copy of SQLite's write-ahead log into the database) began, or 0 if
-there is none."""
+"""When the running checkpoint began, or 0 if there is none."""
 CHECKPOINT_COUNT: Final = 5
 """The number of checkpoints that have copied the whole write-ahead log while writers waited."""
 WAITING_SINCE: Final = 6

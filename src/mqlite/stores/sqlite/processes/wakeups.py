@@ -1,10 +1,7 @@
 """Wakes other processes that wait for a commit, for example a receiver that waits for messages.
 
-A process waits on a *channel*: a number that stands for an event. For example, a queue's id stands
-for a new message in that queue. Channels are hashed into a fixed number of *buckets*.
-
 The processes share a table of flags in memory. The table has a row for each bucket and a column for
-each process. The number of a process's column is called the process's *slot*.
+each slot.
 
 A wake-up takes three steps:
 
@@ -46,11 +43,12 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 OUTBOX_BUCKET: Final = 0
-"""An application can add messages to a queue inside its own transaction (the outbox pattern). This
-bucket is signaled after each such send, to announce that a commit will probably follow."""
+"""This bucket is signaled after each outbox send, to announce that a commit will probably follow.
+"""
 BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
-"""The bucket for each kind of timed maintenance work, such as ending expired leases (locks on
-messages). A bucket is signaled when work of its kind will soon be due."""
+"""The bucket for each kind of timed maintenance work, such as ending expired leases. A bucket is
+signaled when work of its kind will soon be due.
+"""
 _FIXED_BUCKET_COUNT: Final = 1 + len(BUCKET_BY_DUE_KIND)
 """How many buckets are reserved for the outbox and for maintenance. Every process that receives
 wake-ups keeps its flags in these buckets armed. Channels are hashed into the remaining buckets."""
@@ -75,8 +73,6 @@ def bucket_of(channel: int) -> int:
 
 
 class WakeupSender:
-    """Sends wake-ups to other processes."""
-
     def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
         self.own_slot: int | None = None
         """This process's slot, if it has one."""
@@ -139,8 +135,6 @@ class WakeupSender:
 
 
 class WakeupListener:
-    """Receives this process's wake-ups."""
-
     def __init__(self, database: Path, shared_state: SharedMemoryState) -> None:
         self.slot = MAX_PROCESS_SLOTS
         """This process's slot, which `listen` sets. A value of `MAX_PROCESS_SLOTS` or more means
@@ -298,7 +292,6 @@ def announce_outbox(database: Path) -> None:
 
 @atexit.register
 def _close_outbox_senders() -> None:
-    """Closes all cached senders, and empties the cache."""
     with suppress(KeyError):  # `popitem` raises it once the cache is empty
         while True:
             _outbox_senders.popitem()[1].sender.close()

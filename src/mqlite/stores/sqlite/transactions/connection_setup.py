@@ -6,8 +6,7 @@ configured connection runs its first reads outside any transaction. Just before 
 connection begins the transaction and takes the database's write lock. Taking the lock any earlier
 would block all writers while the connection only reads.
 
-A configured connection also leaves *checkpoints* to mqlite. A checkpoint copies SQLite's
-write-ahead log (WAL) into the database file.
+A configured connection also leaves checkpoints to mqlite.
 """
 
 from __future__ import annotations

@@ -1,13 +1,7 @@
 """Hooks mqlite into a Django connection to SQLite, and reports on that connection's write lock.
 
-SQLite lets only one connection write at a time: the connection that holds the *write lock*. Django
-begins an `atomic` block without that lock. If the block reads, and an mqlite worker then commits,
-SQLite refuses the block's writes. To prevent that, mqlite installs a `WriteLockWrapper`, which
-Django calls for every SQL statement. The wrapper has two modes:
-
-- "first_query": the block takes the lock before its first statement.
-- "first_write": the block delays its BEGIN until its first write or `select_for_update`, and takes
-  the lock then.
+mqlite installs a `WriteLockWrapper`, which Django calls for every SQL statement.
+`django_write_lock.py` explains why, and describes the wrapper's two modes.
 
 Neither mode applies if the project has set Django's own `transaction_mode` option.
 

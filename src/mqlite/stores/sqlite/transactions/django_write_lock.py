@@ -257,8 +257,8 @@ def _must_follow_begin(sql: str) -> bool:
 
 def _prepare_for_write(raw_connection: sqlite3.Connection, writing_cursor: object) -> None:
     """Runs before a statement outside a transaction, if that statement may write."""
-    # A query with unread rows keeps the connection on its *snapshot*: the state of the database
-    # when the query began. SQLite refuses to write from an outdated snapshot, so fetch the rows.
+    # A query with unread rows keeps the connection on its snapshot. SQLite refuses to write from an
+    # outdated snapshot, so fetch the rows.
     buffer_open_reads(raw_connection, except_for=writing_cursor)
     # Keep the write-ahead log small. A checkpoint copies the log into the database file, so that
     # the coming write can reuse the log's space.

@@ -3,9 +3,6 @@
 The store has only one connection for writing, which a lock protects. The transaction holds that
 lock until it ends, so all other writes wait for it. `Writer` owns the lock, and `Committer` begins,
 commits and rolls back.
-
-mqlite's operations have *effects*, such as waking a receiver after a send. The effects are
-*published* (carried out) only after the commit.
 """
 
 from __future__ import annotations

@@ -62,8 +62,9 @@ def join(
 
 
 def _create_tables(connection: sqlite3.Connection, now: int) -> None:
-    """Runs all migrations inside the connection's open transaction, and records them in the ledger
-    (the table of applied migrations). Raises Unavailable."""
+    """Runs all migrations inside the connection's open transaction, and records them in the ledger.
+    Raises Unavailable.
+    """
     cursor = sqlite3.Cursor(connection)
     cursor.execute("SAVEPOINT mqlite_create")
     try:

@@ -1,8 +1,5 @@
 """Keeps the write-ahead log (WAL) small while an application writes on its own connections.
 
-SQLite appends each commit to the WAL, and a *checkpoint* copies the WAL's pages into the database
-file. Once all pages are copied, SQLite *resets* the WAL: it reuses the file from its start.
-
 Normally each connection runs checkpoints automatically. But some SQLite versions can lose pages if
 one connection writes while another runs a checkpoint. This is known as the *WAL-reset bug*. So
 `mqlite.configure` turns off automatic checkpoints on the application's connection, and mqlite's

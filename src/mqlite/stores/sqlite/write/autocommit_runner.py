@@ -1,10 +1,9 @@
 """Runs an operation in autocommit mode, so that SQLite's write lock is not held while Python runs.
 
-An operation is a generator that yields *steps*, such as SQL statements, and a runner executes the
-steps. Two kinds of operation need no transaction:
+Two kinds of operation need no transaction:
 
 - An operation that only reads.
-- A *send*, which adds messages to a queue, if a single INSERT writes all of its data.
+- A send, if a single INSERT writes all of its data.
 
 If an operation turns out to need more, this runner raises `CannotAutocommit`. The caller then runs
 the operation again in a transaction.
@@ -54,9 +53,8 @@ class AutocommitRunner(SqliteRunner):
     also compares the cache's version number, `catalog_version`, with the number in the database. If
     the numbers differ, the INSERT writes nothing, and the runner raises `StaleNameCache`.
 
-    `effects` collects the notifications to deliver after the commit, such as waking a receiver. A
-    send must yield its effects before its INSERT, because the INSERT commits immediately. Otherwise
-    a KeyboardInterrupt right after the INSERT could leave a stored message without its
+    A send must yield its effects before its INSERT, because the INSERT commits immediately.
+    Otherwise a KeyboardInterrupt right after the INSERT could leave a stored message without its
     notifications.
     """
 
@@ -140,8 +138,8 @@ class AutocommitRunner(SqliteRunner):
             raise StaleNameCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
         if not is_first_in_group:
-            # The messages of a FIFO group are delivered one at a time, in order. This message must
-            # wait for an earlier message, so do not wake a receiver.
+            # This message must wait for an earlier message of its FIFO group, so do not wake a
+            # receiver.
             self.effects[:] = [each for each in self.effects if not isinstance(each, MessagesReady)]
         return int(seq)
 

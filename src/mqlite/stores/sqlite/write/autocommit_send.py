@@ -13,9 +13,8 @@ There are two such statements:
   `mqlite_payloads`, which is called a *payload*.
 
 The sender computes the values for either statement from cached queue settings, which may be stale.
-The *catalog version* detects this: it is a value in the database that changes whenever a queue or
-topic changes. The sender passes the version that it has cached. If the database has a different
-version, the statement writes nothing.
+The sender passes the catalog version that it has cached. If the database has a different version,
+the statement writes nothing.
 """
 
 from __future__ import annotations

@@ -1,21 +1,17 @@
 """Runs and commits operations on a SQLite store's only writing connection.
 
-An operation is one unit of database work, such as a send. One *attempt* at it has three stages:
+One *attempt* at an operation has three stages:
 
 1. Run its statements, normally inside `BEGIN IMMEDIATE`, which takes SQLite's write lock. An
    operation that might need no write, or only one statement, is first tried without a transaction.
 2. Commit.
-3. Publish the *effects* that the operation has collected, such as wake-ups for receivers.
+3. Publish the operation's effects.
 
 A signal handler's exception, such as KeyboardInterrupt, can arrive at almost any point, even
 between stages 2 and 3. So the `Committer` records how far each attempt got, and
 `finish_interrupted_attempt` completes stage 3 if the commit succeeded, and otherwise rolls back.
 
-Operations look up queues and topics in an in-memory *name cache*, which becomes stale when another
-process changes a queue or topic. If the cache is stale, `validate_name_cache` clears it and returns
-False.
-
-SQLite appends commits to its write-ahead log (WAL). A *checkpoint* copies them into the main file.
+If the name cache is stale, `validate_name_cache` clears it and returns False.
 """
 
 from __future__ import annotations
@@ -77,10 +73,9 @@ class Committer:
     """Runs operations, commits them, and publishes their effects. It is not thread-safe, so a
     caller must hold the lock of the connection (`Writer.mutex`).
 
-    A *send* is an operation that adds messages, and a *receive* is an operation that leases
-    messages to a consumer. This class treats every operation with a nonzero `estimated_bytes` as a
-    send, which includes a few that add other data. On a nearly full disk, sends are refused first,
-    so that consumers can still empty the queues.
+    This class treats every operation with a nonzero `estimated_bytes` as a send, which includes a
+    few that add other data. On a nearly full disk, sends are refused first, so that consumers can
+    still empty the queues.
 
     Some private methods return a sentinel in place of the operation's result:
 
@@ -111,12 +106,8 @@ class Committer:
         indexed by constants such as `OTHER_PROCESS_JOINED`."""
         self._file_monitor = file_monitor
         self._reserve = reserve
-        """Keeps disk space free so that consumers can still write on a nearly full disk. Its method
-        `charge_send` subtracts a send's size from the remaining space, and raises if the send does
-        not fit."""
         self._clock = clock
         self.due_times = CheckedDueTimes(due_times, external_commits, clock)
-        """When timed work, such as expiring messages, is next due."""
 
         self.runner = SqliteRunner(connection.cursor(), clock, name_cache, self.due_times.earliest)
         """Runs an operation's statements inside a transaction, and collects its effects."""

@@ -1,13 +1,4 @@
-"""Decides what the writer does when the disk is full: which space to free, and whether to retry.
-
-There are two ways to get space:
-
-- SQLite appends commits to its write-ahead log (WAL). A *checkpoint* copies them to the database
-  file, after which the WAL can be reused or truncated.
-- The *reserve* is a file whose only purpose is to occupy space. On a full disk, mqlite releases
-  that space so that consumers can still finish messages. mqlite never releases it for a *send*, an
-  operation that adds messages.
-"""
+"""Decides what the writer does when the disk is full: which space to free, and whether to retry."""
 
 from __future__ import annotations
 

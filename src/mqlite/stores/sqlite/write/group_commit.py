@@ -1,15 +1,11 @@
 """Group commit: the writer thread runs many waiting operations in one transaction.
 
-An operation is one unit of database work, such as a send. Commits are slow, so it pays to let a
-*group* of operations share one commit. A waiting operation is wrapped in a `Ticket`, and the
-tickets wait in the `Backlog`, a FIFO queue. This module stores each result or error in its ticket.
-The writer thread later delivers the result or error to the caller.
+Commits are slow, so it pays to let a *group* of operations share one commit. This module stores
+each result or error in its ticket. The writer thread later delivers the result or error to the
+caller.
 
 If the group's transaction fails, each of its tickets is retried alone. If disk space runs short,
 the transaction is given up on purpose, because space can be freed only between transactions.
-
-mqlite keeps some disk space in reserve, so that consumers can empty the queues on a full disk. A
-send may not use that space. Here, any operation with a nonzero estimated size counts as a send.
 """
 
 from __future__ import annotations
@@ -95,8 +91,7 @@ class GroupCommitter(Committer):
         self._recheck_leases_of(taken)
 
     def _recheck_leases_of(self, taken: list[Ticket]) -> None:
-        """Updates the results that contain leases (a receiver's time-limited locks on messages),
-        because a lease can expire during a slow commit."""
+        """Updates the results that contain leases, because a lease can expire during a slow commit."""
         for ticket in taken:
             if ticket.error is None:
                 try:

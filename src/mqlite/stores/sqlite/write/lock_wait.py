@@ -43,7 +43,6 @@ _PRIORITY_DURATION_MS: Final = 3
 
 # Stage 3: slow polls
 _SLOW_PAUSE_MS: Final = 10
-"""The pause between slow polls."""
 _INITIAL_QUICK_POLLING_S: Final = 2.0
 """How long polls stay quick at the start of a wait, even if no commit is seen. Another program may
 be running short transactions that write nothing, and so leave no visible commit."""

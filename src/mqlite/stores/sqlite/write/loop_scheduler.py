@@ -18,8 +18,7 @@ from mqlite.stores.tickets import AsyncTicket
 
 
 class EventLoopScheduler:
-    """Chooses the thread for each *ticket*: an operation together with the means to deliver its
-    outcome to the waiting caller."""
+    """Chooses the thread for each ticket."""
 
     def __init__(
         self,

@@ -1,8 +1,6 @@
 """Counts commits, to tell whether SQLite's write-ahead log (WAL) needs a checkpoint.
 
-SQLite appends each commit to the WAL. A *checkpoint* copies those commits into the database file,
-so that the WAL's space can be reused. The code that commits and the code that runs checkpoints
-share one `WalTracker`.
+The code that commits and the code that runs checkpoints share one `WalTracker`.
 """
 
 from __future__ import annotations

@@ -4,17 +4,17 @@ A write needs two locks. *The mutex*, `Writer.mutex`, keeps out this process's o
 managed here. SQLite's *write lock* keeps out other connections. The `Committer` takes that lock
 when it runs a transaction.
 
-A caller's operation (one unit of database work) normally runs in one of two places:
+A caller's operation normally runs in one of two places:
 
 - On the caller's own thread, if the mutex is free and no other caller is waiting.
 - Otherwise on a background thread, the *writer thread*. The caller puts the operation in a
   `Ticket`, adds the ticket to a queue (the `Backlog`), and waits. The writer thread commits a group
   of tickets in one transaction, and stores each result in its ticket.
 
-The mutex must be released even after an *interrupt*: an exception from a signal handler, such as
-KeyboardInterrupt. The usual `acquire()` followed by `try` is not enough, because the interrupt can
-arrive between the two. One remedy is to acquire the mutex inside the `try`, through a `LockHandle`,
-whose `held` shows the cleanup code whether to release it. `_NON_BLOCKING` explains the other.
+The mutex must be released even after an interrupt. The usual `acquire()` followed by `try` is not
+enough, because the interrupt can arrive between the two. One remedy is to acquire the mutex inside
+the `try`, through a `LockHandle`, whose `held` shows the cleanup code whether to release it.
+`_NON_BLOCKING` explains the other.
 """
 
 from __future__ import annotations
