@@ -1,8 +1,7 @@
 """Plans for the statistics, listings and bulk actions that the web console and the CLI request.
 
-A plan is a generator that yields operations and gets their results back. Each operation runs as one
-transaction. Counts that scan many rows go through the cache `OpenDatabase.recent_counts`. In the
-requests for statistics, an empty `queue` or `task` matches every queue or task.
+Counts that scan many rows go through the cache `OpenDatabase.recent_counts`. In the requests for
+statistics, an empty `queue` or `task` matches every queue or task.
 """
 
 from __future__ import annotations

@@ -1,14 +1,7 @@
 """`OpenDatabase`: everything that this process keeps for one open database.
 
-An `OpenDatabase` owns a *store*, the backend for one kind of database. The store runs *operations*,
-each of which is one transaction. The `OpenDatabase` also owns the helpers that send messages,
-receive messages and collect metrics through the store.
-
-A message is either *sent* to a queue or *published* to a topic. A topic passes the message on to
-its subscriptions, each of which may have a filter.
-
-Each object from `mqlite.open` or `mqlite.open_async` has an `OpenDatabase`. The broker, mqlite's
-HTTP server, uses the `OpenDatabase` of the object that it serves.
+Each object from `mqlite.open` or `mqlite.open_async` has an `OpenDatabase`. The broker uses the
+`OpenDatabase` of the object that it serves.
 """
 
 from __future__ import annotations
@@ -76,7 +69,6 @@ class OpenDatabase:
         to the database."""
         self.claimer = MessageClaimer(store)
         self.observer = Observer(store)
-        """Reports the status and the metrics."""
         self.recent_counts = CountCache(self.clock, self.run_plan)
         """Caches message counts that are slow to compute, because they scan many rows."""
         self._stats_sampling_started = False
@@ -184,7 +176,6 @@ class OpenDatabase:
         message. The other requests return the messages' sequence numbers."""
         name = target_name(request)
         target = self.store.name_cache.get_by_name(name) or self.store.run(catalog.look_up(name))
-        # For a topic, the routes say which of its subscriptions accept each message.
         routes = (
             self.send_builder.compute_routes(request, target)
             if isinstance(target, catalog.Topic)
@@ -237,9 +228,9 @@ class OpenDatabase:
             raise error_with_message_ids(error, request.messages) from error.__cause__
 
     def run_plan(self, plan: TransactionPlan[T]) -> T:
-        """Runs a *plan*, which is work that takes several transactions. A plan is a generator that
-        yields operations, pauses and blocking calls. If the database is closed meanwhile, the plan
-        stops early with a partial result."""
+        """Runs a plan. If the database is closed meanwhile, the plan stops early with a partial
+        result.
+        """
         stop = StopRequest(InterruptibleEvent())
         with self._stopped_by_close(stop.request):
             return run_plan(plan, self.store.run, self.clock, stop)

@@ -1,15 +1,6 @@
 """Runs a request on a database that this process has opened.
 
-A *request* is an object that describes one call of the API, such as a send or a receive. Sync code
-passes requests to `dispatch`. Async code and the broker (mqlite's HTTP server) pass them to
-`dispatch_async`.
-
-Most requests become an *operation*, which runs in one transaction, or a *plan*, which is a series
-of operations. The *store* is the object that runs operations on the database.
-
-A *long poll* is a request that waits for something, as a receive waits for messages. A receive
-*claims* the messages that it finds: it locks them for the caller for a limited time. That lock is
-called a *lease*.
+Sync code passes requests to `dispatch`. Async code and the broker pass them to `dispatch_async`.
 """
 
 from __future__ import annotations
@@ -255,9 +246,8 @@ def operation_for_transaction(
 ) -> Operation[T]:
     """Returns the operation that runs a request inside an open transaction.
 
-    A message that is sent to a topic needs *routes*: the subscriptions whose filters accept it. A
-    send normally looks up the topic in a separate transaction, which is impossible here. So this
-    function computes the routes only if `name_cache` has the topic. Otherwise the returned
+    A send normally looks up the topic in a separate transaction, which is impossible here. So this
+    function computes a message's routes only if `name_cache` has the topic. Otherwise the returned
     operation loads the filters and computes the routes when it runs.
     """
     if isinstance(request, SendOrPublish):

@@ -1,8 +1,7 @@
 """`mq.join` and `mqlite.outbox`: sends and settlements in the application's own transaction.
 
-`join` needs a handle from `mqlite.open`, and can both send and settle (complete, abandon and so
-on). `outbox` needs only the application's connection, and can only send. The classes here inherit
-methods such as `send`, which build a request and pass it to `do`.
+`join` needs a handle from `mqlite.open`, and can both send and settle. `outbox` needs only the
+application's connection, and can only send.
 """
 
 from __future__ import annotations

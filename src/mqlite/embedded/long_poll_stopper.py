@@ -1,7 +1,6 @@
 """Ends long polls early, without closing the database.
 
-A *long poll* is a call that waits until a message arrives. A broker that is shutting down, for
-example, must end such calls instead of waiting for their timeouts.
+A broker that is shutting down, for example, must end them instead of waiting for their timeouts.
 """
 
 from __future__ import annotations
@@ -39,7 +38,6 @@ class LongPollStopper:
         self._events.add(event)
 
     def discard(self, event: threading.Event | asyncio.Event) -> None:
-        """Unregisters a poll's event."""
         self._events.discard(event)
 
     @contextmanager

@@ -40,7 +40,6 @@ class OpenSettings(NamedTuple):
 
     max_message_bytes: int
     max_result_bytes: int
-    """The size limit for a job's result."""
     buffer_limits: BufferLimits
     """The capacity of the buffer for `publish(wait=False)`."""
     dead_letter_limits: DeadLetterLimits

@@ -1,7 +1,5 @@
 """Plans for the queue and topic requests that are not just a single transaction.
 
-A plan is a generator. It yields operations, each of which is one transaction, and slow functions
-(`BlockingCall`) to run outside any transaction. The result of each is sent back in.
 `request_tables.py` chooses the plan for a request.
 """
 
@@ -32,7 +30,6 @@ from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
 
 
 def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[None]:
-    """Subscribes to a topic, with the request's filter if it has one."""
     expr = request.filter.expr if request.filter else ""
     if expr:
         # Compiling is slow, so do it before the transaction, which then finds the filter cached.

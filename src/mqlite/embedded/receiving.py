@@ -1,11 +1,10 @@
 """Runs receives on a database that this process has opened.
 
-A receive *claims* messages: it runs a transaction that leases them to the receiver. A *long poll*
-is a receive that waits if the queue is empty. It has three steps:
+A long poll has three steps:
 
 1. Claim. If that finds no messages, it still returns the queue's id.
-2. Register a *waiter* for that id with the store (the database backend). From now on, a commit that
-   adds messages wakes the waiter. Claim again, in case a message arrived before the registration.
+2. Register a waiter for that id with the store. From now on, a commit that adds messages wakes the
+   waiter. Claim again, in case a message arrived before the registration.
 3. Sleep on the waiter, and claim after each wake-up, until there are messages or the time is up.
 
 Claimed messages may never reach the receiver, for example after Ctrl-C. The claim is then undone:
@@ -44,8 +43,6 @@ _MAX_QUICK_CLAIM: Final = 16
 
 
 class MessageClaimer:
-    """Claims messages from one store."""
-
     def __init__(self, store: Store) -> None:
         self.store = store
         self._clock = store.clock
@@ -131,8 +128,7 @@ class MessageClaimer:
     ) -> ClaimedMessages:
         """The async version of `receive`. Canceling the task undoes the claim.
 
-        Only the broker, mqlite's HTTP server, passes `reserve_memory` and `remote`. `_build_claim`
-        explains both.
+        Only the broker passes `reserve_memory` and `remote`. `_build_claim` explains both.
         """
         wait_ms = min(request.wait_time_ms, MAX_WAIT_MS)
         operation = self._build_claim(request, reserve_memory, remote=remote)

@@ -1,8 +1,7 @@
 """Keeps a worker's leases alive while another transaction holds the SQLite file's write lock.
 
-A *lease* is a worker's exclusive right to handle a message for a limited time. The worker must
-renew its leases regularly, but writing a renewal needs the write lock. If the lock is not
-available, this module does two things that need no write lock:
+A worker must renew its leases regularly, but writing a renewal needs the write lock. If the lock is
+not available, this module does two things that need no write lock:
 
 1. It *postpones expiry*. The store records in shared memory that no process may expire any worker's
    lease for the next few seconds.

@@ -1,8 +1,7 @@
 """Maps each type of request to the engine code that serves it. `dispatch.py` uses these tables.
 
-Most requests become an *operation*, which is one transaction; see `operation_builders`. The others
-become a *plan*; see `build_plan`. A plan is a generator that yields operations, and slow functions
-(`BlockingCall`) to run outside any transaction.
+Most requests become an operation; see `operation_builders`. The others become a plan; see
+`build_plan`.
 
 If a request's `limit` (how many items to list) is out of range, it is clamped and not refused,
 because existing HTTP clients rely on that. The Python API refuses such a value before it gets here.
@@ -283,7 +282,6 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
     reports.ObserveRecent: activity_plans.observe_recent,
     reports.ListRecentStats: activity_plans.list_recent_stats,
 }
-"""For each type of request, the function that returns its plan."""
 
 
 def build_plan(

@@ -3,15 +3,11 @@
 Every transaction has a fixed overhead, and a batch pays that overhead only once. Each send in a
 batch still succeeds or fails independently.
 
-The *store* (the database backend) runs each transaction as an `Operation`. Batches are formed in
-two ways:
+Batches are formed in two ways:
 
 - For async code, `SendBatcher` collects the sends of one event loop iteration into one operation.
 - For sync code, a store that talks to a server collects the sends of different threads.
   `SendBatcher.build_merge_spec` describes how to combine those sends.
-
-A send goes to a queue or to a topic. A topic copies each message to those of its subscriptions
-whose filters accept the message. The message's *routes* list those subscriptions.
 """
 
 from __future__ import annotations
@@ -72,8 +68,6 @@ class BatchKey(msgspec.Struct, frozen=True):
 
 
 class PendingSend(msgspec.Struct):
-    """One send in a batch."""
-
     message: OutMessage
     routes: Routes | None
     """None if the target is a queue. May also be None if the target is a topic without filters."""
@@ -134,8 +128,7 @@ class SendBatch:
             self._fail_all(error)
 
     def _create_steps(self) -> OperationSteps[Any]:
-        """Returns the generator that yields the operation's SQL. The store calls this method again
-        if it retries the transaction."""
+        """The store calls this method again if it retries the transaction."""
         self._started_sends = [pending for pending in self.sends if not pending.result_sink.done()]
         sends = [(pending.message, pending.routes) for pending in self._started_sends]
         return self._batcher.build_operation(self._request, sends).create_steps()

@@ -1,7 +1,6 @@
 """Builds the engine operations for sends and publishes.
 
 A topic's filters run before the write transaction begins, so that they do not hold up other writes.
-Their result is called the routes: it says which subscriptions accept each message.
 """
 
 from __future__ import annotations

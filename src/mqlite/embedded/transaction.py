@@ -2,8 +2,7 @@
 mqlite's own database connection.
 
 The store provides the database transaction itself (`HeldTransaction`). `Transaction` and
-`AsyncTransaction` wrap it for users. They inherit methods such as `send` and `complete`, which
-build a request and pass it to `do`.
+`AsyncTransaction` wrap it for users.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
 """Waits for a change in the database, such as the end of a job or a new value under a key.
 
-Such a request is a *long poll*: it returns once the change has happened or the time is up. `watch`
-runs a query, sleeps until a commit may have changed the query's result, and then queries again.
-
-So that a commit wakes only the polls that it concerns, each poll registers a *waiter* for some
-*channels*. A channel is an integer that stands for one queue, or for one event such as the end of a
-given job.
+`watch` runs a query, sleeps until a commit may have changed the query's result, and then queries
+again.
 """
 
 from __future__ import annotations

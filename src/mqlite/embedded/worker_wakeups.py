@@ -1,9 +1,8 @@
 """Wakes a worker's loop when a message arrives or a job is canceled, without using an extra thread.
 
-A receiver that wants to be notified registers a *waiter* object with the store (the database
-layer). For each new message, the store wakes only one of the queue's waiters. If that receiver
-ignored the wake-up, the message would wait while other receivers sleep. So a wake-up is always
-either used or passed on:
+For each new message, the store wakes only one of the queue's waiters. If that receiver ignored the
+wake-up, the message would wait while other receivers sleep. So a wake-up is always either used or
+passed on:
 
 1. The store wakes the worker's waiter, which marks the queue as woken and wakes the worker's loop.
 2. The loop collects the woken queues with `take_woken_queues`.
