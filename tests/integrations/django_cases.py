@@ -169,6 +169,12 @@ class Cases(SimpleTestCase):
         result.refresh()
         assert result == done
 
+    def test_an_update_replaces_a_positional_argument(self) -> None:
+        result = fail.enqueue(9)
+        self.mq.update_job(result.id, kwargs={"times": 0})
+        done = self.worked(result)
+        assert (done.return_value, done.args, done.kwargs) == (1, [0], {})
+
     def test_a_task_with_steps_waits_for_children_and_a_signal(self) -> None:
         result = order_flow.enqueue("buyers")
         waiting = self.worked(result)

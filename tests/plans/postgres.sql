@@ -380,11 +380,11 @@ SELECT 1 FROM mqlite_messages WHERE
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, priority, sort_at, CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
+ AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
          WHERE
     queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
@@ -414,11 +414,11 @@ SELECT 1 FROM mqlite_messages WHERE
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- AS size, priority, sort_at, CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
+ AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages
              WHERE queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)

@@ -191,7 +191,7 @@ LEASE_BATCH: Final = Sql.write(
     """,
     postgres=f"""
     WITH candidates AS MATERIALIZED (
-        SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, {_stops_claim()} AS standby FROM mqlite_messages
+        SELECT seq, {MESSAGE_SIZE_SQL} AS size, priority, sort_at, {_stops_claim("this")} AS standby FROM mqlite_messages AS this
          WHERE {_PG_READY_TO_LEASE} LIMIT $5 FOR UPDATE SKIP LOCKED),
     {_PG_BATCH_TABLE.format(byte_limit="$6")}
     UPDATE mqlite_messages
