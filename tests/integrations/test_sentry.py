@@ -111,10 +111,10 @@ def test_a_failure_is_an_event_in_the_trace_of_the_sender(sentry: Sentry, awaite
 def test_an_older_sdk_is_refused_with_the_version_to_install(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sentry_sdk, "VERSION", "2.44.0")
+    monkeypatch.setattr(sentry_sdk, "VERSION", "1.45.0")
     monkeypatch.delitem(sys.modules, "mqlite.integrations.sentry")
     with pytest.raises(
-        ImportError, match=r"needs sentry-sdk 3, but 2\.44\.0 is installed: pip install"
+        ImportError, match=r"needs sentry-sdk 2 or 3, but 1\.45\.0 is installed: pip install"
     ):
         importlib.import_module("mqlite.integrations.sentry")
 

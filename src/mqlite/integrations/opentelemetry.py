@@ -34,9 +34,9 @@ message whose lease is lost is never settled."""
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
-    """Trace this process's requests to mqlite, and the handler calls of receivers that start from
-    now on. Spans go to this provider, or to the global one. A second call replaces the first."""
-    hooks.install(_TracingHook(trace.get_tracer("mqlite", __version__, tracer_provider)))
+    """Trace this process's requests to mqlite and its handler calls. Spans go to this provider, or
+    to the global one. A second call replaces the first."""
+    hooks.install(_TracingHook(tracer_provider))
 
 
 def uninstrument() -> None:
@@ -48,13 +48,19 @@ class _TracingHook:
     """The hook that mqlite calls around each request (`around_request`) and each handler call
     (`around_handler`). The request or handler runs at the `yield` of the context managers below."""
 
-    def __init__(self, tracer: trace.Tracer) -> None:
-        self._tracer = tracer
+    def __init__(self, provider: trace.TracerProvider | None) -> None:
+        self._provider = provider
+        self._tracer = trace.get_tracer("mqlite", __version__, provider)
         self._span_by_lock_token: OrderedDict[str, SpanContext] = OrderedDict()
         """The span to which each message's settlement (such as "complete") will link: the handler's
         span, or the sender's if no handler has run. A receiver settles messages on another thread,
         where that span is not the current one. So the span is looked up by the message's lock
         token."""
+
+    def flush(self) -> None:
+        provider = self._provider or trace.get_tracer_provider()
+        if force_flush := getattr(provider, "force_flush", None):  # Only the SDK has it.
+            force_flush()
 
     def around_request(self, call: RequestCall) -> AbstractContextManager[None]:
         description = conventions.describe_request(call.request)

@@ -4,32 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Generator
+from collections.abc import Generator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 import sentry_sdk
 from sentry_sdk.integrations import Integration
-from sentry_sdk.scope import add_global_event_processor
-from sentry_sdk.utils import event_from_exception
+from sentry_sdk.scope import Scope, add_global_event_processor
 
 from mqlite.integrations import conventions
 from mqlite.integrations.conventions import SpanDescription
-from mqlite.receiver.outcomes import InvalidPayload, Outcome
+from mqlite.receiver.outcomes import InvalidPayload, Outcome, Reject
 from mqlite.requests import hooks
 from mqlite.requests.hooks import HandlerCall, RequestCall
 
 if TYPE_CHECKING:
-    from sentry_sdk.traces import Span
     from sentry_sdk.types import Event, Hint
 
 __all__ = ["MqliteIntegration"]
 
-if int(sentry_sdk.VERSION.partition(".")[0]) < 3:
+_SDK_MAJOR: Final = int(sentry_sdk.VERSION.partition(".")[0])
+_ORIGIN: Final = "auto.queue.mqlite"
+_sdk: Final[Any] = sentry_sdk
+"""The SDK without types, for the calls that differ between its versions."""
+
+if _SDK_MAJOR < 2:
     raise ImportError(
-        f"mqlite's Sentry integration needs sentry-sdk 3, but {sentry_sdk.VERSION} is installed:"
-        " pip install 'sentry-sdk>=3,<4'"
+        f"mqlite's Sentry integration needs sentry-sdk 2 or 3, but {sentry_sdk.VERSION} is"
+        " installed: pip install 'sentry-sdk>=2,<4'"
     )
 
 
@@ -65,6 +68,9 @@ class _SentryHook:
         integration = _current_integration()
         return _trace_handler(call, integration) if integration else nullcontext()
 
+    def flush(self) -> None:
+        sentry_sdk.flush()
+
 
 def _current_integration() -> MqliteIntegration | None:
     client = sentry_sdk.get_client()
@@ -76,15 +82,16 @@ def _current_integration() -> MqliteIntegration | None:
 def _trace_send(description: SpanDescription, call: RequestCall) -> Generator[None]:
     """Adds the trace context to the messages, which are sent at the `yield`. As in Sentry's own
     integrations, a send gets a span only inside another span."""
-    inside_span = sentry_sdk.get_current_span() is not None
+    api = _sdk.traces if _streams_spans() else _sdk
+    inside_span = api.get_current_span() is not None
     with _start_span(description, "queue.publish") if inside_span else nullcontext() as span:
-        headers = dict(sentry_sdk.get_current_scope().iter_trace_propagation_headers())
+        headers = dict(Scope.get_current_scope().iter_trace_propagation_headers())
         call.request = conventions.with_trace_context(call.request, headers)
         yield
         if span is not None:
-            span.set_attributes({**conventions.assigned_id_attributes(call.request, call.result)})
+            _set_attributes(span, conventions.assigned_id_attributes(call.request, call.result))
             if call.error is not None:
-                span.status = "error"
+                _mark_failed(span)
 
 
 @contextmanager
@@ -100,38 +107,90 @@ def _trace_handler(call: HandlerCall, integration: MqliteIntegration) -> Generat
             # The empty prefix matches every module.
             scope.add_event_processor(partial(_remove_local_variables, ""))
         # Drop the span that was current when the receiver started.
-        sentry_sdk.get_current_scope().span = None
-        sentry_sdk.new_trace()
+        Scope.get_current_scope().span = None
+        Scope.get_current_scope().set_new_propagation_context()
+        scope.set_new_propagation_context()
         # A batch may have several senders, so only a single message continues its sender's trace.
-        if len(call.messages) == 1:
-            sentry_sdk.continue_trace(call.messages[0].properties)
-        with _start_span(description, "queue.process") as span:
+        headers = call.messages[0].properties if len(call.messages) == 1 else {}
+        with _start_span(description, "queue.process", headers) as span:
             retries = max(message.delivery_count for message in call.messages) - 1
-            span.set_attribute("messaging.message.retry.count", retries)
             waited_ms = time.time() * 1000 - min(each.enqueued_at_ms for each in call.messages)
-            span.set_attribute("messaging.message.receive.latency", max(waited_ms, 0.0))
+            _set_attributes(
+                span,
+                {
+                    "messaging.message.retry.count": retries,
+                    "messaging.message.receive.latency": max(waited_ms, 0.0),
+                },
+            )
             yield
+            fails_a_job = any(
+                message.job_id and isinstance(outcome, Reject)
+                for message, outcome in zip(call.messages, call.outcomes, strict=True)
+            )
             for error in conventions.handler_exceptions(call):
-                span.status = "error"
-                if _is_unexpected(error):
-                    event, hint = event_from_exception(error, {"type": "mqlite", "handled": False})
-                    sentry_sdk.capture_event(event, hint)
+                _mark_failed(span)
+                if fails_a_job or _is_unexpected(error):
+                    _capture(error, call)
 
 
-def _start_span(description: SpanDescription, op: str) -> Span:
-    attributes = {"sentry.op": op, "sentry.origin": "auto.queue.mqlite", **description.attributes}
-    return sentry_sdk.start_span(name=description.span_name, attributes=attributes)
+def _capture(error: BaseException, call: HandlerCall) -> None:
+    options = {"client_options": sentry_sdk.get_client().options} if _SDK_MAJOR == 2 else {}
+    mechanism = {"type": "mqlite", "handled": False}
+    event, hint = _sdk.utils.event_from_exception(error, mechanism=mechanism, **options)
+    if error.__traceback__ is None and call.messages[0].job_id:
+        # Without a stack, Sentry would put the crashes of all tasks into one issue.
+        event["fingerprint"] = ["{{ default }}", call.messages[0].subject]
+    sentry_sdk.capture_event(event, hint)
+
+
+def _streams_spans() -> bool:
+    """Returns whether the SDK uses the spans of version 3, which late releases of 2 offer as an
+    option. Otherwise it uses transactions."""
+    if _SDK_MAJOR > 2:
+        return True
+    is_enabled = getattr(_sdk.tracing_utils, "has_span_streaming_enabled", None)
+    return bool(is_enabled and is_enabled(sentry_sdk.get_client().options))
+
+
+def _start_span(
+    description: SpanDescription, op: str, headers: dict[str, str] | None = None
+) -> Any:
+    """Starts a child of the current span, or with `headers`, a root span in their trace."""
+    name = description.span_name
+    if _streams_spans():
+        if headers:
+            _sdk.traces.continue_trace(headers)
+        attributes = {"sentry.op": op, "sentry.origin": _ORIGIN, **description.attributes}
+        return _sdk.traces.start_span(name=name, attributes=attributes)
+    if headers is None:
+        span = _sdk.start_span(op=op)
+        span.description = name
+    else:
+        span = _sdk.start_transaction(_sdk.continue_trace(headers, op=op, name=name, source="task"))
+    span.origin, span.status = _ORIGIN, "ok"
+    _set_attributes(span, description.attributes)
+    return span
+
+
+def _set_attributes(span: Any, attributes: Mapping[str, object]) -> None:
+    set_attribute = span.set_attribute if _streams_spans() else span.set_data
+    for name, value in attributes.items():
+        set_attribute(name, value)
+
+
+def _mark_failed(span: Any) -> None:
+    span.status = "error" if _streams_spans() else "internal_error"
 
 
 def _is_unexpected(error: BaseException) -> bool:
     """Returns whether to report the error as an event.
 
-    A handler's deliberate outcomes and SystemExit are not reported. CancelledError is reported:
-    the task has timed out or lost its lease, and the traceback shows where it hung.
+    A handler's deliberate outcomes and KeyboardInterrupt are not reported. CancelledError is
+    reported: the task has timed out or lost its lease, and the traceback shows where it hung.
     """
     if isinstance(error, Outcome):
         return isinstance(error, InvalidPayload)
-    return isinstance(error, Exception | asyncio.CancelledError)
+    return isinstance(error, Exception | SystemExit | asyncio.CancelledError)
 
 
 def _remove_local_variables(module_prefix: str, event: Event, hint: Hint) -> Event:

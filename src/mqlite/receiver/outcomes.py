@@ -139,6 +139,10 @@ class Release(Outcome):
         self.delay = delay
 
 
+def reject_as_interrupted() -> Reject:
+    return Reject("Interrupted", "the worker stopped, and the job has only one attempt")
+
+
 def release_with_reason(reason: str, delay: Duration = 0) -> Release:
     """Returns a `Release` with a reason, which is recorded in the job's history."""
     outcome = Release(delay)

@@ -354,6 +354,7 @@ class Batch:
         "claimed_at",
         "claims",
         "ended_at",
+        "failure_traced",
         "lane",
         "logs",
         "max_attempts",
@@ -378,8 +379,10 @@ class Batch:
         self.max_attempts = route.reported_max_attempts if route else 0
         """Only for display, as in "attempt 2 of 5". 0 if the queue's own limit applies."""
         self.timeout_error: Exception | None = None
-        """Set when a handler in a child process times out. The attempt then fails with this error,
+        """Set when the handler times out. The attempt then fails with this error,
         even if the handler still returns."""
+        self.failure_traced = False
+        """Whether the tracing hooks have seen the attempt fail while its handler still ran."""
         self.thread_id = 0
         """The id of the thread that runs the handler. Not set for an async handler."""
         self.timeout_details: ExceptionDetails | None = None

@@ -51,16 +51,15 @@ class Hook(Protocol):
 
     def around_handler(self, call: HandlerCall, /) -> AbstractContextManager[None]: ...
 
+    def flush(self) -> None:
+        """Sends buffered events and spans, because the process may soon be killed."""
+
 
 installed_hooks: tuple[Hook, ...] = ()
 
 
 def install(hook: Hook) -> None:
-    """Installs a hook, replacing any installed hook of the same class.
-
-    Install hooks before starting a receiver (the loop that calls a handler). A receiver that starts
-    while no hook is installed never calls `around_handler`.
-    """
+    """Installs a hook, replacing any installed hook of the same class."""
     global installed_hooks
     uninstall(type(hook))
     installed_hooks += (hook,)
@@ -80,6 +79,12 @@ def _log_exceptions() -> Generator[None]:
         from mqlite.runtime.safe_logging import get_logger
 
         get_logger("mqlite").exception("tracing failed; the operation continues")
+
+
+def flush() -> None:
+    for hook in installed_hooks:
+        with _log_exceptions():
+            hook.flush()
 
 
 def _enter_all(hook_contexts: Iterable[AbstractContextManager[None]]) -> ExitStack:

@@ -21,6 +21,7 @@ import asyncio
 import os
 import queue
 import threading
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -28,13 +29,16 @@ from typing import Any, Final, cast
 
 from mqlite.clock import SystemClock
 from mqlite.receiver import reconciler
+from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS
 from mqlite.receiver.execution.outcome_resolver import describe_exception
+from mqlite.receiver.execution.tracing import trace_failure, trace_unfinished
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.outcomes import Outcome
+from mqlite.receiver.outcomes import Outcome, reject_as_interrupted
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim
 from mqlite.receiver.tracebacks import describe_failure, location_of
+from mqlite.requests import hooks
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.supervisor import processes, protocol
 from mqlite.supervisor.child_executor import (
@@ -50,6 +54,7 @@ from mqlite.supervisor.slots import SharedBatchSlots
 from mqlite.supervisor.supervisor_link import SupervisorLink
 
 _clock: Final = SystemClock()
+_FLUSH_TIMEOUT_S: Final = 1.0
 _UNKNOWN_CLAIM_TIME: Final = 0
 """A placeholder for the time at which a batch was received, which only the supervisor knows."""
 
@@ -82,7 +87,14 @@ class Child:
         database."""
         exit_requested = threading.Event()
         with self._workers.hooks.lifespan(), catch_stop_signals(self._on_stop_signal):
-            self._start_serving(mq, async_mq=None, request_exit=exit_requested.set)
+            self._create_executor(mq, async_mq=None)
+            # Only on the main thread can a handler call `signal.signal`, or use a thread-bound
+            # object from a start hook. The supervisor enforces timeouts, so this thread may hang.
+            if main_thread := self._executor.borrow_thread_if_serial():
+                self._start_serving(request_exit=self._executor.stop)
+                main_thread.run(SIGNAL_POLL_S)
+                return
+            self._start_serving(request_exit=exit_requested.set)
             while not exit_requested.wait(SIGNAL_POLL_S):
                 pass
 
@@ -94,20 +106,21 @@ class Child:
         async with self._workers.hooks.lifespan_async():
             with mq.blocking() as sync_mq, catch_stop_signals(self._on_stop_signal):
                 request_exit = partial(loop.call_soon_threadsafe, exit_requested.set)
-                self._start_serving(sync_mq, async_mq=mq, request_exit=request_exit)
+                self._create_executor(sync_mq, async_mq=mq)
+                self._start_serving(request_exit)
                 await exit_requested.wait()
 
-    def _start_serving(
-        self, sync_mq: Any, async_mq: Any, request_exit: Callable[[], object]
-    ) -> None:
-        """Tells the supervisor that this child is ready, and starts the threads that handle its
-        frames."""
+    def _create_executor(self, sync_mq: Any, async_mq: Any) -> None:
         handlers = [*self._handlers_by_queue.values()]
         self._executor = ChildExecutor(
             handlers, self._workers.pool, sync_mq, async_mq, claim_type=ChildClaim
         )
         self._executor.listener = self
         self._executor.link = self._link
+
+    def _start_serving(self, request_exit: Callable[[], object]) -> None:
+        """Tells the supervisor that this child is ready, and starts the threads that handle its
+        frames."""
         self._workers.attach(self)
         # The reconciler writes the application's cron schedules to the database. A child that joins
         # a running worker suspends it while loading the application, so as not to overwrite the
@@ -180,19 +193,38 @@ class Child:
                 if batch := batches.get(slot_index):
                     stack = self._executor.find_stack(batch, batch.claims[0])
                     self._link.send(protocol.StackFound(slot_index, lock_token, stack))
-            case protocol.DecideOutcome(queue_name, slot_index, messages, error):
+            case protocol.DecideOutcome(queue_name, slot_index, messages, error, location):
                 # An attempt has failed in another child, which may have crashed. The application's
                 # retry rules must choose the outcome, but the supervisor does not have that code.
                 # So this child applies the rules to the error, without calling the handler.
                 batch = self._add_batch(queue_name, slot_index, messages)
-                errors = [decode_error(error)] * len(messages)
-                _run_in_new_thread(partial(self._executor.finish_attempt, batch, errors))
+                _run_in_new_thread(partial(self._decide_outcome, batch, error, location))
             case protocol.CallOnError():
                 self._call_on_error(frame)
             case protocol.LogRecords():
                 self._relayed_logs.put(frame)
             case protocol.CancelHandlerTasks():
                 self._executor.interrupt_for_shutdown([*batches.values()])
+                if hooks.installed_hooks:
+                    _run_in_new_thread(self._trace_interrupted_jobs)
+
+    def _decide_outcome(self, batch: Batch, error: protocol.EncodedError, location: str) -> None:
+        if hooks.installed_hooks:
+            traced_error = decode_error(error)
+            if location:
+                traced_error.args = (f"{traced_error} at {location}",)
+            trace_failure(batch.claims, traced_error)
+            _flush_traces()  # The job's retry may crash this child too.
+        self._executor.finish_attempt(batch, [decode_error(error)] * len(batch.claims))
+
+    def _trace_interrupted_jobs(self) -> None:
+        """Traces the jobs that the shutdown is about to fail, because no child will be left to do
+        so afterwards. They first get half of the time until the kill to finish."""
+        time.sleep(HARD_STOP_MS / 2000)
+        for batch in [*self._batches_by_slot.values()]:
+            if batch.at_most_once and batch.began_at is not None and not batch.claims[0].canceled:
+                trace_unfinished(batch, reject_as_interrupted())
+        hooks.flush()
 
     def _add_batch(
         self, queue_name: str, slot_index: int, messages: list[protocol.EncodedMessage]
@@ -294,9 +326,17 @@ class Child:
             final_outcome = claim.outcome if claim.settled else outcome
             batch.lane.reporter.increment_count(final_outcome.counted_as)
         _hand_over_claims(batch)
-        self._send_report(batch, report)
+        if batch.timeout_error is not None and hooks.installed_hooks:
+            _run_in_new_thread(partial(self._send_after_flush, report))
+        else:
+            self._send_report(batch, report)
         for claim in batch.claims:
             claim.clear_references()
+
+    def _send_after_flush(self, report: protocol.ToSupervisor) -> None:
+        """The report of a timeout can make the supervisor kill this child, so traces go first."""
+        _flush_traces()
+        self._link.send(report)
 
     def _send_report(self, batch: ChildBatch, report: protocol.ToSupervisor) -> None:
         """Sends the report as a frame, unless it can be written to the batch's slot instead. That
@@ -356,6 +396,13 @@ def _hand_over_claims(batch: Batch) -> None:
     for claim in batch.claims:
         claim.set_taken_from_handler(taken=timed_out)  # restores what `end_attempt` cleared
         claim.hand_over_to_supervisor()
+
+
+def _flush_traces() -> None:
+    """Waits briefly for the tracers to send their data. An exporter may block for much longer."""
+    thread = new_daemon_thread(hooks.flush, "mqlite trace flush")
+    thread.start()
+    thread.join(_FLUSH_TIMEOUT_S)
 
 
 def _run_in_new_thread(call: Callable[[], object]) -> None:

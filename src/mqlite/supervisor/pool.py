@@ -29,7 +29,7 @@ from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.execution.outcome_resolver import OutcomeResolver, describe_exception
 from mqlite.receiver.job_log_attributes import log_extra_for
 from mqlite.receiver.options import ReceiverSettings
-from mqlite.receiver.outcomes import RELEASE, Outcome, Reject
+from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, Release
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, ClaimState, LaneGroup, QueueLane
 from mqlite.runtime.locks import new_rlock
@@ -37,6 +37,7 @@ from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle
 from mqlite.supervisor.encoding import encode_error, encode_message
 from mqlite.supervisor.pool_context import ChildControl, SharedByPools
+from mqlite.supervisor.worker_losses import find_suspects
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -130,8 +131,12 @@ class ChildPool:
 
     def start(self, batches: Sequence[Batch]) -> None:
         """Adds the batches to the waiting batches, and sends as many as the children can take."""
+        if suspects := find_suspects(self.mq, batches):
+            batches = self._keep_apart(batches, suspects)
         with self.lock:
-            if self.shared.messages_to_isolate:
+            if self.dispatcher.stopping:  # The shutdown began during the search for suspects.
+                self.dispatcher.release_batches(batches)
+            elif self.shared.messages_to_isolate:
                 for batch in batches:
                     if self.shared.needs_isolation(batch):
                         self.waiting_for_isolation.append(batch)
@@ -145,6 +150,17 @@ class ChildPool:
             self.monitor.update_polling()
         if self.waiting_for_isolation:
             self.monitor.wake()  # so that it starts an isolated child
+
+    def _keep_apart(self, batches: Sequence[Batch], suspects: dict[Batch, Claim]) -> list[Batch]:
+        """Releases the suspects that must wait for another one, and returns the other batches."""
+        gate = self.shared.suspect_gate
+        admitted = []
+        for batch in batches:
+            if batch not in suspects or gate.try_admit(suspects[batch]):
+                admitted.append(batch)
+            else:
+                self.dispatcher.release_batches([batch], Release(gate.release_delay_s(self._now())))
+        return admitted
 
     def report_starts(self) -> None:
         """Notifies the dispatcher of the handlers that have started since the last check."""
@@ -425,7 +441,11 @@ class ChildPool:
                 assignment.prior_failure = failure.error
                 messages = [encode_message(claim.message) for claim in batch.claims]
                 frame = protocol.DecideOutcome(
-                    batch.lane.queue, assignment.slot_index, messages, encode_error(failure.error)
+                    batch.lane.queue,
+                    assignment.slot_index,
+                    messages,
+                    encode_error(failure.error),
+                    batch.timeout_details.location if batch.timeout_details else "",
                 )
                 self.monitor.send(child, frame)
 

@@ -18,6 +18,7 @@ from mqlite.supervisor.child_selector import ChildSelector
 from mqlite.supervisor.children import ChildHandle
 from mqlite.supervisor.log_relay import LogRelay
 from mqlite.supervisor.protocol import ToChild
+from mqlite.supervisor.worker_losses import SuspectGate
 
 _MAX_MESSAGES_TO_ISOLATE: Final = 10_000
 """How many messages are remembered as needing a process of their own."""
@@ -47,6 +48,8 @@ class SharedByPools(NamedTuple):
     another database."""
     first_start_duration_ms: int
     """How long the first child took to start."""
+    suspect_gate: SuspectGate
+    """Keeps jobs apart that may have killed a whole worker."""
 
     def isolate_from_now_on(self, batch: Batch) -> None:
         """Adds the messages of one handler call to `messages_to_isolate`."""

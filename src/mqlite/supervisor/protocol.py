@@ -17,6 +17,7 @@ from mqlite.durations import to_ms
 from mqlite.receiver.options import PoolSettings, ReceiverSettings
 from mqlite.receiver.state import WorkerStamp
 from mqlite.receiver.tracebacks import ExceptionDetails
+from mqlite.requests import hooks
 from mqlite.types.messages import OutMessage
 
 SlotIndex = int
@@ -71,6 +72,8 @@ class DecideOutcome(_Frame, tag="JudgeFrame"):
     slot_index: SlotIndex
     messages: list[EncodedMessage]
     error: EncodedError
+    location: str = ""
+    """Where the handler was when it timed out, if that is known."""
 
 
 class Revoke(_Frame):
@@ -163,7 +166,7 @@ class HandlerDescription(msgspec.Struct):
     settings: dict[str, Any]
     """The fields of `ReceiverSettings`, without the application's types and callbacks."""
     failures_need_application: bool = msgspec.field(name="judges")
-    """Whether the outcome of a failure depends on application code; see `DecideOutcome`."""
+    """Whether application code must decide or trace a failure; see `DecideOutcome`."""
     has_on_error: bool = msgspec.field(name="reports")
     """Whether the queue has an `on_error` callback; see `CallOnError`."""
 
@@ -177,7 +180,9 @@ class HandlerDescription(msgspec.Struct):
         has_on_error = settings.on_error is not None
         plain_settings = msgspec.structs.asdict(settings) | {"type": None, "on_error": None}
         plain_settings["retry_delay"] = 0 if callable(delay) else to_ms(delay, "retry_delay") / 1000
-        failures_need_application = routed or has_on_error or callable(delay)
+        failures_need_application = bool(
+            routed or has_on_error or callable(delay) or hooks.installed_hooks
+        )
         return cls(
             name,
             plain_settings,

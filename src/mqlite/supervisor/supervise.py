@@ -31,6 +31,7 @@ from mqlite.supervisor.monitor import Monitor
 from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.pool_context import OrderedMessageSet, SharedByPools
 from mqlite.supervisor.processes import describe_exit
+from mqlite.supervisor.worker_losses import SuspectGate
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -199,6 +200,7 @@ class Supervisor:
         # enough time to start a few children.
         login_refusals = LoginRefusalTracker(LOGIN_RETRY_MS + 3 * start_duration_ms)
         return SharedByPools(
+            suspect_gate=SuspectGate(),
             messages_to_isolate=self._messages_to_isolate,
             stop_worker=self._on_stop_request,
             selector=ChildSelector(),

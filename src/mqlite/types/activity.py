@@ -14,6 +14,8 @@ HEARTBEAT_INTERVAL_MS: Final = 5_000
 WORKER_DEAD_AFTER_MS: Final = 30_000
 WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
 """A worker that has sent no heartbeat for this long is no longer listed."""
+LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
+"""The error of an attempt whose worker was lost."""
 MAX_LISTED_WORKERS: Final = 10_000
 MAX_RUNNING_JOBS_PER_HEARTBEAT: Final = 1_000
 MAX_TRACEBACK_BYTES: Final = 16 * 1024

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 import click
 
@@ -12,8 +12,17 @@ from mqlite.cli.streams import CommandError
 from mqlite.durations import parse_duration
 from mqlite.types.integers import MAX_INT64
 
+T = TypeVar("T")
 
-class Integer(click.ParamType[int]):
+if TYPE_CHECKING:
+    from click import ParamType as _ParamType
+else:
+
+    class _ParamType(click.ParamType, Generic[T]):
+        """Before click 8.4, `ParamType` takes no type argument."""
+
+
+class Integer(_ParamType[int]):
     """An integer within a range. A non-number is a usage error (exit code 2), while a number out of
     range is a CommandError (exit code 1) that names the range."""
 
@@ -51,7 +60,7 @@ class ClampedInteger(Integer):
         return min(max(number, self.minimum), self.maximum)
 
 
-class OneOf(click.ParamType[str | None]):
+class OneOf(_ParamType[str | None]):
     """One of a fixed set of words. An empty value counts as not given."""
 
     name = "word"
@@ -75,7 +84,7 @@ class CaseInsensitiveOneOf(OneOf):
         return super().convert(value.lower(), param, ctx)
 
 
-class DurationText(click.ParamType[str]):
+class DurationText(_ParamType[str]):
     """A duration in Go's syntax, plus the units `d` and `w`. It is validated, but stays a
     string."""
 

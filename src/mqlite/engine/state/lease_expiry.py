@@ -35,12 +35,12 @@ from mqlite.engine.steps import (
     Statement,
     operation,
 )
+from mqlite.types.activity import LEASE_EXPIRED_ERROR
 
 CHUNK_ROWS: Final = 500
 """The most messages that one transaction handles, so that other writers never wait long."""
 _POSTPONED_RECHECK_MS: Final = 100
 """While workers' leases may not expire (see `expire`), the least time until the next check."""
-LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
 
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""

@@ -49,8 +49,14 @@ from mqlite.receiver.dispatcher.store_hints import StoreHints
 from mqlite.receiver.dispatcher.timers import ThreadWakeupEvent, TimerScheduler
 from mqlite.receiver.dispatcher.until_empty import stop_when_empty
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, DeadlineWatch
+from mqlite.receiver.execution.tracing import trace_unfinished
 from mqlite.receiver.logins import LoginRefusalTracker
-from mqlite.receiver.outcomes import COMPLETE, RELEASE_AT_SHUTDOWN, Outcome, Reject
+from mqlite.receiver.outcomes import (
+    COMPLETE,
+    RELEASE_AT_SHUTDOWN,
+    Outcome,
+    reject_as_interrupted,
+)
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, LaneGroup
 from mqlite.runtime.locks import new_lock
@@ -61,9 +67,6 @@ if TYPE_CHECKING:
 HARD_STOP_MS: Final = 1000
 """How long a shutdown waits for handlers to end after it has interrupted them. The shutdown then
 waits up to the same time for the last messages to be settled."""
-_REJECT_AS_INTERRUPTED: Final = Reject(
-    "Interrupted", "the worker stopped, and the job has only one attempt"
-)
 
 
 class Dispatcher:
@@ -333,10 +336,12 @@ class Dispatcher:
         the dead letters) instead."""
         for batch in self._inflight.end_batches(batches):
             must_not_run_again = batch.at_most_once and batch.began_at is not None
-            outcome = _REJECT_AS_INTERRUPTED if must_not_run_again else release_outcome
+            outcome = reject_as_interrupted() if must_not_run_again else release_outcome
             # From now on the dispatcher settles these messages, and the handler must not. Taking a
             # message fails if its lease is lost, or if the handler has begun to settle it.
             taken_claims = [claim for claim in batch.claims if claim.take_from_handler(outcome)]
+            if must_not_run_again and taken_claims:
+                trace_unfinished(batch, outcome)
             for claim in batch.claims:
                 if claim in taken_claims:
                     self._heartbeats.record_attempt(batch, claim)

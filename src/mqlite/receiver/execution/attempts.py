@@ -24,12 +24,14 @@ from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
 from mqlite.receiver.execution.parking import park
 from mqlite.receiver.execution.payloads import make_call_preparer
 from mqlite.receiver.execution.single_starts import flush_lease_to_disk
+from mqlite.receiver.execution.tracing import prepare_with_tracing
 from mqlite.receiver.job_log_attributes import set_current_job
 from mqlite.receiver.outcomes import Handler, HandlerResult, Outcome, Parked, ParkOutcome
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import Batch, Claim, QueueLane
+from mqlite.requests import hooks
 from mqlite.requests.base import run_requests, run_requests_async
 
 AroundJob = Callable[[Any], AbstractContextManager[object]]
@@ -118,7 +120,10 @@ class QueueHandler:
         handler, messages = self._begin_attempt(batch)
         # `args` is empty if no message could be decoded. The handler is then not called.
         # `to_results` turns the handler's return value or exception into a result for each message.
-        args, to_results = self._prepare_call(messages)
+        if hooks.installed_hooks:
+            args, to_results = prepare_with_tracing(self._prepare_call, batch)
+        else:
+            args, to_results = self._prepare_call(messages)
         capture = log_capture.start(batch)
         try:
             returned = None
@@ -161,7 +166,10 @@ class QueueHandler:
             if outcome_if_failed is not None:
                 return [outcome_if_failed]
         handler, messages = self._begin_attempt(batch)
-        args, to_results = self._prepare_call(messages)
+        if hooks.installed_hooks:
+            args, to_results = prepare_with_tracing(self._prepare_call, batch)
+        else:
+            args, to_results = self._prepare_call(messages)
         capture = log_capture.start(batch)
         try:
             returned = None

@@ -27,7 +27,8 @@ from mqlite.receiver.execution import stacks
 from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.execution.protocols import AttemptListener
 from mqlite.receiver.execution.task_runner import HandlerTaskRunner
-from mqlite.receiver.execution.thread_pool import HandlerThreadPool
+from mqlite.receiver.execution.thread_pool import BorrowedThreadPool, HandlerThreadPool
+from mqlite.receiver.execution.tracing import trace_unfinished
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import HandlerResult
 from mqlite.receiver.state import Batch, Claim, QueueLane
@@ -107,6 +108,16 @@ class LocalExecutor:
         so the queue that was blocked first gets the next free capacity."""
         self._hung_batches: set[Batch] = set()
         """The batches that have timed out, and whose threads are still stuck in the handler."""
+
+    def borrow_thread_if_serial(self) -> BorrowedThreadPool | None:
+        """If only one batch can run at a time, sends all batches to a pool that the caller must
+        run, and returns that pool. Call this before `start`."""
+        if min(self._max_running, sum(lane.concurrency for lane in self._queues)) != 1:
+            return None
+        thread_pool = BorrowedThreadPool(self)
+        for queue in self._queues.values():
+            queue.thread_pool = thread_pool
+        return thread_pool
 
     def queue_handler_for(self, batch: Batch) -> QueueHandler:
         return self._queues[batch.lane].queue_handler
@@ -236,6 +247,10 @@ class LocalExecutor:
         runs_in_thread = isinstance(batch.claims[0].message, Delivery)
         if not self.finish_attempt(batch, [self.build_timeout_error(batch)] * len(batch.claims)):
             return  # the attempt has already ended
+        batch.timeout_error = self.build_timeout_error(batch)
+        if runs_in_thread:  # An async handler's own span ends with its cancellation.
+            trace_unfinished(batch, batch.timeout_error)
+        batch.timeout_error.__traceback__ = None  # It would keep the handler's variables alive.
         self.interrupt(batch)
         with self.lock:
             # If the batch is no longer admitted, its handler has returned in the meantime.

@@ -25,7 +25,6 @@ from mqlite.receiver.signatures import (
     parameters_of,
     resolve_annotation,
 )
-from mqlite.requests import hooks
 from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
 
@@ -50,13 +49,10 @@ def make_call_preparer(
     Raises InvalidArgument if JSON cannot be decoded to `payload_type`, or if the handler cannot be
     called in this way.
     """
-    prepare: CallPreparer
     if payload_type is None:
         check_message_handler(handler)
-        prepare = _pass_message_list if batch_size else _pass_one_message
-    else:
-        prepare = _make_decoding_preparer(handler, payload_type, is_batch=bool(batch_size))
-    return partial(_prepare_with_tracing, prepare) if hooks.installed_hooks else prepare
+        return _pass_message_list if batch_size else _pass_one_message
+    return _make_decoding_preparer(handler, payload_type, is_batch=bool(batch_size))
 
 
 def _pass_one_message(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, ResultMapper]:
@@ -99,25 +95,6 @@ def _make_decoding_preparer(handler: Handler, payload_type: Any, *, is_batch: bo
         )
 
     return decode_and_prepare
-
-
-def _prepare_with_tracing(
-    prepare: CallPreparer, messages: Sequence[BaseMessage]
-) -> tuple[HandlerArgs, ResultMapper]:
-    """Wraps `prepare` so that the installed tracing hooks enclose the handler call.
-
-    The hooks are entered here, and exited when the results are mapped. The handler runs in between,
-    in the same thread or asyncio task.
-    """
-    exit_hooks = hooks.enter_handler_hooks(messages[0].queue, messages)
-    args, map_results = prepare(messages)
-
-    def map_results_and_exit_hooks(returned: Any) -> list[HandlerResult]:
-        results = map_results(returned)
-        exit_hooks(results)
-        return results
-
-    return args, map_results_and_exit_hooks
 
 
 def _map_single_result(returned: Any) -> list[HandlerResult]:

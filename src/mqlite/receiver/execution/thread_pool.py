@@ -98,3 +98,25 @@ class HandlerThreadPool:
                     return None
                 self._idle_count += 1
                 self._has_work.wait()
+
+
+class BorrowedThreadPool(HandlerThreadPool):
+    """Starts no thread, and runs all batches on the thread that calls `run`."""
+
+    def run(self, signal_poll_s: float) -> None:
+        """Runs batches until the pool is stopped. While idle, the thread wakes at the given
+        interval, so that Python handles signals that the system delivered to another thread."""
+        self._signal_poll_s = signal_poll_s
+        self._run_batches()
+
+    def put(self, batch: Batch) -> None:
+        self.ready.append(batch)
+        self._has_work.notify()
+
+    def _wait_for_batch(self, finished_batch: Batch | None) -> Batch | None:
+        with self._executor.lock:
+            if finished_batch is not None:
+                self._executor.free_capacity(finished_batch)
+            while not (self.ready or self._stopped):
+                self._has_work.wait(self._signal_poll_s)
+            return self.ready.popleft() if self.ready else None

@@ -1,0 +1,167 @@
+"""What an application's host needs: the main thread, container kills and error trackers."""
+
+import json
+
+import pytest
+
+from patience import eventually, lines
+from supervisor.conftest import everywhere
+
+PRELUDE = """
+import asyncio, json, os, signal, sqlite3, sys, threading, time
+import mqlite
+
+def note(event, name):
+    with open("journal", "a") as file:
+        file.write(f"{event} {name} {os.getpid()}\\n")
+"""
+MAIN_THREAD = """
+app = mqlite.App(concurrency=1, retries=0)
+
+@app.on_child_start
+def connect():
+    global connection
+    connection = sqlite3.connect(":memory:")
+
+@app.on_child_stop
+def disconnect():
+    connection.close()
+    note("closed", "connection")
+
+@app.task(name="query", queue="other")
+def query():
+    signal.signal(signal.SIGALRM, signal.SIG_IGN)
+    return connection.execute("SELECT 7").fetchone()[0]
+
+@app.task(name="hang", timeout="300ms")
+def hang():
+    time.sleep(600)
+
+@app.task(name="poll")
+def poll():
+    note("began", "poll")
+    while not mqlite.current_task().canceled:
+        time.sleep(0.01)
+    note("canceled", "poll")
+"""
+TRACKED = """
+import sentry_sdk
+from opentelemetry.sdk.trace import TracerProvider, export
+from mqlite.integrations import opentelemetry, sentry
+
+class Events(sentry_sdk.Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            job = event["contexts"]["mqlite"]["messaging.mqlite.job.id"]
+            error = event["exception"]["values"][-1]["type"]
+            with open("events", "a") as file:
+                file.write(json.dumps([job, error, event["contexts"]["trace"]["trace_id"]]) + "\\n")
+
+class Spans(export.SpanExporter):
+    def export(self, spans):
+        for span in spans:
+            if span.name == "process default" and not span.status.is_ok:
+                note("span", span.attributes["messaging.mqlite.job.id"])
+
+app = mqlite.App(concurrency=1, retries=0)
+
+@app.on_child_start
+def track():
+    sentry_sdk.init(transport=Events(), integrations=[sentry.MqliteIntegration()],
+                    auto_enabling_integrations=False, traces_sample_rate=1, release="test")
+    provider = TracerProvider()
+    provider.add_span_processor(export.SimpleSpanProcessor(Spans()))
+    opentelemetry.instrument(provider)
+
+@app.task(name="late", timeout="300ms")
+def late():
+    while not mqlite.current_task().canceled:
+        time.sleep(0.01)
+
+@app.task(name="late-error", timeout="300ms")
+def late_error():
+    late()
+    raise TimeoutError
+
+@app.task(name="async", timeout="300ms")
+async def wait():
+    await asyncio.sleep(600)
+
+@app.task(name="reject")
+def reject():
+    raise mqlite.Reject("no")
+
+app.task(name="hang", timeout="300ms")(lambda: time.sleep(600))
+app.task(name="crash")(lambda: os._exit(3))
+app.task(name="exit")(lambda: sys.exit(3))
+app.task(name="large")(lambda: "x" * 70_000)
+app.task(name="raise")(lambda: 1 / 0)
+app.task(name="long")(lambda: note("began", "long") or time.sleep(600))
+"""
+TRACE_ID = "ab" * 16
+
+
+def start(site, source, *flags):
+    (site.folder / "shop.py").write_text(PRELUDE + source)
+    for queue in ("default", "other"):
+        site.mq.create_queue(queue)
+    return site.start(*flags, app="shop:app")
+
+
+def call(site, task, queue="default"):
+    properties = {"sentry-trace": f"{TRACE_ID}-{'cd' * 8}-1"}
+    return site.mq.enqueue(queue, "{}", subject=task, id=task, properties=properties).id
+
+
+def test_serial_tasks_run_on_the_main_thread_and_can_be_stopped(site):
+    worker = start(site, MAIN_THREAD)
+    assert "timed out" in site.finished(call(site, "hang")).error
+    assert site.mq.attempts("hang")[0].location.endswith("in hang")
+    site.until("began", call(site, "poll"))
+    site.mq.cancel_job("poll")
+    site.until("canceled", "poll")
+    job = site.finished(call(site, "query", "other"))
+    assert job.state == "completed", job.error
+    assert site.stop(worker) == 0
+    assert site.names("closed") == ["connection"]
+
+
+@pytest.mark.parametrize("in_process", [False, True])
+def test_each_failed_job_is_one_event_and_one_failed_span(site, in_process):
+    expected = dict.fromkeys(["hang", "late", "late-error"], "TimeoutError")
+    expected |= {"async": "CancelledError", "raise": "ZeroDivisionError"}
+    expected |= {"large": "Reject", "reject": "Reject"}
+    if not in_process:
+        expected |= {"crash": "WorkerCrashed", "exit": "SystemExit"}
+    worker = start(site, TRACKED, "--drain-timeout", "100ms", *["--in-process"] * in_process)
+    for task in expected:
+        assert site.finished(call(site, task)).state == "failed"
+    site.until("began", call(site, "long"))
+    site.stop(worker)
+    assert "Interrupted" in site.finished("long").error
+    expected["long"] = "Reject"
+    events = sorted(map(json.loads, lines(site.folder / "events")))
+    assert events == sorted([*each, TRACE_ID] for each in expected.items())
+    assert sorted(site.names("span")) == sorted(expected)
+
+
+@everywhere
+def test_jobs_are_kept_apart_only_after_two_lost_workers(site):
+    site.mq.create_queue("q", max_delivery_count=10, lock_duration="3s")
+    for name in "abc":
+        site.enqueue("wait", name)
+    for times in (1, 2):
+        worker = site.start(concurrency=4)
+        for name in "abc":
+            site.until("began", name, times)
+        worker.kill()
+        worker.wait()
+    eventually(lambda: all(len(site.mq.failures("q", seq)) == 2 for seq in (1, 2, 3)))
+    site.start("--processes", "2")
+    eventually(lambda: len(site.names("began")) >= 7)
+    site.enqueue("return", "new")
+    assert site.finished("new").state == "completed"
+    eventually(lambda: site.mq.stats("q").locked == 1)
+    assert len(site.names("began")) == 8
+    site.open(*"abc")
+    assert {(job.state, job.attempts) for job in map(site.finished, "abc")} == {("completed", 3)}
