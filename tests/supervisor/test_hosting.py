@@ -68,7 +68,7 @@ app = mqlite.App(concurrency=1, retries=0)
 @app.on_child_start
 def track():
     sentry_sdk.init(transport=Events(), integrations=[sentry.MqliteIntegration()],
-                    auto_enabling_integrations=False, traces_sample_rate=1, release="test")
+                    default_integrations=False, traces_sample_rate=1, release="test")
     provider = TracerProvider()
     provider.add_span_processor(export.SimpleSpanProcessor(Spans()))
     opentelemetry.instrument(provider)

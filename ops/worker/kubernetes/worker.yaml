@@ -31,7 +31,8 @@ spec:
       containers:
         - name: worker
           image: registry.example.com/shop:1
-          command: ["mqlite", "worker", "shop.tasks:app", "--log-format", "json", "--drain-timeout", "30s"]
+          # At the memory limit below, Kubernetes kills all jobs. The lower limit stops only the large one.
+          command: ["mqlite", "worker", "shop.tasks:app", "--log-format", "json", "--drain-timeout", "30s", "--max-memory-per-child", "350MB"]
           envFrom:
             - secretRef:
                 name: shop

@@ -219,8 +219,8 @@ class Child:
 
     def _trace_interrupted_jobs(self) -> None:
         """Traces the jobs that the shutdown is about to fail, because no child will be left to do
-        so afterwards. They first get half of the time until the kill to finish."""
-        time.sleep(HARD_STOP_MS / 2000)
+        so afterwards. They first get a quarter of the time until the kill to finish."""
+        time.sleep(HARD_STOP_MS / 1000 / 4)
         for batch in [*self._batches_by_slot.values()]:
             if batch.at_most_once and batch.began_at is not None and not batch.claims[0].canceled:
                 trace_unfinished(batch, reject_as_interrupted())

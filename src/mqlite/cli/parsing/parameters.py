@@ -18,7 +18,7 @@ ParameterDecorator = Callable[[CommandFunction], CommandFunction]
 class ValueOption(click.Option):
     """An option that takes a value. The help shows the name of its type as the placeholder."""
 
-    def make_metavar(self, ctx: click.Context) -> str:
+    def make_metavar(self, ctx: click.Context | None = None) -> str:  # click 8.1 passes no context
         return self.metavar or self.type.name
 
 
