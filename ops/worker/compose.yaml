@@ -33,7 +33,8 @@ services:
 
   worker:
     <<: *application
-    command: ["mqlite", "worker", "shop.tasks:app", "--log-format", "json", "--drain-timeout", "30s"]
+    command: ["mqlite", "worker", "shop.tasks:app", "--log-format", "json", "--drain-timeout", "30s", "--max-memory-per-child", "350MB"]
+    mem_limit: 1g
     depends_on:
       migrate: {condition: service_completed_successfully}
     deploy:

@@ -167,7 +167,9 @@ def _start_span(
         span.description = name
     else:
         span = _sdk.start_transaction(_sdk.continue_trace(headers, op=op, name=name, source="task"))
-    span.origin, span.status = _ORIGIN, "ok"
+    span.status = "ok"
+    if hasattr(span, "origin"):  # Early releases of version 2 lack it.
+        span.origin = _ORIGIN
     _set_attributes(span, description.attributes)
     return span
 

@@ -20,6 +20,7 @@ from traceback import format_exception_only
 from mqlite.durations import to_ms
 from mqlite.errors import Unavailable
 from mqlite.receiver.execution.results import encode_result
+from mqlite.receiver.execution.tracing import trace_failure
 from mqlite.receiver.outcomes import (
     Abandon,
     Complete,
@@ -107,6 +108,8 @@ class OutcomeResolver:
                 result = error
             except Exception as error:  # encoding can run application code, which may raise
                 result = Reject("InvalidResult", str(error))  # a retry would fail the same way
+            if not (isinstance(result, Complete) or claim.settled or claim.lost):
+                trace_failure([claim], result)
 
         # Reply with a success, unless the message already has another outcome: for example, the
         # handler may have called `message.reject()` and then returned normally.
