@@ -225,3 +225,19 @@ def test_a_large_workflow_shows_only_selected_steps(tab: Tab, mq: Embedded) -> N
     tab.click("last")
     tab.see("and 998 more")
     tab.check_looks()
+
+
+def test_a_hidden_body_is_shown_only_on_request(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("logins")
+    job = mq.enqueue("logins", json="swordfish", keep_arguments=False)
+    pages = {
+        f"queues/logins/{job.seq_number}": "Show body",
+        "queues/logins": "(hidden)",
+        f"jobs/{job.id}": "Show body",
+    }
+    for path, text in pages.items():
+        tab.page.goto(f"{tab.url}/ui/#/{path}")
+        tab.see(text)
+        assert "swordfish" not in tab.page.content()
+    tab.click("Show body")
+    tab.see("swordfish")

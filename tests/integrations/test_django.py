@@ -163,7 +163,33 @@ def test_migrate_creates_the_queue_first_and_check_notices_what_is_missing(
     assert manage(tmp_path, "migrate", "--check").returncode == 1
 
 
-def test_a_database_in_memory_is_migrated_and_says_what_tasks_need(tmp_path: Path) -> None:
-    said = run_cases(tmp_path, SQLITE, "--failfast")
-    assert "Ran 1 test" in said
-    assert "give it a TEST NAME" in said
+MANAGE = """
+import multiprocessing, sys, tempfile, os
+from django.core.management import execute_from_command_line
+if __name__ == "__main__":
+    tempfile.tempdir = os.getcwd()
+    multiprocessing.set_start_method(sys.argv.pop(1))
+    execute_from_command_line(sys.argv)
+"""
+
+
+@pytest.mark.parametrize(
+    ("database", "method", "processes"),
+    [
+        ("memory", "spawn", 1),
+        ("memory", "fork", 2),
+        ("memory", "spawn", 2),
+        ("file", "spawn", 2),
+        ("postgres", "spawn", 1),
+    ],
+)
+def test_a_project_tests_its_tasks_without_further_settings(tmp_path, database, method, processes):
+    default = on_postgresql() if database == "postgres" else SQLITE
+    named = {} if database == "memory" else {"TEST": {"NAME": "test_runner"}}
+    replica = default | {"TEST": {"MIRROR": "default"}}
+    write_settings(tmp_path, {"default": default | named, "replica": replica})
+    (tmp_path / "manage.py").write_text(MANAGE)
+    cases = "integrations.django_runner_cases"
+    said = python(tmp_path, "manage.py", method, "test", cases, f"--parallel={processes}").stderr
+    assert ("Ran 12 tests" in said, "\nOK\n" in said, "maintenance" in said) == (True, True, False)
+    assert {each.name for each in tmp_path.iterdir()} <= {"manage.py", "settings.py", "__pycache__"}

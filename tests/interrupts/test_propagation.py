@@ -1,6 +1,7 @@
 """Code that ignores a failed system call does not ignore a signal handler's TimeoutError."""
 
 import os
+import signal
 import threading
 from contextlib import suppress
 from itertools import count
@@ -38,3 +39,28 @@ def test_a_vacuum_raises_an_interrupt_of_any_file_check(tmp_path, monkeypatch, s
                 break
         assert calls_left > 0, f"the interrupt of call {point} was swallowed"
         assert point > 1
+
+
+@pytest.mark.parametrize("kind", [TimeoutError, RuntimeError])
+def test_maintain_raises_the_error_of_a_signal_handler(kind):
+    class SignalingClock(mqlite.ManualClock):
+        is_armed = False
+
+        def now(self):
+            if self.is_armed:
+                self.is_armed = False
+                signal.raise_signal(signal.SIGINT)
+            return super().now()
+
+    def handler(*_):
+        raise kind("time is up")
+
+    previous = signal.signal(signal.SIGINT, handler)
+    try:
+        with mqlite.open(":memory:", clock=(clock := SignalingClock())) as mq:
+            clock.is_armed = True
+            with pytest.raises(kind, match="time is up"):
+                mq.maintain()
+            mq.maintain()
+    finally:
+        signal.signal(signal.SIGINT, previous)

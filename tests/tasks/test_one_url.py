@@ -62,3 +62,29 @@ def test_alembic_drops_only_the_applications_tables(tmp_path, store, hook):
     engine.dispose()
     assert len(unfiltered) > 20
     assert [(change, table.name) for change, table in changes] == [("remove_table", "old")]
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "postgresql://h/d?options=-csearch_path=a,b",
+        "postgresql://h/d?options=-c search_path=a -c lock_timeout=5s",
+        "postgresql://h/d?options=-c+search_path%3Da",
+        "postgresql+psycopg://u:a/b%z@h/d?sslrootcert=/my+files/a=b",
+    ],
+)
+def test_a_url_means_what_it_means_to_sqlalchemy(url):
+    read = make_url(url)
+    assert parameters(url) == read.translate_connect_args(
+        username="user", database="dbname"
+    ) | dict(read.query)
+
+
+@pytest.mark.parametrize(
+    "text", ["Host=h;Password=hidden", "Server=h; Uid=u; Pwd = hidden", "Host=h;Database=d"]
+)
+def test_a_connection_string_is_no_file_name(tmp_path, monkeypatch, text):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(mqlite.InvalidArgument, match="address of a server") as caught:
+        mqlite.open(text)
+    assert ("hidden" in str(caught.value), [*tmp_path.iterdir()]) == (False, [])

@@ -11,6 +11,7 @@ import msgspec
 from mqlite.cli import streams
 from mqlite.durations import format_rfc3339
 from mqlite.runtime.quoting import escape_to_one_line, quote, safe_json
+from mqlite.serialization.secret_values import mask_secrets
 from mqlite.types.messages import Hold, MessageData, PeekedMessage
 
 T = TypeVar("T")
@@ -129,7 +130,7 @@ def format_peeked_message(message: PeekedMessage) -> str:
     return (
         f"seq={message.seq_number} state={message.state}{hold}"
         f" deliveries={message.delivery_count}{format_fields({'job': message.job_id})}"
-        f" body={quote_bytes(message.body)}{format_fields(failure_fields)}"
+        f" body={quote_bytes(mask_secrets(message.body))}{format_fields(failure_fields)}"
     )
 
 

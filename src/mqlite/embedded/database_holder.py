@@ -25,6 +25,7 @@ from mqlite.errors import Closed, MqliteError
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores.urls import url_object_to_text
 
 _unclosed_holders: Final[set[DatabaseHolder]] = set()
@@ -61,9 +62,13 @@ class DatabaseHolder:
             self.reopen_target = self.location.path
         _unclosed_holders.add(self)
 
+    def _open_database(self, path_or_url: str | os.PathLike[str]) -> OpenDatabase:
+        return OpenDatabase.open(path_or_url, self.options)
+
+    @hides_locals
     def _open(self, path_or_url: str | os.PathLike[str]) -> None:
         pid = forks.reset_if_forked_and_get_pid()
-        self._database = OpenDatabase.open(path_or_url, self.options)
+        self._database = self._open_database(path_or_url)
         self.clock = self._database.clock
         self._pid_at_open, self._lock_type_at_open = pid, threading.Lock
 

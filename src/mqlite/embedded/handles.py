@@ -37,6 +37,7 @@ from mqlite.requests.base import Request, make_async_method, make_sync_method
 from mqlite.runtime.context_managers import InterruptSafeContextManager
 from mqlite.runtime.interrupts import ThreadCall, run_in_new_thread, run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.types.messages import Received, RenewResult
 
 if TYPE_CHECKING:
@@ -330,6 +331,7 @@ def _monotonic_deadline(locked_until_ms: int, monotonic_offset_ms: int) -> float
 
 
 # Exported as `mqlite.open`.
+@hides_locals
 def open_queue(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> Embedded:
@@ -361,13 +363,23 @@ def open_queue(
     return run_uninterrupted(lambda: Embedded(DatabaseHolder(database, options)), Embedded.close)
 
 
+def _holder_opener(
+    database: str | os.PathLike[str], options: OpenOptions
+) -> Callable[[], DatabaseHolder]:
+    return lambda: DatabaseHolder(database, options)  # unlike a `partial`, it shows no arguments
+
+
 async def open_async(
     database: str | os.PathLike[str] = "file:./mq.db", **options: Unpack[OpenOptions]
 ) -> AsyncEmbedded:
     """Like `open`, for async callers. Opening the database does not block the event loop."""
 
+    open_holder = _holder_opener(database, options)
+    del database  # an error tracker would report its password
+
+    @hides_locals
     def open_and_start() -> DatabaseHolder:
-        holder = DatabaseHolder(database, options)
+        holder = open_holder()
         holder.database.store.start()
         return holder
 

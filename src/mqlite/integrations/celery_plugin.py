@@ -16,6 +16,7 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 SERIALIZER: Final = (None, None, "application/x-mqlite-unused")
 """The fake serializer that the entry point names. It has no encoder or decoder, so no message can
@@ -36,12 +37,41 @@ def watch_django_connections() -> None:
     if "django" in sys.modules:
         from django.db.backends.signals import connection_created
 
-        connection_created.connect(_on_django_connection)
+        connection_created.connect(on_django_connection)
 
 
-def _on_django_connection(connection: Any, **_: Any) -> None:
-    if connection.vendor == "sqlite" and "celery.app.base" in sys.modules:
-        import_module(f"{_INTEGRATION}.django_site").configure_if_shared(connection)
+def on_django_connection(connection: Any, **_: Any) -> None:
+    if connection.vendor != "sqlite" or "celery.app.base" not in sys.modules:
+        return
+    from celery._state import _get_active_apps
+
+    name = str(connection.settings_dict["NAME"])
+    if name.startswith("file:"):
+        from urllib.request import url2pathname
+
+        name = url2pathname(urlsplit(name).path)
+    file = os.path.realpath(name)
+    # The first read of `app.conf` loads the app's settings and runs its hooks, perhaps earlier than
+    # the project expects. So it needs a reason: the lock file shows that mqlite uses this database.
+    apps = [
+        app
+        for app in [*_get_active_apps()]
+        if (app.configured or os.path.exists(f"{file}.lock")) and mqlite_urls(app.conf)
+    ]
+    if apps or _INTEGRATION in sys.modules:
+        import_module(f"{_INTEGRATION}.django_site").configure_if_shared(connection, file, apps)
+
+
+def mqlite_urls(conf: Any) -> list[str]:
+    """Returns those URLs of a Celery app's settings that are ours."""
+    urls = conf.broker_read_url, conf.broker_write_url, conf.result_backend
+    return [url for url in urls if isinstance(url, str) and url.lstrip(" '\"").startswith("mqlite")]
+
+
+def load_integration_if_used(source: Any, **_: Any) -> None:
+    """Receives an app's signal `on_after_configure`, whose `source` holds the settings."""
+    if mqlite_urls(source):
+        import_module(f"{_INTEGRATION}.hooks").preload_modules(source)
 
 
 def _register() -> None:

@@ -15,6 +15,7 @@ from mqlite.observation.histogram import HistogramRecorder
 from mqlite.observation.reporting import FailureLog
 from mqlite.observation.schema import Diagnostics, ErrorDetail, MaintenanceTask, PassCounts
 from mqlite.observation.vocabulary import MAINTENANCE_TASKS, STORAGE_BUCKET_BOUNDS_S, TaskOutcome
+from mqlite.runtime.interrupts import is_from_signal_handler
 
 KEPT_FAILURES: Final = 8
 """How many of its latest failures each task keeps for diagnostics."""
@@ -116,8 +117,8 @@ class MaintenanceMeter:
     def measure_pass(self, name: str) -> Iterator[TaskPass]:
         """Measures a `with` block as one pass of a task.
 
-        An exception in the block is logged, counted and suppressed. One that is not an `Exception`,
-        such as KeyboardInterrupt, propagates.
+        An exception in the block is logged, counted and suppressed. An interrupt, such as
+        KeyboardInterrupt or a signal handler's TimeoutError, propagates.
         """
         task_pass = TaskPass(name)
         started = perf_counter()
@@ -128,6 +129,10 @@ class MaintenanceMeter:
             if not isinstance(error, Exception):
                 raise
         finally:
+            # The pass may have caught the interrupt, and continued with its next operation.
+            for _, recorded in task_pass.errors:
+                if isinstance(recorded, Exception) and is_from_signal_handler(recorded):
+                    raise recorded
             self._record_pass(self._tasks[name], task_pass, perf_counter() - started)
 
     def snapshot(self, lags: Mapping[str, float]) -> list[MaintenanceTask]:

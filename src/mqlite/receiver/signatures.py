@@ -130,6 +130,24 @@ def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     return _wrapper_signature(handler, inner_signature, lenient=lenient)
 
 
+def has_unreadable_wrapper(handler: Any) -> bool:
+    """Returns whether a decorator might supply arguments that `effective_signature` still lists."""
+    inner = _unwrap_once(handler)
+    if not is_wrapped(handler) or _has_own_signature_attribute(handler, inner):
+        return False
+    passes_unchanged = isinstance(handler, partial | MethodType) or hasattr(
+        type(handler), "cache_info"
+    )
+    if hasattr(handler, "__wrapped__") and not passes_unchanged:
+        from mqlite.receiver.wrappers import analyze_wrapper, python_function_of
+
+        forwarding = analyze_wrapper(handler)
+        code = (python_function_of(handler) or _accepts_any_arguments).__code__
+        if code.co_flags & inspect.CO_VARARGS and not (forwarding and forwarding.is_exhaustive):
+            return True
+    return has_unreadable_wrapper(inner)
+
+
 def _has_own_signature_attribute(handler: Any, inner: Any) -> bool:
     """Returns whether a decorator has set `__signature__`, and not just copied it from `inner`."""
     signature = getattr(handler, "__signature__", None)

@@ -61,6 +61,19 @@ def reraise_if_interrupt(error: OSError) -> None:
         raise error
 
 
+def is_from_signal_handler(error: BaseException) -> bool:
+    """Whether the error is a timeout's interrupt, or was raised by an installed signal handler."""
+    import signal
+    from traceback import walk_tb
+
+    if threading.current_thread() is not threading.main_thread():
+        return False
+    if isinstance(error, TimeoutError) and error.errno is None:
+        return True
+    handlers = {getattr(signal.getsignal(each), "__code__", None) for each in signal.Signals}
+    return any(frame.f_code in handlers for frame, _ in walk_tb(error.__traceback__))
+
+
 class SuppressSystemErrors:
     """Like `contextlib.suppress(OSError)`, but lets interrupts pass; see `reraise_if_interrupt`."""
 

@@ -6,7 +6,8 @@ large, and that the handler would receive it unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final
@@ -16,18 +17,19 @@ import msgspec
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.serialization.decoders import describe_mismatch
 from mqlite.serialization.differences import first_difference
+from mqlite.serialization.secret_values import MASK, has_secret
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
-_SECRET_MASK: Final = b"**********"
-"""What pydantic writes instead of a secret."""
+_TEXT_TYPE_MODULES: Final = ("pydantic.networks", "ipaddress")
+"""The modules of the addresses that pydantic reads from text."""
 _SAMPLED_VALUES: Final = 32
 """How many values `check_estimated_size` inspects. Few, because every enqueue pays for it."""
 
 
-def to_json(value: Any, field: str = "json") -> bytes:
+def to_json(value: Any, field: str = "json", *, reveal_secrets: bool = False) -> bytes:
     """Encodes the value as JSON. Raises InvalidArgument, whose message names `field`."""
     try:
-        return encode_json(value)
+        return _encode_revealed(value) if reveal_secrets else encode_json(value)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise InvalidArgument(f"{field} cannot be encoded: {error}") from None
 
@@ -88,45 +90,57 @@ def check_json_round_trip(
     return msgspec.Raw(data)
 
 
-def canonical_json(value: Any) -> bytes:
+def canonical_json(value: Any, *, reveal_secrets: bool = False) -> bytes:
     """Encodes the value with its dict keys and set items sorted, so that equal values give
     identical JSON. Raises InvalidArgument."""
     try:
-        return msgspec.json.encode(value, enc_hook=_to_encodable, order="deterministic")
+        hook = _to_revealed if reveal_secrets else _to_encodable
+        return msgspec.json.encode(value, enc_hook=hook, order="deterministic")
     except TypeError:
         # Some keys or items cannot be sorted. A round trip through JSON makes all keys strings.
         return msgspec.json.encode(
-            msgspec.json.decode(to_json(value, "key")), order="deterministic"
+            msgspec.json.decode(to_json(value, "key", reveal_secrets=reveal_secrets)),
+            order="deterministic",
         )
 
 
 def _to_encodable(value: Any) -> Any:
     """Converts the types that msgspec cannot encode: subclasses of builtin types, paths and
-    pydantic models."""
+    pydantic's models and types."""
     if isinstance(value, str):
         return str.__str__(value)  # `str()` would return Django's SafeString unchanged
     if isinstance(value, int | float):
         return int(value) if isinstance(value, int) else float(value)
     if isinstance(value, PurePath):
         return str(value)
-    if hasattr(value, "__pydantic_serializer__"):
+    if hasattr(value, "get_secret_value"):
+        raise TypeError(
+            f"{type(value).__name__} is a secret, which is stored only as a task's argument with that"
+            " annotation; call get_secret_value() to store it in the open"
+        )
+    if hasattr(type(value), "model_dump_json"):
         data = value.model_dump_json(by_alias=True).encode()
-        if _SECRET_MASK in data and _has_secret(value.model_dump()):
+        if MASK.encode() in data and has_secret(value.model_dump()):
             raise TypeError(
                 f"{type(value).__name__} has a secret field, which pydantic replaces with asterisks;"
                 " leave it out, or reveal it with a field_serializer"
             )
         return msgspec.Raw(data)
+    if hasattr(type(value), "unicode_string") or type(value).__module__ in _TEXT_TYPE_MODULES:
+        return str(value)
     raise TypeError(f"{type(value).__name__} cannot be converted to JSON")
 
 
+def _to_revealed(value: Any) -> Any:
+    if not hasattr(value, "get_secret_value"):
+        return _to_encodable(value)
+    revealed = value.get_secret_value()
+    if isinstance(revealed, bytes):  # pydantic reads them as UTF-8, and not as base64
+        with suppress(UnicodeError):
+            return revealed.decode()
+        raise TypeError("secret bytes must be valid UTF-8")
+    return revealed
+
+
 encode_json: Final = msgspec.json.Encoder(enc_hook=_to_encodable).encode
-
-
-def _has_secret(dumped: Any) -> bool:
-    """Returns whether a dumped pydantic model contains a value such as a `SecretStr`."""
-    if isinstance(dumped, Mapping):
-        return any(map(_has_secret, dumped.items()))
-    if isinstance(dumped, list | tuple | set | frozenset):
-        return any(map(_has_secret, dumped))
-    return hasattr(dumped, "get_secret_value")
+_encode_revealed: Final = msgspec.json.Encoder(enc_hook=_to_revealed).encode

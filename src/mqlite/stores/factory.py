@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.links import install_hint
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url
 
@@ -66,6 +67,7 @@ def explain_missing_postgres_extra() -> Iterator[None]:
         ) from None
 
 
+@hides_locals
 def examine_database(database: str) -> Findings:
     """Returns the problems found in a database, which may be in use.
 
@@ -87,6 +89,7 @@ def examine_database(database: str) -> Findings:
     return Findings(integrity_check.find_problems(parse_location(database)))
 
 
+@hides_locals
 def copy_database(source: str, target: str, progress: ProgressCallback) -> CopyResult:
     """Copies a database to another, of any backend, and verifies the copy: see `copying.copy`."""
     from mqlite.stores import copying

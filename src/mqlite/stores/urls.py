@@ -33,6 +33,9 @@ connections, so they are removed from the URL."""
 _ADDRESS_AND_QUERY: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
 """Splits a URL, without its scheme, into the address and the query. The credentials are matched
 first, because a question mark in a password does not start the query."""
+_LITERAL_PERCENT: Final = re.compile(r"%(?![0-9a-fA-F]{2})")
+_LOGIN: Final = re.compile(r"^[^:/@?\[]*:(?!\d+[/,?])[^@]*@")
+"""Matches a user and a password, in which SQLAlchemy allows a slash, but not a host and a port."""
 
 
 class _SqlalchemyUrl(Protocol):
@@ -110,6 +113,9 @@ def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
     `driver` is the scheme's suffix, such as `+psycopg`, or empty. A URL that has one was written
     for SQLAlchemy, so its spaces and plus signs are read by SQLAlchemy's rules.
     """
+    if driver:
+        url_after_scheme = _LITERAL_PERCENT.sub("%25", url_after_scheme)
+        url_after_scheme = _LOGIN.sub(lambda login: login[0].replace("/", "%2F"), url_after_scheme)
     parts = _ADDRESS_AND_QUERY.fullmatch(url_after_scheme)
     assert parts is not None
     address, query = parts.groups()
@@ -122,9 +128,12 @@ def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
         # asyncpg's `ssl` is libpq's `sslmode`. libpq itself understands only `ssl=true`.
         if name == "ssl" and value != "true":
             pair = f"sslmode={value}"
-        elif name in ("options", "application_name") and driver:
-            # SQLAlchemy reads a plus sign as a space, and libpq does not.
-            pair = pair.replace("+", "%20")
+        elif value and (driver or name in ("options", "application_name", "password")):
+            # SQLAlchemy reads a plus sign as a space, and libpq does not. Next to a switch in
+            # `options`, it can only be a space.
+            if driver or (name == "options" and re.search(r"-c\+|\+-[-c]", value)):
+                value = value.replace("+", " ")
+            pair = f"{name}={value.replace('=', '%3D').replace(' ', '%20')}"
         if name == "host" and re.fullmatch(r"[\w.-]+:\d+", unquote(value)):
             hosts.append(unquote(value).split(":"))
         elif name not in _DRIVER_OPTIONS:

@@ -21,6 +21,7 @@ from mqlite.receiver.signatures import is_async
 from mqlite.requests import checks, jobs
 from mqlite.requests.base import RequestGenerator
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.tasks import periodic, queue_setup, unattended
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.location import AppLocation
@@ -88,6 +89,7 @@ class App:
     Other options are defaults for `task`. Raises InvalidArgument.
     """
 
+    @hides_locals
     def __init__(
         self,
         location: AppLocation = None,

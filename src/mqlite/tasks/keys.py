@@ -11,22 +11,30 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from string import Formatter
 from typing import Any, Final
 
 import msgspec
 
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.signatures import SUPPLIED_BY_DECORATOR, effective_signature
+from mqlite.receiver.signatures import (
+    POSITIONAL_KINDS,
+    SUPPLIED_BY_DECORATOR,
+    effective_signature,
+    has_unreadable_wrapper,
+)
 from mqlite.requests import jobs
 from mqlite.serialization.encoders import canonical_json
+from mqlite.serialization.secret_values import MASK, mask_secrets
 from mqlite.tasks.options import TaskBehavior, warn_at_user_code
 from mqlite.types.jobs import Limit
 from mqlite.types.limits import MAX_NAME_BYTES
 
 _PLACEHOLDER: Final = re.compile(r"(?:\$|%\(|\{|<)\s*(\w+)")
 """Matches the start of a placeholder such as `$name`, `%(name)s`, `{name}` or `<name>`."""
+_MIN_REVEALED_CHARS: Final = 6
+"""A shorter value could be part of a digest by chance."""
 
 
 def to_storable_key(key: str) -> str:
@@ -45,6 +53,13 @@ class TaskKeys:
         self._task_name = task_name
         # `lenient` makes a parameter optional if a decorator might supply its argument.
         self._signature = effective_signature(function, lenient=True)
+        self._unverified_signature = (
+            effective_signature(function) if has_unreadable_wrapper(function) else None
+        )
+        """The parameters with their own defaults, if a decorator might shift their positions."""
+        self._template_fields: dict[str, list[str]] = {}
+        """The fields of the templates, such as "user.id", by option."""
+        self._warnings: set[str] = set()
         # The option `debounce` merges calls with the same unique key, so it implies `unique=True`.
         self._unique = options.get("unique", False) or bool(options.get("debounce"))
         """How to compute the unique key. This is a template, or a function that returns the key.
@@ -127,6 +142,10 @@ class TaskKeys:
             )
         if not (self._unique or default_to_all_arguments):
             return ""
+        if self._unverified_signature is not None and any(
+            map(_is_default, args, (each.default for each in self._signature.parameters.values()))
+        ):
+            self._check_positions("unique", args, kwargs)
         # Omit default values, so that adding a parameter does not change existing keys.
         parameters = self._signature.parameters
         arguments = {
@@ -134,7 +153,7 @@ class TaskKeys:
             for name, value in self._signature.bind(*args, **kwargs).arguments.items()
             if not _is_default(value, parameters[name].default)
         }
-        digest = hashlib.sha256(canonical_json(arguments)).hexdigest()
+        digest = hashlib.sha256(canonical_json(arguments, reveal_secrets=True)).hexdigest()
         return self.prefix_with_task_name(digest[:32])
 
     def limit_of_call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Limit | None:
@@ -160,6 +179,8 @@ class TaskKeys:
     ) -> str:
         """Fills a key template with the arguments of a call. `option` names the option in
         errors."""
+        if self._unverified_signature is not None and self._template_fields.get(option):
+            self._check_positions(option, args, kwargs)
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         # Leave out the arguments that a decorator will supply, because they have no value yet.
@@ -169,11 +190,65 @@ class TaskKeys:
             if value is not SUPPLIED_BY_DECORATOR
         }
         try:
-            return template.format_map(values)
+            key = template.format_map(values)
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             raise InvalidArgument(
                 f"{option} of {self._task_name}: cannot fill in {template!r}: {error!r}"
             ) from None
+        if MASK in key:
+            for field in self._template_fields.get(option, ()):
+                if not isinstance(Formatter().get_field(field, (), values)[0], str | int | float):
+                    raise InvalidArgument(
+                        f"{option} of {self._task_name} names a secret, whose mask would give different"
+                        " calls one key; use a function that returns a digest"
+                    )
+        return key
+
+    def _check_positions(self, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        """Refuses or warns if a decorator has room to insert an argument before those of the call,
+        which would then have other names than the key assumes."""
+        assert self._unverified_signature is not None
+        parameters = [*self._unverified_signature.parameters.values()]
+        unbound = [
+            each
+            for index, each in enumerate(parameters)
+            if each.kind is each.VAR_POSITIONAL
+            or (each.kind in POSITIONAL_KINDS and index >= len(args) and each.name not in kwargs)
+        ]
+        if not (args and unbound):
+            return
+        problem = (
+            f"{option} of {self._task_name} may use the wrong arguments, because mqlite cannot see"
+            " which ones its decorator supplies; pass them by keyword, give the wrapper a"
+            f" __signature__, or make {option} a function"
+        )
+        # A key from all arguments is wrong only if it mistakes a shifted value for a default.
+        if option in self._template_fields and any(
+            each.kind in POSITIONAL_KINDS and each.default is each.empty for each in unbound
+        ):
+            raise InvalidArgument(problem)
+        self._warn_once(problem)
+
+    def warn_if_key_reveals_arguments(
+        self, option: str, key: str, body: bytes, *, all_hidden: bool
+    ) -> None:
+        """Warns if a call's key, which operators can read, is built from hidden arguments."""
+        hidden = set(_scalar_texts(msgspec.json.decode(body)))
+        if not all_hidden:
+            hidden -= set(_scalar_texts(msgspec.json.decode(mask_secrets(body))))
+        key = key.removeprefix(self._task_name)
+        if (all_hidden and self._template_fields.get(option)) or any(
+            len(text) >= _MIN_REVEALED_CHARS and text in key for text in hidden
+        ):
+            self._warn_once(
+                f"the {option} key of {self._task_name} is stored and shown, but is built from arguments"
+                " that are secret or have keep_arguments=False; use a function that returns a digest"
+            )
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warnings:
+            warn_at_user_code(text)
+            self._warnings.add(text)
 
     def _check_template(self, template: str, option: str) -> None:
         try:
@@ -182,6 +257,7 @@ class TaskKeys:
             raise InvalidArgument(
                 f"{option} {template!r} is not a valid template: {error}"
             ) from None
+        self._template_fields[option] = fields
         if not fields and (name := self._guess_intended_parameter(template)):
             warn_at_user_code(
                 f"{option} {template!r} of {self._task_name} is one constant key for all calls;"
@@ -199,3 +275,11 @@ class TaskKeys:
 def _is_default(value: Any, default: Any) -> bool:
     # `is True` is needed because `==` may return something other than a bool, as for arrays.
     return type(value) is type(default) and (value == default) is True
+
+
+def _scalar_texts(data: Any) -> Iterator[str]:
+    if isinstance(data, dict | list):
+        for each in data.values() if isinstance(data, dict) else data:
+            yield from _scalar_texts(each)
+    else:
+        yield str(data)

@@ -23,6 +23,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.queue import MQ
 from mqlite.receiver.reports import log
 from mqlite.requests import checks
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.stores.factory import explain_missing_postgres_extra
 from mqlite.stores.relative_paths import current_directory, using_base_directory
@@ -108,6 +109,7 @@ class HandleFactory:
             return self._location
         return os.environ.get("MQLITE_DB") or "file:./mq.db"
 
+    @hides_locals
     def resolved_database(self) -> str | os.PathLike[str]:
         """Returns the database as an absolute path, or as a URL with the app's schema. The result
         is cached, so that reopening a handle reaches the same database."""
@@ -150,6 +152,7 @@ class HandleFactory:
 
     # Opening handles
 
+    @hides_locals
     def open(self) -> MQ:
         """Returns a new handle, which the caller must close."""
         location = self._location
@@ -169,6 +172,7 @@ class HandleFactory:
             return mqlite.connect(broker_url, token=self._token_for(broker_url))
         return self._open_own_database()
 
+    @hides_locals
     def open_other_database(self, database: str) -> MQ:
         """Opens this database instead of the app's location, but with the app's options."""
         return self._open_resolved(self._apply_directory_or_schema(database))
@@ -202,6 +206,7 @@ class HandleFactory:
         """Returns the maximum size of a job's result, for a database that the app opens itself."""
         return int(size_limits(self._max_result_bytes)["max_result_bytes"])
 
+    @hides_locals
     def _open_own_database(self) -> MQ:
         if self._location is None:
             for warning in self._option_warnings():

@@ -23,6 +23,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver.signatures import effective_signature
 from mqlite.requests import checks, jobs, schedules
 from mqlite.runtime.uuids import new_uuid
+from mqlite.serialization.secret_values import has_marked_secret
 from mqlite.tasks.keys import TaskKeys
 from mqlite.tasks.options import TaskBehavior, TaskDefaults
 from mqlite.tasks.retries import RetryPolicy
@@ -63,6 +64,15 @@ class JobTemplate(NamedTuple):
             job.limit = self.keys.limit_of_call(args, kwargs)
         if not job.unique:  # without a unique key, there is nothing to debounce
             job.debounce_ms = job.max_debounce_ms = 0
+        if (job.unique or job.limit) and (not job.keep_arguments or has_marked_secret(body)):
+            for option, key in (
+                ("unique", job.unique),
+                ("limit", job.limit.key if job.limit else ""),
+            ):
+                if key:
+                    self.keys.warn_if_key_reveals_arguments(
+                        option, key, body, all_hidden=not job.keep_arguments
+                    )
         return job
 
 

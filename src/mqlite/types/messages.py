@@ -271,6 +271,8 @@ class PeekedMessage(MessageData):
     dead_lettered_at_ms: int = 0
     body_size: int = 0
     failure_group: str = ""
+    sensitive: bool = False
+    """Whether the message's job has a secret argument, or `keep_arguments=False`."""
 
 
 class PeekedMessages(list[PeekedMessage]):

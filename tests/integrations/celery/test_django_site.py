@@ -71,3 +71,35 @@ with mqlite.open("site.db") as mq:
     error, sent = python(tmp_path, "-c", SITE.format(queue="site.db") + program).splitlines()
     assert "wait for it after the block" in error
     assert sent == "['outside', 'before the first query', 'after a read', 'after a write'] 42"
+
+
+REPLACE_SQLITE = """
+import sqlite3, sys, types
+other = sys.modules["sqlite3"] = types.ModuleType("pysqlite3")
+vars(other).update({k: v for k, v in vars(sqlite3).items() if not k.startswith(("SQLITE_", "__"))})
+"""
+
+
+def test_a_site_with_another_broker_loads_only_the_entry_points(tmp_path):
+    site = SITE.replace("broker=URL, backend=URL", "broker='memory://'")
+    program = """
+import celery.bin.celery
+sql("SELECT 1")
+assert not app.configured
+app.send_task("t")
+connection.close()
+print(sql("PRAGMA journal_mode"), sum(name.startswith("mqlite") for name in sys.modules))
+"""
+    assert python(tmp_path, "-c", REPLACE_SQLITE + site + program) == "[('delete',)] 4\n"
+
+
+def test_a_replaced_sqlite3_is_refused_by_name_only_for_a_file(tmp_path):
+    program = """
+import mqlite, mqlite.stores.libsql.store, mqlite.integrations.django.database
+try:
+    mqlite.open("jobs.db")
+except mqlite.InvalidArgument as error:
+    print(error)
+"""
+    assert "with pysqlite3" in python(tmp_path, "-c", REPLACE_SQLITE + program)
+    assert not [*tmp_path.iterdir()]

@@ -21,6 +21,7 @@ from mqlite.engine.state import job_transitions
 from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.serialization.secret_values import mask_secrets
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
 
 MAX_BYTES_PER_LISTING: Final = 32 * 1024 * 1024
@@ -125,7 +126,7 @@ def set_arguments(job: Job, stored: bytes | None) -> None:
         # incomplete character instead of treating it as invalid.
         is_final = not job.arguments_cut
         job.arguments, _ = codecs.utf_8_decode(
-            stored[:MAX_ARGUMENT_BYTES], "backslashreplace", is_final
+            mask_secrets(stored[:MAX_ARGUMENT_BYTES]), "backslashreplace", is_final
         )
 
 

@@ -21,13 +21,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from celery._state import _get_active_apps
 from celery.exceptions import ImproperlyConfigured
 
-from mqlite.errors import InvalidArgument
+from mqlite.integrations import celery_plugin
 from mqlite.integrations.celery import urls
 from mqlite.integrations.celery.directories import app_directory
 from mqlite.stores.relative_paths import using_base_directory
+from mqlite.stores.transactions.orm import strip_tracing_proxies
 
 _FILE_ATTRIBUTE: Final = "_mqlite_celery_file"
 """The name of an attribute that this module sets on each Django connection that it configures. The
@@ -42,48 +42,29 @@ def register_celery_file(path: str) -> None:
     the file. Later connections are configured when they connect."""
     _celery_files.add(os.path.realpath(path))
     for connection in _open_connections():
-        if connection.vendor == "sqlite":
-            configure_if_shared(connection)
+        celery_plugin.on_django_connection(connection)
 
 
-def configure_if_shared(connection: Any) -> None:
-    """Configures the locking of a Django connection if Celery uses the same SQLite file."""
-    from mqlite.stores.sqlite.caller_connections import main_database_path
-    from mqlite.stores.transactions.orm import strip_tracing_proxies
-
-    if connection.is_in_memory_db():
-        return
-    raw_connection = strip_tracing_proxies(connection.connection)
-    try:
-        file = os.path.realpath(main_database_path(raw_connection))
-    except InvalidArgument:  # a temporary database has no path
-        return
-    if file in _celery_files or any(
-        file in _sqlite_files_of(app, raw_connection) for app in [*_get_active_apps()]
+def configure_if_shared(connection: Any, file: str, apps: list[Any]) -> None:
+    """Configures the locking of a Django connection to `file`, if Celery uses that file too."""
+    if isinstance(
+        raw_connection := strip_tracing_proxies(connection.connection), sqlite3.Connection
     ):
+        # A relative NAME no longer leads to the connection's file after a change of directory.
+        _, _, path = sqlite3.Cursor(raw_connection).execute("PRAGMA database_list").fetchall()[0]
+        file = os.path.realpath(os.fsdecode(path))
+    if file in _celery_files or any(file in _sqlite_files_of(app) for app in apps):
         _configure_locking(connection, file)
 
 
-def _sqlite_files_of(app: Any, raw_connection: sqlite3.Connection) -> set[str]:
-    """Returns the paths of the SQLite files that hold a Celery app's queues and results. Returns an
-    empty set if it is too early to read the app's settings."""
+def _sqlite_files_of(app: Any) -> set[str]:
+    """Returns the paths of the SQLite files that hold a Celery app's queues and results."""
     files: set[str] = set()
-    # The first read of `app.conf` loads the app's settings and runs its hooks, perhaps earlier than
-    # the project expects. So read it only if it is already loaded (`app.configured`), or if
-    # mqlite's tables suggest that Celery uses this database.
-    if app.configured or _has_mqlite_tables(raw_connection):
-        for url in (app.conf.broker_read_url, app.conf.broker_write_url, app.conf.result_backend):
-            if isinstance(url, str) and url.startswith("mqlite+sqlite:"):
-                with suppress(ImproperlyConfigured), using_base_directory(app_directory(app)):
-                    files.add(os.path.realpath(urls.parse_url(url).location))
+    for url in celery_plugin.mqlite_urls(app.conf):
+        if url.startswith("mqlite+sqlite:"):
+            with suppress(ImproperlyConfigured), using_base_directory(app_directory(app)):
+                files.add(os.path.realpath(urls.parse_url(url).location))
     return files
-
-
-def _has_mqlite_tables(raw_connection: sqlite3.Connection) -> bool:
-    with suppress(sqlite3.Error):  # the project's own first query will report the error
-        query = "SELECT 1 FROM sqlite_master WHERE name = 'mqlite_ledger'"
-        return bool(sqlite3.Cursor(raw_connection).execute(query).fetchall())
-    return False
 
 
 def _configure_locking(connection: Any, file: str) -> None:

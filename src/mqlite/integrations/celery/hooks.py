@@ -25,7 +25,7 @@ _STORE_MODULES: Final = {
     "postgresql": (*_ENGINE_MODULES, "stores.postgres.store"),
     "http": ("client.sync",),
 }
-"""The modules that `_preload_modules` imports besides `_COMMON_MODULES`, by the kind of URL."""
+"""The modules that `preload_modules` imports besides `_COMMON_MODULES`, by the kind of URL."""
 
 
 def patch_celery_app_init() -> None:
@@ -42,14 +42,14 @@ def patch_celery_app_init() -> None:
     @wraps(init)
     def patched_init(app: Any, *arguments: Any, **options: Any) -> None:
         init(app, *arguments, **options)
-        app.on_after_configure.connect(_preload_modules)
+        app.on_after_configure.connect(preload_modules)
         # By now, Celery has imported Django if the program uses it.
         celery_plugin.watch_django_connections()
 
     Celery.__init__ = patched_init
 
 
-def _preload_modules(source: Any, **_: Any) -> None:
+def preload_modules(source: Any, **_: Any) -> None:
     """Imports the modules that sending a task needs, so that the first send is not slow. Some
     applications, such as Airflow, put a timeout on each send. `source` is the Celery app's
     configuration."""

@@ -30,6 +30,7 @@ from mqlite.integrations.celery.directories import default_directory
 from mqlite.integrations.celery.doorbell import Doorbell
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.runtime import forks
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores.relative_paths import using_base_directory
 
 _TIME_SLICE_S: Final = 0.005
@@ -59,6 +60,7 @@ class KombuTransport(base.Transport):  # type: ignore[misc]
     channel_errors = (ChannelError,)
     implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
 
+    @hides_locals
     def __init__(self, client: Any, **_: Any) -> None:
         super().__init__(client)
         self._unmasked_url = _extract_url_and_hide_secret(client)

@@ -11,8 +11,6 @@ module makes Django's transactions take SQLite's write lock early.
 
 from __future__ import annotations
 
-import atexit
-import glob
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -26,6 +24,7 @@ from django.db import connections
 from django.db.backends.signals import connection_created
 from django.db.models.signals import post_migrate, pre_migrate
 
+from mqlite.integrations.django import test_databases
 from mqlite.integrations.django.backend import all_backends, backends_stored_in
 from mqlite.integrations.django.checks import check_settings
 from mqlite.integrations.django.database import (
@@ -60,6 +59,7 @@ class MqliteConfig(AppConfig):  # type: ignore[misc]  # Django has no types
         # Ignore invalid settings here. Django's system checks report them later.
         with suppress(ImproperlyConfigured):
             _configure_existing_databases()
+            test_databases.install()
 
 
 def _configure_existing_databases() -> None:
@@ -116,27 +116,8 @@ def _configure_connection(connection: Any, **_: Any) -> None:
 
 
 def _migrate(using: str, **_: Any) -> None:
-    """Creates or updates mqlite's tables and queues in the database with the alias `using`. For a
-    SQLite test database, it also arranges to remove the lock files at exit."""
+    """Creates or updates mqlite's tables and queues in the database with the alias `using`."""
     for backend in backends_stored_in(connections[using]):
         # Opening creates or updates the tables and queues.
         with migration_policy.using("explicit"):
             backend.open().close()
-        file = _sqlite_file_of(using)
-        if file and _is_test_database(file, connections[using].settings_dict):
-            atexit.register(_remove_lock_files, file)
-
-
-def _is_test_database(file: Path, settings: dict[str, Any]) -> bool:
-    test_name = settings["TEST"]["NAME"]
-    return bool(test_name) and file == sqlite_path_of({"NAME": test_name}).resolve()
-
-
-def _remove_lock_files(database: Path) -> None:
-    """Removes mqlite's lock files for a test database, and for the numbered copies that Django
-    makes for parallel tests. Django deletes those databases, but not their lock files."""
-    stem, suffix = glob.escape(database.stem), glob.escape(database.suffix)
-    for pattern in (f"{stem}{suffix}.lock", f"{stem}_[0-9]*{suffix}.lock"):
-        for lock in database.parent.glob(pattern):
-            if not lock.with_suffix("").exists():  # the database itself is gone
-                lock.unlink(missing_ok=True)

@@ -18,6 +18,7 @@ import msgspec
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
 from django.utils import timezone
 from django.utils.module_loading import module_has_submodule
 
@@ -149,7 +150,8 @@ class MqliteBackend(BaseTaskBackend):
         """Opens the database and returns mqlite's handle for it, with a worker declared for each of
         QUEUES. The caller must close the handle.
 
-        This creates or updates the tables and queues, so call it outside of transactions.
+        This creates or updates the tables and queues, so call it outside of transactions. In a
+        `TestCase`, the handle works in the test's transaction.
         """
         from mqlite.tasks.workers import TaskWorkers
 
@@ -158,9 +160,7 @@ class MqliteBackend(BaseTaskBackend):
         # wait behind a long one.
         worker_options: Any = {"prefetch": 0} | config.worker
         with database.add_atomic_hint_on_error(config.database), ExitStack() as on_failure:
-            mq = mqlite.open(
-                database.mqlite_location_of(config.database, config.schema), **size_limits()
-            )
+            mq = self._open_handle()
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._sync_periodic_schedules)
             # Write only if something has changed. A running task may hold a SQLite file's write
@@ -172,6 +172,14 @@ class MqliteBackend(BaseTaskBackend):
                 mq.workers.route(queue, self._route_for, uses_loop=False, **worker_options)
             on_failure.pop_all()
         return mq
+
+    def _open_handle(self) -> mqlite.Embedded:
+        alias, schema = self.config.database, self.config.schema
+        if alias in connections and database.is_in_test_case(connections[alias]):
+            from mqlite.integrations.django.test_case_store import open_on_connection
+
+            return open_on_connection(connections[alias], schema, size_limits())
+        return mqlite.open(database.mqlite_location_of(alias, schema), **size_limits())
 
     def _needs_migration(self) -> bool:
         """Whether `open` would create or update a table or queue."""
@@ -259,8 +267,7 @@ def all_backends() -> list[MqliteBackend]:
 def backends_stored_in(connection: Any) -> list[MqliteBackend]:
     """Returns the backends that store their tasks in this connection's database.
 
-    The list is empty for a database that mqlite does not support, such as one in memory. So a
-    project's tests can use such a database, as long as they enqueue nothing.
+    The list is empty for a database that mqlite does not support, such as one in memory.
     """
     backends = [each for each in all_backends() if each.config.database == connection.alias]
     return backends if backends and database.is_supported_database(connection) else []

@@ -18,6 +18,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.links import install_hint
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores import factory
 from mqlite.stores.sqlite.caller_connections import main_database_path
 from mqlite.stores.sqlite.connection import open_reader
@@ -32,11 +33,22 @@ def is_supported_database(connection: Any) -> bool:
     return bool(is_sqlite_file or connection.vendor == "postgresql")
 
 
+def is_in_test_case(connection: Any) -> bool:
+    """Whether the connection is in the transaction that a `TestCase` will roll back."""
+    return any(block._from_testcase for block in connection.atomic_blocks)
+
+
+def close_old_connections() -> None:
+    """Like Django's function, which would also close the connection of a `TestCase`."""
+    for connection in connections.all(initialized_only=True):
+        if not is_in_test_case(connection):
+            connection.close_if_unusable_or_obsolete()
+
+
 def _supported_connection(alias: str) -> Any:
     if alias not in connections or not is_supported_database(connections[alias]):
         raise ImproperlyConfigured(
-            f"mqlite keeps tasks in DATABASES[{alias!r}], which must be PostgreSQL or a SQLite file;"
-            " for tests on SQLite, give it a TEST NAME: 'TEST': {'NAME': 'test.db'}"
+            f"mqlite keeps tasks in DATABASES[{alias!r}], which must be PostgreSQL or a SQLite file"
         )
     return connections[alias]
 
@@ -69,6 +81,7 @@ def make_sqlite_name_absolute(settings: dict[str, Any]) -> None:
         settings["NAME"] = f"{file.as_uri()}?{query}" if name.startswith("file:") else str(file)
 
 
+@hides_locals
 def mqlite_location_of(alias: str, schema: str) -> str:
     """Returns the location of this database for `mqlite.open`. It might contain a password."""
     connection = _supported_connection(alias)
@@ -160,6 +173,7 @@ def may_hold_sqlite_write_lock(alias: str) -> bool:
     return bool(
         connection.vendor == "sqlite"
         and connection.in_atomic_block
+        and not is_in_test_case(connection)  # there, the worker uses this connection too
         and connection.connection.in_transaction
     )
 
@@ -185,5 +199,5 @@ def add_atomic_hint_on_error(alias: str) -> Generator[None]:
         yield
     except Unavailable as error:
         if connections[alias].in_atomic_block:
-            error.add_note("Call open() outside of atomic(); in tests, use a TransactionTestCase.")
+            error.add_note("Call open() outside of atomic().")
         raise

@@ -15,7 +15,7 @@ from traceback import format_exception
 from typing import Any, Final
 
 import msgspec
-from django.db import close_old_connections, connections, reset_queries
+from django.db import connections, reset_queries
 
 import mqlite
 from mqlite.integrations.django import database, results
@@ -36,12 +36,12 @@ def run_task(backend: Any, retry: RetryPolicy, message: mqlite.Delivery) -> None
     """Runs one attempt of a task. Old database connections are closed before and after it, as
     Django does for a request."""
     reset_queries()
-    close_old_connections()
+    database.close_old_connections()
     _ProgressAfterCommit(backend.config.database, message).install(mqlite.current_task())
     try:
         _AttemptRunner(backend, retry, message).run()
     finally:
-        close_old_connections()
+        database.close_old_connections()
 
 
 class _ProgressAfterCommit:

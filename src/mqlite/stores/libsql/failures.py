@@ -12,6 +12,7 @@ from typing import Final, NoReturn, TypeVar
 
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
+from mqlite.stores import sqlite_codes
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR
 from mqlite.stores.retries import CommitUnacknowledged, call_with_retries
 from mqlite.stores.sqlite.failures import as_unavailable_error, is_busy
@@ -23,10 +24,10 @@ _RETRY_DELAY_S: Final = 0.04
 _RESTART_RETRY_DELAY_S: Final = 0.25
 """The delay before a retry while the server may be restarting."""
 _SQLITE_CODES: Final = {
-    "TRANSACTION_TIMEOUT": sqlite3.SQLITE_BUSY,
-    "TRANSACTION_BUSY": sqlite3.SQLITE_BUSY,
-    "BLOCKED": sqlite3.SQLITE_READONLY,
-    "RESPONSE_TOO_LARGE": sqlite3.SQLITE_TOOBIG,
+    "TRANSACTION_TIMEOUT": sqlite_codes.BUSY,
+    "TRANSACTION_BUSY": sqlite_codes.BUSY,
+    "BLOCKED": sqlite_codes.READONLY,
+    "RESPONSE_TOO_LARGE": sqlite_codes.TOOBIG,
 }
 """Maps the server's own error codes to the closest ones of SQLite."""
 _BROKER_HINT: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
@@ -64,12 +65,12 @@ TRANSACTION_LOST_ERRORS: Final = (Unreachable, ResponseLost, Refused)
 
 def statement_error(code: str, message: str) -> sqlite3.Error:
     """Returns the error that `sqlite3` would raise for this failure."""
-    sqlite_code = _SQLITE_CODES.get(code, sqlite3.SQLITE_ERROR)
+    sqlite_code = _SQLITE_CODES.get(code, sqlite_codes.ERROR)
     if code.startswith("SQLITE_"):
         sqlite_code = getattr(sqlite3, code, sqlite_code)
     if any(words in message for words in _BUSY_MESSAGES):
-        sqlite_code = sqlite3.SQLITE_BUSY
-    is_constraint = sqlite_code == sqlite3.SQLITE_CONSTRAINT or "constraint failed" in message
+        sqlite_code = sqlite_codes.BUSY
+    is_constraint = sqlite_code == sqlite_codes.CONSTRAINT or "constraint failed" in message
     error_type = sqlite3.IntegrityError if is_constraint else sqlite3.OperationalError
     error = error_type(message)
     error.sqlite_errorcode = sqlite_code
@@ -124,7 +125,7 @@ def open_with_retries(
 
 def is_response_or_row_too_large(error: BaseException) -> bool:
     """Whether a statement has failed because its response, or a row, would be too large."""
-    return getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_TOOBIG
+    return getattr(error, "sqlite_errorcode", None) == sqlite_codes.TOOBIG
 
 
 def is_row_too_large(error: BaseException) -> bool:

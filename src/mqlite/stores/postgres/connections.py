@@ -24,6 +24,7 @@ from psycopg.types.numeric import Int8Dumper
 
 from mqlite.engine.steps import Row
 from mqlite.runtime import forks
+from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores.postgres.location import (
     PostgresLocation,
 )
@@ -100,6 +101,7 @@ def connect(
     return connection
 
 
+@hides_locals
 def _open_same_server(
     location: PostgresLocation, existing: WatchedConnection, timeout: float
 ) -> WatchedConnection:
@@ -112,6 +114,7 @@ def _open_same_server(
     return _open(server_location, timeout, synchronous_commit=True)
 
 
+@hides_locals
 def _open(
     location: PostgresLocation, timeout: float | None, *, synchronous_commit: bool
 ) -> WatchedConnection:

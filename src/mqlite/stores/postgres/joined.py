@@ -128,6 +128,9 @@ class PostgresJoinedTransaction:
     connection, `AsyncPostgresJoinedTransaction` runs them in a greenlet, which lets synchronous
     code pause while the event loop does the I/O."""
 
+    leaves_follow_ups = True
+    """False for a test's transaction, which has no commit that follow-ups could wait for."""
+
     def __init__(
         self,
         connection: Any,
@@ -173,6 +176,7 @@ class PostgresJoinedTransaction:
             self._schema,
             encoding=server_encoding,
         )
+        runner.in_application_transaction = self.leaves_follow_ups
         try:
             runner.execute("SAVEPOINT joined_by_mqlite")
             # The operation needs UTF-8. If it succeeds, the code below restores the application's

@@ -13,13 +13,15 @@ Two kinds of work must wait until after the commit:
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 import psycopg
 from psycopg import errors
 from psycopg.pq import TransactionStatus
+from psycopg.sql import Composable
 
 from mqlite.engine.effects import Effect
 from mqlite.engine.state import follow_up_runner
@@ -35,11 +37,17 @@ from mqlite.stores.postgres.failures import (
 from mqlite.stores.postgres.notifications.channels import has_follow_ups
 from mqlite.stores.postgres.pool import ConnectionPool
 from mqlite.stores.postgres.runner import PostgresRunner
+from mqlite.stores.postgres.sql_splitting import split_statements
 from mqlite.stores.remote import RemoteStore
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 from mqlite.stores.transactions.lifecycle import BackendTransaction, Parameters
 
 T = TypeVar("T")
+
+_TRANSACTION_WORD: Final = re.compile(
+    r"(?i)\b(?:BEGIN|COMMIT|END|ROLLBACK|ABORT|PREPARE|SAVEPOINT)\b"
+)
+"""SQL without these words need not be split into statements, which is slow."""
 
 
 class PostgresTransaction(BackendTransaction):
@@ -101,12 +109,21 @@ class PostgresTransaction(BackendTransaction):
                 return self._run(operation, is_retry=True)
             raise_translated(error)
 
+    def _inspect(self, sql: str | bytes | Composable) -> None:
+        if not isinstance(sql, str):
+            sql = sql.decode() if isinstance(sql, bytes) else sql.as_string(self._connection)
+        if not _TRANSACTION_WORD.search(sql):
+            return
+        escapes = self._connection.info.parameter_status("standard_conforming_strings") == "off"
+        for statement in split_statements(sql, backslash_escapes=escapes):
+            super()._inspect(statement)
+            # A rollback to a savepoint may undo changes to queues or topics that the runner has
+            # cached.
+            if statement.startswith("ROLLBACK"):
+                self._runner.catalog.clear_private_cache()
+
     def _execute(self, sql: str, parameters: Parameters) -> Any:
         """Runs a statement of the application."""
-        # If the application rolls back to a savepoint, it may undo changes to queues or topics. The
-        # runner has cached those changes, so it must drop that cache.
-        if "rollback" in sql.lower():
-            self._runner.catalog.clear_private_cache()
         return psycopg.Cursor(self._connection).execute(sql, parameters)
 
     def _executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.stores.sqlite.failures import refuse_replaced_driver
 from mqlite.stores.transactions.orm import (
     UnwrappedConnection,
     class_packages_of,
@@ -86,6 +87,7 @@ class AsyncCallerConnection(NamedTuple):
 def adapt_connection(connection: Any) -> CallerConnection:
     """Accepts a `sqlite3.Connection`, a SQLAlchemy `Connection` or `Session`, or a Django
     connection. Raises InvalidArgument for anything else."""
+    refuse_replaced_driver()
     unwrapped = unwrap_connection(connection)
     is_sqlalchemy = unwrapped.orm_name == "SQLAlchemy"
     if is_sqlalchemy and "aiosqlite" in class_packages_of(unwrapped.driver_connection):

@@ -7,33 +7,32 @@ import sqlite3
 from typing import Final
 
 from mqlite.engine import doctor
-from mqlite.errors import Unavailable
+from mqlite.errors import InvalidArgument, Unavailable
+from mqlite.stores import sqlite_codes
 
-_BUSY_CODES: Final = frozenset(
-    {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL}
-)
+_BUSY_CODES: Final = frozenset({sqlite_codes.BUSY, sqlite_codes.LOCKED, sqlite_codes.PROTOCOL})
 _REASONS: Final = {
-    sqlite3.SQLITE_BUSY: ("database_locked", "another connection holds {file}"),
-    sqlite3.SQLITE_LOCKED: ("database_locked", "another connection holds {file}"),
-    sqlite3.SQLITE_PROTOCOL: ("database_locked", "another connection holds {file}"),
-    sqlite3.SQLITE_FULL: (
+    sqlite_codes.BUSY: ("database_locked", "another connection holds {file}"),
+    sqlite_codes.LOCKED: ("database_locked", "another connection holds {file}"),
+    sqlite_codes.PROTOCOL: ("database_locked", "another connection holds {file}"),
+    sqlite_codes.FULL: (
         "disk_full",
         "the disk is full, or the database has reached its size limit",
     ),
     # SQLite reports an exceeded quota or file size limit with this code.
-    sqlite3.SQLITE_IOERR_WRITE: (
+    sqlite_codes.IOERR_WRITE: (
         "disk_full",
         "a write failed: a disk quota or size limit was reached, or the disk is failing",
     ),
-    sqlite3.SQLITE_IOERR_SHMSIZE: ("disk_full", "the disk is full"),
-    sqlite3.SQLITE_READONLY_DBMOVED: ("database_gone", "{file} is not where it was opened"),
-    sqlite3.SQLITE_READONLY: ("read_only", "{file} cannot be written"),
-    sqlite3.SQLITE_CANTOPEN: ("read_only", "{file} cannot be opened for writing"),
-    sqlite3.SQLITE_PERM: ("read_only", "{file} may not be written"),
-    sqlite3.SQLITE_IOERR: ("storage", "the storage failed"),
-    sqlite3.SQLITE_CORRUPT: ("storage", "{file} is damaged"),
-    sqlite3.SQLITE_NOTADB: ("storage", "{file} is damaged"),
-    sqlite3.SQLITE_NOMEM: ("storage", "SQLite is out of memory"),
+    sqlite_codes.IOERR_SHMSIZE: ("disk_full", "the disk is full"),
+    sqlite_codes.READONLY_DBMOVED: ("database_gone", "{file} is not where it was opened"),
+    sqlite_codes.READONLY: ("read_only", "{file} cannot be written"),
+    sqlite_codes.CANTOPEN: ("read_only", "{file} cannot be opened for writing"),
+    sqlite_codes.PERM: ("read_only", "{file} may not be written"),
+    sqlite_codes.IOERR: ("storage", "the storage failed"),
+    sqlite_codes.CORRUPT: ("storage", "{file} is damaged"),
+    sqlite_codes.NOTADB: ("storage", "{file} is damaged"),
+    sqlite_codes.NOMEM: ("storage", "SQLite is out of memory"),
 }
 """The result codes that count as a *database failure*: a problem with the file, the disk, memory or
 a lock, rather than with the statement. Each code maps to the `reason` and the message of the
@@ -41,9 +40,9 @@ a lock, rather than with the statement. Each code maps to the `reason` and the m
 _REUSED_NUMBER: Final = re.compile(r"UNIQUE constraint failed: mqlite_(jobs|finished)\.seq")
 DAMAGED_HELP: Final = "; see 'The database fails' in docs/operations.md"
 _HELP_BY_CODE: Final = {
-    sqlite3.SQLITE_CORRUPT: DAMAGED_HELP,
-    sqlite3.SQLITE_NOTADB: DAMAGED_HELP,
-    sqlite3.SQLITE_READONLY_DBMOVED: "; see 'The database is gone' in docs/operations.md",
+    sqlite_codes.CORRUPT: DAMAGED_HELP,
+    sqlite_codes.NOTADB: DAMAGED_HELP,
+    sqlite_codes.READONLY_DBMOVED: "; see 'The database is gone' in docs/operations.md",
 }
 
 
@@ -54,7 +53,7 @@ class FileLost(sqlite3.OperationalError):
     log. So mqlite detects it, and raises this imitation of SQLite's error.
     """
 
-    sqlite_errorcode = sqlite3.SQLITE_READONLY_DBMOVED
+    sqlite_errorcode = sqlite_codes.READONLY_DBMOVED
     sqlite_errorname = "SQLITE_READONLY_DBMOVED"
 
 
@@ -64,7 +63,7 @@ def _result_code(error: sqlite3.Error) -> int:
     SQLite reports a specific *extended* code, such as SQLITE_IOERR_READ. If `_REASONS` does not
     list that code, this function returns the general *primary* code, such as SQLITE_IOERR.
     """
-    code: int = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)
+    code: int = getattr(error, "sqlite_errorcode", sqlite_codes.ERROR)
     return code if code in _REASONS else code & 0xFF  # the low byte is the primary code
 
 
@@ -103,3 +102,12 @@ def raise_if_database_failure(error: sqlite3.Error, file: str = "the database fi
     nothing, so that the caller can re-raise that error unchanged."""
     if (translated := as_unavailable_error(error, file)) is not None:
         raise translated from error
+
+
+def refuse_replaced_driver() -> None:
+    """Raises InvalidArgument if the module `sqlite3` cannot say why a statement has failed."""
+    if not hasattr(sqlite3, "SQLITE_BUSY_SNAPSHOT"):
+        raise InvalidArgument(
+            f"this program has replaced sqlite3 with {sqlite3.__name__}, which lacks SQLite's extended"
+            " error codes; keep the standard library's sqlite3, or use PostgreSQL or a broker"
+        )

@@ -27,7 +27,9 @@ _SQLALCHEMY_SCHEME_PATTERN: Final = re.compile(
 _ACCEPTED_FORMS: Final = (
     "use a path, 'file:./mq.db', ':memory:', 'postgresql://HOST/DATABASE' or 'libsql://HOST'"
 )
-_SERVER_ADDRESS_PATTERN: Final = re.compile(r"://|\b(dbname|password)=")
+_SERVER_ADDRESS_PATTERN: Final = re.compile(
+    r"://|\b(dbname|password)=|(?i:(^|[;\s])(password|pwd|dbname)\s*=|^(host|server|data source)\s*=[^/\\]*(;|$))"
+)
 """Matches a server address in an unsupported form. Errors must not quote it: it may hold a
 password."""
 _REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")

@@ -131,14 +131,17 @@ class BackendTransaction(HeldTransaction):
 
     def execute(self, sql: str, parameters: Parameters = ()) -> Any:
         self._check_open()
-        self._savepoints.inspect_statement(sql)
+        self._inspect(sql)
         return self._execute(sql, parameters)
 
     def executemany(self, sql: str, rows: Iterable[Parameters]) -> Any:
         self._check_open()
-        if isinstance(sql, str):  # psycopg also accepts bytes and `psycopg.sql` objects
-            self._savepoints.inspect_statement(sql)
+        self._inspect(sql)
         return self._executemany(sql, rows)
+
+    def _inspect(self, sql: str) -> None:
+        """Raises InvalidArgument if the caller's SQL would end the transaction."""
+        self._savepoints.inspect_statement(sql)
 
     def commit(self) -> None:
         self._check_open()

@@ -37,11 +37,11 @@ _INSERT_EFFECTS: Final = Sql.write("INSERT INTO mqlite_effects (effects) VALUES 
 _SELECT_EFFECTS: Final = Sql.no_lock("SELECT effects FROM mqlite_effects WHERE id = ?")
 _DELETE_EFFECTS: Final = Sql.write("DELETE FROM mqlite_effects WHERE id = ?")
 
-_BLOCK_COMMENT: Final = r"/\*(?:(?!/\*|\*/).)*\*/"
-"""Matches `/* ... */`, but no nested comment: SQLite and PostgreSQL disagree on where that ends."""
-_GAP: Final = rf"(?:[\s;]|--[^\n]*\n|{_BLOCK_COMMENT})*"
-"""Matches the white space, semicolons and comments before a keyword."""
-_TRANSACTION_CONTROL: Final = re.compile(rf"(?is){_GAP}(BEGIN|COMMIT|END|ROLLBACK|ABORT)\b")
+_GAP: Final = r"(?:[\s;\ufeff]|--[^\n]*\n|/\*.*?\*/)*+"
+"""Matches the white space, semicolons and SQLite comments before a keyword."""
+_TRANSACTION_CONTROL: Final = re.compile(
+    rf"(?is){_GAP}(BEGIN|COMMIT|END|ROLLBACK|ABORT|PREPARE TRANSACTION)\b"
+)
 _ROLLBACK_TO_SAVEPOINT: Final = re.compile(rf"(?is){_GAP}ROLLBACK{_GAP}(?:\w+\b{_GAP})?TO\b")
 """Matches `ROLLBACK TO`, which may have a word such as TRANSACTION in the middle."""
 

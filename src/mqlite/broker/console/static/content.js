@@ -20,8 +20,12 @@ export const labels = (message) => ({
 });
 
 /** Renders a message's body in the selected format, and its properties. */
-export function body(page, { body: coded, properties }) {
+export function body(page, { body: coded, properties, sensitive }) {
   const part = page.part("body");
+  if (sensitive && !part.revealed) {
+    const reveal = h("button", { type: "button", onclick: () => ((part.revealed = true), redraw()) }, "Show body");
+    return card("Body", h("div.tools", h("span.quiet", "It may hold secrets."), reveal));
+  }
   if (!part.forms || part.coded !== coded) Object.assign(part, { coded, all: false, ...read(coded) });
   const { forms, text, size } = part;
   const chosen = Object.hasOwn(forms, page.query.as) ? page.query.as : Object.keys(forms)[0];

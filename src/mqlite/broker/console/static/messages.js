@@ -13,7 +13,7 @@ import { badge, notify } from "./parts.js";
 import { filled } from "./send.js";
 
 /** Returns a body, which may be truncated, as one line of text. */
-export const preview = ({ body }) => new TextDecoder().decode(bytesOf(body)).replace(/\s+/g, " ");
+export const preview = ({ body, sensitive }) => (sensitive ? "(hidden)" : new TextDecoder().decode(bytesOf(body)).replace(/\s+/g, " "));
 
 /** Loads a message, if it exists, and its attempts. On later refreshes it reuses the body instead of fetching
  * it again. */

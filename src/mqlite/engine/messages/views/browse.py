@@ -46,6 +46,7 @@ from mqlite.engine.steps import (
     TransactionPlan,
     operation,
 )
+from mqlite.serialization.secret_values import has_marked_secret
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import MESSAGE_STATES, Hold, PeekedMessage, PeekedMessages
@@ -65,20 +66,22 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
                   AND h.head = 1),
-           dead_lettered_at
+           dead_lettered_at,
+           (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
-"""Selects messages, with four further columns that explain each message's state.
+"""Selects messages, with further columns that explain each message's state.
 
 A FIFO group is a set of messages that are delivered one at a time, in order. In the table, the
 column `line` holds the name of a message's FIFO group.
 
-The four further columns are:
+The further columns are:
 
 - the phase of the message's job, such as "blocked" while the job waits for other jobs;
 - `head`, which is 0 if the message waits behind another message of its FIFO group;
 - the sequence number of that group's first message;
-- the time at which the message became a dead letter.
+- the time at which the message became a dead letter;
+- whether the message's job shows its arguments.
 """
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.CAUSE_COLUMNS} FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
@@ -322,7 +325,10 @@ def _message_from_row(row: Row, queue: Queue, now: int, *, with_diagnostics: boo
     """Decodes a row of `SELECT_MESSAGES`."""
     message = PeekedMessage(*astuple(columns.message_from_row(row)))
     if with_diagnostics:
-        job_phase, is_head, group_head_seq, dead_lettered_at = row[columns.MESSAGE_COLUMN_COUNT :]
+        job_phase, is_head, group_head_seq, dead_lettered_at, keep_arguments = row[
+            columns.MESSAGE_COLUMN_COUNT :
+        ]
+        message.sensitive = keep_arguments == 0 or has_marked_secret(message.body)
         message.dead_lettered_at_ms = dead_lettered_at
         # `hold` says why the message is not being delivered. A "blocked" job waits for other jobs
         # or a signal, and a "limited" one for a concurrency or rate limit.

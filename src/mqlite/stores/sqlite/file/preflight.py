@@ -21,7 +21,7 @@ from mqlite.engine.migrations import (
 )
 from mqlite.engine.steps import Row
 from mqlite.errors import SchemaMismatch
-from mqlite.stores.sqlite.failures import raise_if_database_failure
+from mqlite.stores.sqlite.failures import raise_if_database_failure, refuse_replaced_driver
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import SqliteLocation
 
@@ -53,6 +53,7 @@ class GoDatabaseError(SchemaMismatch):
 
 def check_sqlite_library() -> None:
     """Raises SchemaMismatch if this Python's SQLite lacks a feature that the schema needs."""
+    refuse_replaced_driver()
     version = sqlite3.sqlite_version
     if sqlite3.sqlite_version_info < MIN_SQLITE_VERSION:
         needed = ".".join(map(str, MIN_SQLITE_VERSION))

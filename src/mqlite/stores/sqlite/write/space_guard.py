@@ -11,6 +11,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Final, NamedTuple
 
+from mqlite.stores import sqlite_codes
 from mqlite.stores.sqlite.connection import read_pragma
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 
@@ -20,7 +21,7 @@ _REFUSAL_MESSAGE: Final = "the last free space is kept for deleting finished job
 class GrowthRefused(sqlite3.OperationalError):
     """The transaction would grow the file into space that must stay free."""
 
-    sqlite_errorcode = sqlite3.SQLITE_FULL
+    sqlite_errorcode = sqlite_codes.FULL
     sqlite_errorname = "SQLITE_FULL"
 
 

@@ -63,7 +63,8 @@ export const job = {
       childrenCard(page, saved),
       workflow.length > 1 && drawn(page.data),
       timeline(attempts),
-      message ? body(page, message) : job.arguments && card("Arguments", h("pre.short", { tabindex: 0 }, job.arguments, job.arguments_cut && "…")),
+      (!message || message.sensitive) && job.arguments && card("Arguments", h("pre.short", { tabindex: 0 }, job.arguments, job.arguments_cut && "…")),
+      message && body(page, message),
     ];
   },
 };

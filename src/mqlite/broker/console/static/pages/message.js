@@ -30,7 +30,7 @@ export const message = {
         `Message ${number}`,
         message.state === "deferred" && !["blocked", "limited"].includes(message.hold.reason) && h("button.changes", { type: "button", onclick: undefer }, "Receive"),
         messageActions(queue, [message]),
-        h("button.changes", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
+        (!message.sensitive || page.part("body").revealed) && h("button.changes", { type: "button", onclick: () => sendTo(queue, message) }, "Send a copy"),
       ),
       settling(queue, message) ?? h("p", messageBadge(message), " ", why(queue, message)),
       card(null, details(page, message)),

@@ -1,0 +1,63 @@
+"""Recognizes secret arguments, such as pydantic's `SecretStr`, and masks them for display.
+
+The process that displays a body does not know the task's annotations. So the sender puts unusual
+white space around a secret's JSON. Decoders ignore it, also those of earlier releases, and it stays
+with the body in schedules, copies and finished jobs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final, get_args, get_origin, get_type_hints, is_typeddict
+
+MASK: Final = "**********"
+"""What pydantic writes instead of a secret."""
+_MARK: Final = b"\t\r\t"
+_MARKED: Final = re.compile(rb"(?s)%b.*?(?:%b|\Z)" % (_MARK, _MARK))
+_TASK_BODY_STARTS: Final = (b'{"args":', b'{"kwargs":')
+
+
+def mark_secret(data: bytes) -> bytes:
+    return _MARK + data + _MARK
+
+
+def has_marked_secret(body: bytes) -> bool:
+    return body.startswith(_TASK_BODY_STARTS) and _MARK in body
+
+
+def mask_secrets(body: bytes) -> bytes:
+    """Replaces the marked arguments of a task's body, which may be truncated."""
+    return _MARKED.sub(f'"{MASK}"'.encode(), body) if has_marked_secret(body) else body
+
+
+def has_secret(value: Any) -> bool:
+    """Returns whether the value is a secret, or a builtin container with one."""
+    if isinstance(value, Mapping):
+        return any(map(has_secret, value.items()))
+    if isinstance(value, list | tuple | set | frozenset):
+        return any(map(has_secret, value))
+    return hasattr(value, "get_secret_value")
+
+
+def is_secret_type(annotation: Any) -> bool:
+    """Returns whether the type is that of a secret, or has one among its members or fields."""
+    types = [annotation]
+    for each in types:  # the loop appends to `types`
+        if hasattr(each, "get_secret_value"):
+            return True
+        inner = [get_origin(each), *get_args(each)]
+        with suppress(NameError, TypeError):  # an annotation need not resolve
+            inner += [getattr(each, name, None) for name in ("__value__", "__supertype__")]
+            if fields := getattr(each, "__pydantic_fields__", None):
+                inner += [field.annotation for field in fields.values()]
+            elif (
+                dataclasses.is_dataclass(each)
+                or is_typeddict(each)
+                or hasattr(each, "__match_args__")
+            ):
+                inner += get_type_hints(each).values()
+        types += [new for new in inner if new not in types]
+    return False
