@@ -181,13 +181,13 @@ def test_use_after_the_end_is_refused(
 
 def end_by_sql(mq: mqlite.Embedded, end: str) -> None:
     with mq.transaction() as tx:
-        tx.execute(end)
+        tx.execute("SELECT 1").execute(end)
         tx.send("q", b"never")
 
 
 def test_commit_or_rollback_by_sql_is_detected(mq: mqlite.Embedded) -> None:
-    # A nested comment hides a statement from the check before it runs.
-    for end in ("/* /* */ -- */\nCOMMIT", "/* /* */ -- */\nROLLBACK"):
+    # The driver's cursor skips the check that `tx.execute` makes.
+    for end in ("COMMIT", "ROLLBACK"):
         with pytest.raises(mqlite.TransactionClosed):
             end_by_sql(mq, end)
     mq.send("q", b"free")

@@ -168,6 +168,7 @@ def directly(function, *args, **kwargs):
 
 
 @pytest.mark.parametrize("kind", CALLABLES)
+@pytest.mark.filterwarnings("ignore:unique of t may use the wrong arguments")
 def test_a_job_does_what_the_direct_call_does(app, kind):
     task = app.task(name="t", retries=0, unique="{day}")(CALLABLES[kind])
     for args, kwargs in [

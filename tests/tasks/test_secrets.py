@@ -9,6 +9,7 @@ from ipaddress import ip_address
 
 import pytest
 from celery import Celery
+from kombu.exceptions import OperationalError
 from pydantic import (
     BaseModel,
     HttpUrl,
@@ -95,6 +96,18 @@ def test_a_secret_is_refused_where_it_would_not_be_masked(app):
         task.enqueue(1).result()
 
 
+@pytest.mark.parametrize("name", ["user", "password"])
+def test_an_update_keeps_a_secret_masked(app, name):
+    @app.task
+    def join(user: str, password: SecretStr):
+        return {"user": user, "password": password.get_secret_value()}
+
+    job = join.enqueue("new", SecretStr(WORD))
+    updated = app.mq.update_job(job.id, kwargs={name: "new"})
+    assert updated.arguments == '{"kwargs":{"user":"new","password":"**********"}}'
+    assert job.result()[name] == "new"
+
+
 def sign_in(password: SecretStr): ...
 
 
@@ -127,9 +140,8 @@ def test_a_key_from_hidden_arguments_gets_one_warning(app, recwarn, options, cou
 
 def through_celery(url):
     try:
-        with Celery(backend=f"mqlite+{url}", set_as_current=False) as celery:
-            celery.conf.result_backend_always_retry = False
-            celery.backend.get("key")
+        with Celery(broker=f"mqlite+{url}", set_as_current=False) as celery:
+            celery.connection().connect()
     finally:
         close_databases()
 
@@ -150,7 +162,7 @@ def through_celery(url):
 def test_no_frame_reports_the_databases_password(use, query):
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
-        with pytest.raises(mqlite.MqliteError) as caught:
+        with pytest.raises((mqlite.MqliteError, OperationalError)) as caught:
             use(f"postgresql://ann:{WORD}@127.0.0.1:{refusing.getsockname()[1]}/shop{query}")
     errors = serialize(event_from_exception(caught.value)[0])["exception"]["values"]
     frames = [frame for each in errors for frame in each.get("stacktrace", {}).get("frames", ())]

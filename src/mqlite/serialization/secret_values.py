@@ -13,6 +13,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, get_args, get_origin, get_type_hints, is_typeddict
 
+import msgspec
+
 MASK: Final = "**********"
 """What pydantic writes instead of a secret."""
 _MARK: Final = b"\t\r\t"
@@ -31,6 +33,20 @@ def has_marked_secret(body: bytes) -> bool:
 def mask_secrets(body: bytes) -> bytes:
     """Replaces the marked arguments of a task's body, which may be truncated."""
     return _MARKED.sub(f'"{MASK}"'.encode(), body) if has_marked_secret(body) else body
+
+
+def restore_marks(old_body: bytes, kwargs: dict[str, msgspec.Raw]) -> dict[str, msgspec.Raw]:
+    """Marks the keyword arguments that replace those of a body with secrets. A new name might be
+    that of a secret too, so only the names that were shown before stay unmarked."""
+    if not has_marked_secret(old_body):
+        return kwargs
+    shown = {}
+    with suppress(ValueError):  # another sender's white space may look like a mark
+        shown = msgspec.json.decode(mask_secrets(old_body)).get("kwargs", {})
+    return {
+        name: msgspec.Raw(mark_secret(bytes(value))) if shown.get(name, MASK) == MASK else value
+        for name, value in kwargs.items()
+    }
 
 
 def has_secret(value: Any) -> bool:

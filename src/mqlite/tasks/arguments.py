@@ -42,6 +42,7 @@ from mqlite.serialization.encoders import (
     check_size,
     to_json,
 )
+from mqlite.serialization.secret_values import is_secret_type, mark_secret
 from mqlite.types.jobs import UPDATED_PROPERTY
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
@@ -102,6 +103,7 @@ class _ParameterCodec(NamedTuple):
     be decoded as a dict is refused."""
     is_annotated: bool
     """Whether the parameter has an annotation other than `Any` that could be resolved."""
+    is_secret: bool
 
 
 class ArgumentCodec:
@@ -338,6 +340,10 @@ class _SignatureCodec:
         try:
             return to_json(value)
         except InvalidArgument as error:
+            if self._parameter_codec(parameter).is_secret:
+                return to_json(
+                    value, f"argument {parameter!r} of {self._task_name}", reveal_secrets=True
+                )
             raise self._argument_error(parameter, body_key, error) from None
 
     def _verify_round_trip(
@@ -349,6 +355,8 @@ class _SignatureCodec:
         if value is None and self._parameters[parameter].default is None:
             return msgspec.Raw(data)
         codec = self._parameter_codec(parameter)
+        if codec.is_secret:
+            data = mark_secret(data)
         try:
             return check_json_round_trip(
                 codec.decode, value, data, require_same_types=codec.requires_exact_class
@@ -392,6 +400,9 @@ class _SignatureCodec:
             members = get_args(annotation) if get_origin(annotation) in (Union, UnionType) else ()
             is_str_or_path = str in members and Path in members
             self._parameter_codecs[parameter] = _ParameterCodec(
-                decode, requires_exact_class=not is_str_or_path, is_annotated=annotation is not Any
+                decode,
+                requires_exact_class=not is_str_or_path,
+                is_annotated=annotation is not Any,
+                is_secret=is_secret_type(annotation),
             )
         return self._parameter_codecs[parameter]

@@ -26,6 +26,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.runtime.text_input import to_utf8_without_bom
+from mqlite.serialization.secret_values import restore_marks
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, UPDATED_PROPERTY, Job
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.messages import OutMessage
@@ -156,6 +157,7 @@ def _replace_arguments(
     body["kwargs"] = {name: value for name, value in named.items() if name not in unset} | {
         **kwargs
     }
+    body["kwargs"] = restore_marks(bytes(data), body["kwargs"])
     properties = content.decode_properties(stored_properties)
     if positional and (
         added := [name for name in kwargs if name not in named and name.isidentifier()]
