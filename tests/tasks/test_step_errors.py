@@ -320,6 +320,28 @@ def test_errors_in_an_open_transaction_survive_its_end(on_file, calls, ending):
     assert len(calls) == 20
 
 
+@pytest.mark.parametrize("begin", ["BEGIN", "SELECT 1"])
+def test_a_step_holds_no_lock_before_it_writes(on_file, begin):
+    app, path = on_file
+
+    def write_elsewhere(table):
+        with closing(sqlite3.connect(path, timeout=1)) as other:
+            other.execute(f"CREATE TABLE {table} (x)")
+        return table
+
+    async def flow():
+        with closing(sqlite3.connect(path)) as db, db:
+            db.execute(begin)
+            first = await current_task().using(on=db).astep("a", write_elsewhere, "a")
+        async with aiosqlite.connect(path) as db:
+            await db.execute(begin)
+            second = await current_task().using(on=db).astep("b", write_elsewhere, "b")
+            await db.commit()
+        return first + second
+
+    assert run(app, flow) == "ab"
+
+
 def test_an_error_in_the_queues_own_transaction_is_replayed(app, calls):
     def flow():
         with app.mq.transaction() as transaction:

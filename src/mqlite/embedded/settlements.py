@@ -216,7 +216,9 @@ def _save_step_errors(request: resumable.SaveStepErrors) -> Operation[None]:
         index: encode_result_or_empty(error, field="the error of a step") or None
         for index, error in request.errors.items()
     }
-    return job_history.save_errors(request.queue, request.seq_number, request.lock_token, errors)
+    saving = job_history.save_errors(request.queue, request.seq_number, request.lock_token, errors)
+    saving.is_trial = not errors
+    return saving
 
 
 def save_checkpoint(request: resumable.SaveCheckpoint, max_bytes: int) -> Operation[bool]:

@@ -317,6 +317,9 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     """The queue from which the operation receives messages, or "" if it receives none. If the
     SQLite store knows that this queue has messages, the store takes the write lock from the
     start."""
+    is_trial: bool = False
+    """Whether the operation only checks that an application's transaction can write. It has no
+    result, and must leave no lock behind."""
 
     @property
     def is_safe_to_retry(self) -> bool:

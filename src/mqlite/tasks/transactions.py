@@ -80,7 +80,8 @@ async def check_transaction_async(message: Any, connection: Any) -> None:
 
 def _try_writing(message: Any, connection: Any) -> Any:
     """Sends a request that passes all checks of a save, and then raises LockLost because it has no
-    lease. That error rolls the request back, which releases its locks."""
+    lease. That error rolls the request back, which releases its locks. In an open SQLite
+    transaction, the request stops before it takes the lock."""
     if _test_holder_for(connection):  # the step will not be written through this connection
         return None
     if _is_sqlalchemy_on_file(connection, _sqlite_path(message.mq)):

@@ -20,7 +20,7 @@ import sqlite3
 import time
 from collections.abc import Callable
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, cast
 
 from mqlite.clock import Clock
 from mqlite.engine.migrations import (
@@ -122,7 +122,7 @@ class SqliteJoinedTransaction:
                 result = with_text_factory(self._connection, str, lambda: self._run(operation))
         except sqlite3.Error as error:
             raise _translate_error(error, self._app_connection.library) from error
-        if not operation.read_only:
+        if not operation.read_only and not operation.is_trial:
             # Notify waiting receivers of the coming commit, and keep the write-ahead log small.
             wal_limit.announce_send_and_limit_wal(self._app_connection)
         return result
@@ -133,6 +133,9 @@ class SqliteJoinedTransaction:
         try:
             if operation.read_only:
                 return self._run_read_only(cursor, operation)
+            if operation.is_trial and was_in_transaction and not _is_query_only(cursor):
+                # Rolling back to a savepoint would not release the write lock.
+                return cast(T, None)
             self._begin_if_needed(cursor)
             return _retry_while_busy(cursor, lambda: self._write_in_savepoint(cursor, operation))
         except BaseException:
@@ -219,6 +222,10 @@ class AsyncSqliteJoinedTransaction(AsyncJoinedTransaction):
         return await submit_to_aiosqlite_thread(
             aiosqlite_connection, lambda _: joined.run(operation)
         )
+
+
+def _is_query_only(cursor: sqlite3.Cursor) -> bool:
+    return bool(cursor.execute("PRAGMA query_only").fetchall()[0][0])
 
 
 def _retry_while_busy(cursor: sqlite3.Cursor, attempt: Callable[[], T]) -> T:
