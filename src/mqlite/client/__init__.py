@@ -1,4 +1,9 @@
-"""The HTTP clients: the operations of `MQ` and `AsyncMQ` against a running broker."""
+"""The HTTP clients: the operations of `MQ` and `AsyncMQ` against a running broker.
+
+Each inherited operation builds a request, which the client sends as one *call*. With retries, a
+call may take several HTTP requests, its *attempts*. A *long poll* waits at the broker, for example
+for a message.
+"""
 
 from importlib import import_module as _import_module
 

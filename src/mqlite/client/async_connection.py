@@ -36,9 +36,7 @@ class HttpAsyncConnection(asyncio.Protocol):
     _silence_deadline = 0.0
     """The loop time at which the request times out, unless more data arrives."""
     _outcome: asyncio.Future[AttemptResult] | None = None
-    """The future for the outcome of the current request."""
     _has_unsent_data = False
-    """Whether part of the current request is still unsent."""
 
     def __init__(self, origin: Origin) -> None:
         self._origin = origin

@@ -1,11 +1,7 @@
 """`AsyncClient`, the async HTTP client of a broker, and its pool of connections.
 
-`AsyncClient` inherits the queue's operations from `AsyncMQ`, and supplies the method that runs
-their requests. With retries, one call of the application may take several HTTP requests, which are
-called *attempts*. A *long poll* is an attempt that waits at the broker, for example for a message.
-
-The broker *leases* received messages: it reserves them for the receiver for a while. If a receive
-is canceled, the client *undoes* it in the background, so that its messages do not stay leased.
+If a receive is canceled, the client *undoes* it in the background, so that its messages do not stay
+leased.
 """
 
 from __future__ import annotations
@@ -171,7 +167,6 @@ class AsyncConnectionPool:
         self._all_calls_done = asyncio.Event()
         """Set when the last active call ends after `drain` has begun."""
         self._last_attempt_ended_at = 0.0
-        """The loop time at which the last attempt ended."""
 
     def begin_call(self) -> None:
         """Registers a call. `drain` waits until each registered call has called `end_call`.

@@ -51,7 +51,8 @@ class ClientCall(Generic[T]):
         self.request = request
         self.wait_ms = 0
         """How long the broker may delay its response while it has nothing to return. A call with a
-        value above 0 is a *long poll*."""
+        value above 0 is a long poll.
+        """
         self.undo_call: ClientCall[None] | None = None
         """Set only if this call receives messages. If the caller is interrupted before it gets the
         messages, the client sends `undo_call` to return them to their queue."""

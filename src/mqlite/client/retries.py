@@ -1,7 +1,6 @@
 """The retry rules that the sync and the async client share.
 
-A *call* is one operation that the client asks the broker (the mqlite server) to run. Each HTTP
-request for the call is an *attempt*. An attempt can fail in two ways:
+An attempt can fail in two ways:
 
 - The request was not sent. The call has had no effect, so a retry is always safe.
 - The request was sent, but the response was *lost*. The call may have taken effect, so it is
@@ -49,8 +48,6 @@ _UNDO_TIMEOUT_S: Final = 2.0
 
 
 class ClientTimeouts(NamedTuple):
-    """A client's timeouts."""
-
     response_ms: int
     """How long to wait for a response. The time that the broker may spend waiting for a message, or
     working on a bulk request, is added to it."""

@@ -95,7 +95,6 @@ class RequestBatcher:
 
     def __init__(self, send_request: Callable[[Request[Any]], Awaitable[Any]]) -> None:
         self._send_request = send_request
-        """Sends a request to the broker and returns its result."""
         self._backlogs: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._broker_lacks_per_message_results = False
@@ -161,7 +160,6 @@ class RequestBatcher:
         destination: SendDestination,
         backlog: DestinationBacklog,
     ) -> None:
-        """Starts a task that sends the backlog's next batch."""
         backlog.is_collecting_sends = False
         batch = self._take_batch(backlog)
         if not batch:

@@ -1,8 +1,4 @@
-"""`Client`, the synchronous HTTP client of a broker, and `connect`, which creates a client.
-
-`Client` inherits methods such as `send` and `receive` from `MQ`. Each of those methods builds a
-`Request`, and `Client` sends the request to the broker.
-"""
+"""`Client`, the synchronous HTTP client of a broker, and `connect`, which creates a client."""
 
 from __future__ import annotations
 
@@ -72,10 +68,9 @@ class Client(BaseBrokerClient, MQ):
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
         """Sends a request that receives messages, and passes its result to `deliver`.
 
-        Received messages are leased: no other consumer gets them for a while. If `close` or an
-        interrupt such as KeyboardInterrupt aborts this method, the caller never sees the messages.
-        This method then asks the broker to undo the receive, so that the messages do not stay
-        leased.
+        If `close` or an interrupt such as KeyboardInterrupt aborts this method, the caller never
+        sees the messages. This method then asks the broker to undo the receive, so that the
+        messages do not stay leased.
         """
         call = ClientCall(request)
         if call.undo_call is None:
@@ -105,8 +100,7 @@ class Client(BaseBrokerClient, MQ):
             claim_error = None  # Break the reference cycle through the traceback.
 
     def _run_with_retries(self, call: ClientCall[T]) -> T:
-        """Runs the call, with retries, and returns its result. The generator `plan_attempts`
-        decides each next step: either to send the request, or to sleep before a retry."""
+        """Runs the call, with retries, and returns its result."""
         config = self._target
         steps = plan_attempts(
             call, config.timeouts, config.clock, config.broker_description, config.unknown_fields

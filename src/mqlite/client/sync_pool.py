@@ -1,7 +1,6 @@
 """The sync client's pool of keep-alive connections to one broker.
 
-An *attempt* is a single HTTP request to the broker. The pool never retries a failed attempt; the
-pool's caller decides whether to make another.
+The pool never retries a failed attempt; the pool's caller decides whether to make another.
 
 The pool must cope with three events:
 

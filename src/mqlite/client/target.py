@@ -1,5 +1,5 @@
-"""The configuration of an HTTP client: the address of its broker (the mqlite server), its access
-token and its timeouts.
+"""The configuration of an HTTP client: the address of its broker, its access token and its
+timeouts.
 
 `ClientConfig` validates and holds the arguments of `connect` and `connect_async`. The configuration
 is also called the client's *target*, because it says which broker to call.
@@ -71,7 +71,6 @@ class ClientConfig:
 
     @property
     def broker_description(self) -> str:
-        """How error messages refer to the broker."""
         return f"the broker at {self.base_url}"
 
     @property
@@ -96,10 +95,7 @@ class ClientConfig:
 
 
 class BaseBrokerClient:
-    """The base class of `Client` and `AsyncClient`. It gives them `base_url` and a repr."""
-
     _target: ClientConfig
-    """The broker that this client talks to, and the client's options."""
 
     @property
     def base_url(self) -> str:

@@ -1,4 +1,4 @@
-"""Decodes and validates an observation (a metrics snapshot) that a broker has sent."""
+"""Decodes and validates an observation that a broker has sent."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Counts message events, such as "enqueued" and "completed", for each queue's metrics.
 
-The store (the database backend) reports each event after its transaction has committed. An event
-identifies its queue by id, but the metrics show the queue's name.
+The store reports each event after its transaction has committed. An event identifies its queue by
+id, but the metrics show the queue's name.
 
 A count in the metrics should never drop, so the counts of a deleted queue are kept under its name.
 For example, the queue "emails" completes 5 messages, is deleted, and is created again with a new
@@ -57,7 +57,6 @@ class MessageEventCounter:
         self._filter_failures: dict[FilterStage, int] = dict.fromkeys(FILTER_STAGES, 0)
 
     def count_event(self, committed: CommittedEvent) -> None:
-        """Adds one committed event to its queue's counts."""
         try:
             self._counts_by_queue[committed.queue_id][committed.event] += committed.count
         except KeyError:  # there is no counter for this queue, or none for this kind of event
@@ -126,9 +125,9 @@ class MessageEventCounter:
             return set(self._counts_by_queue)
 
     def filter_failures(self) -> list[FilterFailures]:
-        """Returns how many messages were not delivered because a subscription's filter failed. A
-        filter is an expression that selects messages. The `stage` says whether compiling or
-        evaluating the filter failed."""
+        """Returns how many messages were not delivered because a subscription's filter failed. The
+        `stage` says whether compiling or evaluating the filter failed.
+        """
         return [FilterFailures(stage=stage, count=n) for stage, n in self._filter_failures.items()]
 
     def _count_filter_failure_or_first_event(self, committed: CommittedEvent) -> None:

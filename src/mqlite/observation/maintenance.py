@@ -60,8 +60,6 @@ class TaskPass:
 
 
 class _TaskStatistics:
-    """The statistics of one task."""
-
     def __init__(self, name: str) -> None:
         self.name = name
         self.enabled = False

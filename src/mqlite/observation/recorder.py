@@ -1,4 +1,4 @@
-"""Bundles the objects that collect the metrics of one store (an open database)."""
+"""Bundles the objects that collect the metrics of one store."""
 
 from __future__ import annotations
 

@@ -29,7 +29,6 @@ for the disk."""
 _MAX_TRACKED_KINDS: Final = 256
 
 MAX_ERROR_CHARS: Final = 500
-"""The maximum length of an error's text in the log."""
 
 _SECRET_NAMES: Final = (
     "token|secret|password|passwd|passphrase|pwd|(?:api|access|account|private)[_-]?key"

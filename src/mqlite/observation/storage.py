@@ -1,8 +1,8 @@
 """Measures how long database operations take, and how they end.
 
-An *operation* is one transaction or one read. `StorageMeter` keeps the statistics in a table. The
-table has one *cell* for each combination of the operation's kind (such as "read"), its outcome
-(such as "ok"), and its error code. Each cell holds a histogram of durations.
+`StorageMeter` keeps the statistics in a table. The table has one *cell* for each combination of the
+operation's kind (such as "read"), its outcome (such as "ok"), and its error code. Each cell holds a
+histogram of durations.
 """
 
 from __future__ import annotations
@@ -194,7 +194,6 @@ class StorageMeter:
             self._pending_retries += 1
 
     def write_count_and_seconds(self) -> tuple[int, float]:
-        """Returns the number of successful writes and their total duration in seconds."""
         cell = self._success_cells["write"]
         with self._lock:
             cell.flush_buffer()

@@ -1,4 +1,4 @@
-"""The label values of an observation (a metrics snapshot).
+"""The label values of an observation.
 
 They are fixed, so that dashboards can rely on them. Queue names are the only labels that come from
 users.

@@ -146,7 +146,6 @@ class ThreadCall(Generic[T]):
 
     def __init__(self, work: Callable[[], T]) -> None:
         self.failed = False
-        """Whether the call has raised an exception."""
         self._error: BaseException | None = None
         self._running = new_lock()
         """Held until the call has finished, so acquiring it waits for the call."""

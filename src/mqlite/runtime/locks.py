@@ -28,8 +28,7 @@ class WrappedLock:
         self.__exit__ = lock.__exit__
 
     def __enter__(self) -> bool:
-        # This is `self.acquire(True)`. Python checks for signals after a direct call, but not after
-        # a call that it makes while unpacking a `map`.
+        # This is `self.acquire(True)`, but is safe from interrupts; see `interrupts.try_acquire`.
         (acquired,) = map(self.acquire, (True,))
         return acquired  # type: ignore[no-any-return]  # `cast` would be another call
 

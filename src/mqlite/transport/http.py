@@ -196,7 +196,6 @@ def is_signal_timeout(error: Exception) -> bool:
 
 
 def describe_network_error(error: Exception) -> str:
-    """Returns a short description of a network error."""
     return (isinstance(error, OSError) and error.strerror) or str(error) or type(error).__name__
 
 
@@ -232,7 +231,6 @@ class IdleConnections:
         return None
 
     def close(self) -> None:
-        """Closes all idle connections."""
         while self._idle:
             self._idle.pop()[0].close()
 
