@@ -1,8 +1,5 @@
 """Run-time access to values in a filter expression: members, elements, slices, the `in` operator
 and calls.
-
-Behaviour and error messages match the Go implementation of expr-lang. `values` describes how Go's
-types are represented. The functions charge their work to the evaluation's `Budget`.
 """
 
 from __future__ import annotations

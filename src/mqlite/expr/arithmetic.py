@@ -1,8 +1,8 @@
 """The arithmetic operators of filter expressions, with Go's semantics: integers have 64 bits, and
 `wrap_to_int64` reduces a result to that range.
 
-Every operator takes the evaluation's `Budget`, which limits its cost, as the first argument, even
-if it does not use it. Operands of the wrong type raise EvaluationError.
+Every operator takes the evaluation's `Budget` as the first argument, even if it does not use it.
+Operands of the wrong type raise EvaluationError.
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ def _raise_invalid_operands(a: Value, op: str, b: Value) -> NoReturn:
 
 
 def add(budget: Budget, a: Value, b: Value) -> Value:
-    """a + b"""
     if type(a) is int and type(b) is int:
         return wrap_to_int64(a + b)
     if is_number(a) and is_number(b):
@@ -54,7 +53,6 @@ def add(budget: Budget, a: Value, b: Value) -> Value:
 
 
 def subtract(budget: Budget, a: Value, b: Value) -> Value:
-    """a - b"""
     if type(a) is Time and type(b) is Time:
         return a.minus(b)
     if is_number(a) and is_number(b):
@@ -106,7 +104,6 @@ def modulo(budget: Budget, a: Value, b: Value) -> Value:
 
 
 def negate(budget: Budget, a: Value) -> Value:
-    """-a"""
     if type(a) is Uint8:
         return Uint8(-a & 0xFF)
     if not is_number(a):
@@ -142,7 +139,6 @@ def to_int(value: Value) -> int:
 
 
 def to_float(value: Value) -> float:
-    """Converts a number to a float."""
     if is_number(value):
         return float(value)
     raise EvaluationError(f"invalid operation: float({go_type_name(value)})")

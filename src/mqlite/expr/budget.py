@@ -114,7 +114,6 @@ class Budget:
         return True
 
     def charge_scan(self, text: Sized) -> None:
-        """Charges for scanning a text."""
         if len(text) > _BYTES_SCANNED_PER_WORK_UNIT:
             self.charge_work(len(text) // _BYTES_SCANNED_PER_WORK_UNIT)
 

@@ -48,8 +48,7 @@ def _is_env(node: Node) -> bool:
 
 @dataclass(slots=True)
 class _LoopScope:
-    """The types of the variables in the body of a loop, such as the `# > 1` of
-    `filter(xs, # > 1)`."""
+    """The types of the variables in the body of a loop."""
 
     element: Type
     """The type of `#`, the current element."""
@@ -58,11 +57,7 @@ class _LoopScope:
 
 
 class _Checker(nodes.Visitor[Type]):
-    """Computes the type of each node.
-
-    The methods return generators (`Walk`), so that a deep tree cannot overflow Python's stack. Read
-    `yield self.visit(child)` as a recursive call, and `completed_walk(x)` as plain `x`.
-    """
+    """Computes the type of each node."""
 
     def __init__(self, env: Env, source: str) -> None:
         self.env = env

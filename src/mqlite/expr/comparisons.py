@@ -1,8 +1,4 @@
-"""Equality, ordering and sorting of the values of filter expressions.
-
-Semantics and error messages match the Go implementation of expr-lang. The functions charge their
-work to the evaluation's `Budget`, so that comparing huge values fails instead of running for long.
-"""
+"""Equality, ordering and sorting of the values of filter expressions."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""The lexer, which splits source text into tokens, and the cursor with which the parser reads them.
-
-Error messages and positions match the Go implementation of expr-lang.
-"""
+"""The lexer, which splits source text into tokens, and the cursor with which the parser reads them."""
 
 from __future__ import annotations
 
@@ -201,8 +198,6 @@ def read_quoted(source: str, start: int, *, as_bytes: bool = False) -> tuple[str
 
 
 class _QuotedReader:
-    """Reads one quoted literal."""
-
     def __init__(self, source: str, start: int, as_bytes: bool) -> None:
         self.source = source
         self.quote = source[start]
@@ -353,5 +348,4 @@ class TokenCursor:
         return ExprSyntaxError(message, self.source, (token or self.current).offset)
 
     def unexpected_token_error(self) -> ExprSyntaxError:
-        """Returns the error for an unexpected next token."""
         return self.error(f"unexpected token {self.current}")

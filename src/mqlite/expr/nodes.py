@@ -18,8 +18,6 @@ T = TypeVar("T")
 
 @dataclass(slots=True, eq=False)
 class Node:
-    """The base class of all nodes."""
-
     pos: int = field(default=0, kw_only=True, repr=False, compare=False)
     """The offset in the source at which errors are reported."""
     type: Type = field(default=UNKNOWN, kw_only=True, repr=False, compare=False)
@@ -73,8 +71,6 @@ class Unary(Node):
 
 @dataclass(slots=True, eq=False)
 class Binary(Node):
-    """An infix operator."""
-
     op: str
     left: Node
     right: Node
@@ -143,8 +139,6 @@ class Call(Node):
 
 @dataclass(slots=True, eq=False)
 class Builtin(Node):
-    """A call of a builtin function."""
-
     name: str
     arguments: list[Node]
 
@@ -161,10 +155,7 @@ class Builtin(Node):
 
 @dataclass(slots=True, eq=False)
 class LoopBody(Node):
-    """The argument that a loop builtin evaluates for each element.
-
-    In `filter(xs, # > 1)` it is `# > 1`.
-    """
+    """The argument that a loop builtin evaluates for each element."""
 
     body: Node
 
@@ -232,10 +223,8 @@ _VISITOR_METHOD_NAMES: dict[type[Node], str] = {
 
 
 class Visitor(Generic[T]):
-    """The base class of tree walkers. `visit` calls the subclass's method for the node's class.
-
-    Those methods return a `Walk`: a generator that yields its recursive calls, so that a deep tree
-    cannot overflow Python's stack (see `trampoline`).
+    """The base class of tree walkers. `visit` calls the subclass's method for the node's class,
+    which returns a `Walk`.
     """
 
     def visit(self, node: Node) -> Walk[T]:

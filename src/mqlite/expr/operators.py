@@ -1,10 +1,6 @@
-"""Implements some operators of expr-lang, the language in which message filters are written.
+"""Implements some operators of the language.
 
-This file has `not`, the string operators, `in` on a set, and array and map literals. Their results
-and error messages match the Go implementation of expr-lang. The language's `nil` is Python's None.
-
-Each operator takes a `Budget`, which limits the work and memory that filters may use. An operator
-that does significant work charges that work to the budget.
+This file has `not`, the string operators, `in` on a set, and array and map literals.
 """
 
 from __future__ import annotations
@@ -96,7 +92,6 @@ def compile_and_match(budget: Budget, text: Value, pattern: Value) -> bool:
 
 
 def new_array(budget: Budget, *items: Value) -> list[Value]:
-    """An array literal."""
     budget.charge_memory(len(items))
     return list(items)
 

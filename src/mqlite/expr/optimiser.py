@@ -3,9 +3,6 @@
 The rewrites matter for compatibility, because they can change a result. For example, a
 subexpression that is optimised away cannot fail, and a value that is never built does not count
 against the memory budget. This module makes those of Go's rewrites that have such effects.
-
-Most rewrites concern loops such as `filter(xs, # > 1)`, where `# > 1` is the body and `#` is the
-current element.
 """
 
 from __future__ import annotations

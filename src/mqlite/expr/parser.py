@@ -1,8 +1,6 @@
 """The parser, which turns the tokens of an expression into a syntax tree.
 
-It is a recursive descent parser whose methods are generators (`Walk`), so that nesting is not
-limited by Python's stack. Read `yield self.parse_x()` as a recursive call; `trampoline` runs it.
-Error messages match the Go implementation of expr-lang.
+It is a recursive descent parser whose methods are generators (`Walk`).
 """
 
 from __future__ import annotations
@@ -79,8 +77,7 @@ class _Parser(TokenCursor):
         self.builtins = builtins
         self.overridden = overridden
         self.loop_body_depth = 0
-        """The number of loop bodies around the current token. A loop body is the argument that a
-        builtin such as `filter(xs, # > 1)` evaluates for each element."""
+        """The number of loop bodies around the current token."""
 
     def count_node(self, node: NodeT) -> NodeT:
         """Counts a new node against `max_nodes`, and returns the node.

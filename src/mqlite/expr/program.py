@@ -19,7 +19,6 @@ from .types import Env, Type
 from .values import Value, go_type_name
 
 MAX_NODES = 1000
-"""The maximum number of nodes in an expression's syntax tree."""
 
 
 class Program:

@@ -3,8 +3,8 @@
 The RE2 library does the matching. The filter language comes from Go, so this module accepts only
 Go's syntax, and rewords RE2's error messages to match Go's.
 
-Each evaluation of a filter has a `Budget`, which limits its work and time. A running search cannot
-check the budget, so this module splits a search that might be slow into steps.
+A running search cannot check the budget, so this module splits a search that might be slow into
+steps.
 """
 
 from __future__ import annotations
@@ -58,8 +58,6 @@ _STEPPED_SEARCH_MAX_MEMORY_BYTES = 32 * 1024 * 1024
 
 
 class Pattern:
-    """A compiled pattern."""
-
     __slots__ = ("_compiled", "_instructions", "_seconds_per_byte", "_source")
 
     def __init__(self, source: bytes) -> None:

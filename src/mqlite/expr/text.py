@@ -44,7 +44,6 @@ def replace_invalid_utf8(text: str) -> str:
 
 
 def has_invalid_utf8(text: str) -> bool:
-    """Whether a string holds bytes that are not valid UTF-8."""
     if text.isascii():
         return False
     try:

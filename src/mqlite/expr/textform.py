@@ -1,7 +1,5 @@
 """Formats the values of filter expressions as Go does: as plain text for `string()` and error
 messages, and as JSON.
-
-Both formats use `_format`, which charges its work to the evaluation's `Budget`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """The type rules of operators, member accesses and call arguments in filter expressions.
 
 A rule takes the static types of the operands, and gives the type of the result. Most rules look
-only at a type's `kind`, such as "integer" or "array". The rules and their messages match the Go
-implementation of expr-lang.
+only at a type's `kind`, such as "integer" or "array".
 
 Rules accept an operand of the kind "unknown", because values from a message's body reveal their
 types only at run time. Two types have that kind: ANY is Go's `interface {}`, and UNKNOWN means that

@@ -1,8 +1,7 @@
-"""The static types of the expression language, in which users write filters for messages.
+"""The static types of the expression language.
 
-The type checker uses these types to find mistakes before an expression runs. The language is a port
-of expr-lang, a Go library, so the types have Go's names. For example, `interface {}` is a value of
-any type, and `[]string` is an array of strings.
+The type checker uses these types to find mistakes before an expression runs. The types have Go's
+names. For example, `interface {}` is a value of any type, and `[]string` is an array of strings.
 """
 
 from __future__ import annotations
@@ -21,8 +20,6 @@ its own kind. "location" is a time zone. "unknown" means that the type is known 
 
 @dataclass(frozen=True, slots=True)
 class Signature:
-    """A function's parameter types and result type."""
-
     parameters: tuple[Type, ...]
     result: Type
     result_count: int = 1
@@ -32,8 +29,6 @@ class Signature:
 
 @dataclass(frozen=True, slots=True)
 class Type:
-    """A static type."""
-
     name: str
     """The Go name. Error messages show it, and the type rules compare types by it."""
     kind: TypeKind
@@ -67,7 +62,6 @@ class Type:
 
     @property
     def element_or_unknown(self) -> Type:
-        """The element type, or UNKNOWN if there is none."""
         return self.element or UNKNOWN
 
     @property

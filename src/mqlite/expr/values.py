@@ -1,9 +1,9 @@
 """The run-time values of filter expressions, and helpers for testing and converting them.
 
-The language is a port of expr-lang, a Go library, and a value's Go type affects results and error
-messages. So each Go type has its own Python representation. nil is None, a `[]string` is a tuple,
-a `[]int` is a range, and the other common types are bool, int, float, str, bytes, list and dict.
-The classes here represent the Go types that have no Python equivalent.
+A value's Go type affects results and error messages. So each Go type has its own Python
+representation. nil is None, a `[]string` is a tuple, a `[]int` is a range, and the other common
+types are bool, int, float, str, bytes, list and dict. The classes here represent the Go types that
+have no Python equivalent.
 """
 
 from __future__ import annotations
@@ -235,7 +235,6 @@ def is_map(value: Value) -> bool:
 
 
 def is_nil(value: Value) -> bool:
-    """Whether a value counts as nil."""
     return value is None or type(value) is NilArray
 
 

@@ -1,10 +1,4 @@
-"""The expression language's builtin functions on arrays and maps.
-
-The decorators register each function with its compile-time type check. The functions check their
-arguments again, because some types are known only at run time. They charge their work and memory to
-`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
-expr-lang, the Go library that defines the language.
-"""
+"""The expression language's builtin functions on arrays and maps."""
 
 from __future__ import annotations
 
@@ -119,7 +113,6 @@ def take(budget: Budget, value: Value, count: Value) -> Value:
     "reverse", single_argument_rule("cannot reverse {}", "array", returns=ARRAY)
 )
 def reverse(budget: Budget, value: Value) -> list[Value]:
-    """The elements in reverse order."""
     if not is_array(value):
         raise _kind_error("cannot reverse {}", value)
     budget.charge_memory(len(value))
@@ -233,7 +226,6 @@ def _map_entries(value: Value) -> list[tuple[Value, Value]]:
     "keys", single_argument_rule("cannot get keys from {}", "map", returns=ARRAY)
 )
 def keys(budget: Budget, value: Value) -> list[Value]:
-    """The keys of a map."""
     if not is_map(value):
         raise _kind_error("cannot get keys from {}", value)
     budget.charge_work(len(value))
@@ -244,7 +236,6 @@ def keys(budget: Budget, value: Value) -> list[Value]:
     "values", single_argument_rule("cannot get values from {}", "map", returns=ARRAY)
 )
 def values(budget: Budget, value: Value) -> list[Value]:
-    """The values of a map."""
     if not is_map(value):
         raise _kind_error("cannot get values from {}", value)
     budget.charge_work(len(value))

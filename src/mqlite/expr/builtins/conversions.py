@@ -1,10 +1,4 @@
-"""The expression language's builtin functions that convert and inspect values.
-
-The decorators register each function with its compile-time type check. The functions check their
-arguments again, because some types are known only at run time. They charge their work and memory to
-`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
-expr-lang, the Go library that defines the language.
-"""
+"""The expression language's builtin functions that convert and inspect values."""
 
 from __future__ import annotations
 
@@ -205,7 +199,6 @@ builtin("toJSON", signature(ANY, returns=STRING))(to_json)
 
 @builtin("fromJSON", signature(STRING, returns=ANY))
 def from_json_text(budget: Budget, text: Value) -> Value:
-    """Parses a JSON text."""
     text = require_string(text)
     budget.charge_work(len(text) // _JSON_CHARS_PER_WORK_UNIT)
     return parse_json_with_go_errors(budget, text)
@@ -213,7 +206,6 @@ def from_json_text(budget: Budget, text: Value) -> Value:
 
 @builtin("toBase64", signature(STRING, returns=STRING))
 def to_base64(budget: Budget, text: Value) -> str:
-    """Encodes a string as base64."""
     data = encode_go_string(require_string(text))
     budget.charge_new_string(len(data))
     return b64encode(data).decode()
@@ -221,7 +213,6 @@ def to_base64(budget: Budget, text: Value) -> str:
 
 @builtin("fromBase64", signature(STRING, returns=STRING))
 def from_base64(budget: Budget, text: Value) -> str:
-    """Decodes base64 to a string."""
     text = require_string(text)
     budget.charge_new_string(len(text))
     data = text.replace("\r", "").replace("\n", "")

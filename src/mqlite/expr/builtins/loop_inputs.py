@@ -1,8 +1,4 @@
-"""What the evaluator passes to a builtin that loops over a collection, such as `filter`.
-
-In `filter(xs, # > 1)`, the loop's *body* is `# > 1`, and `#` is the current element. Error messages
-that start with "reflect:" are copied from expr-lang, the Go library that defines the language.
-"""
+"""What the evaluator passes to a builtin that loops over a collection, such as `filter`."""
 
 from __future__ import annotations
 

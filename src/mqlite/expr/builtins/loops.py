@@ -1,11 +1,6 @@
 """The expression language's builtins that loop over a collection, such as `filter` and `map`.
 
-In `filter(xs, # > 1)`, the loop's body is `# > 1`, and `#` is the current element. Each loop is a
-generator: at `result = yield item`, the evaluator runs the body for that element and sends back the
-result.
-
-Error messages and type names are copied from expr-lang, the Go library that defines the language.
-As there, a loop may run over a dictionary, but must not use its elements. So a loop that returns an
+As in Go, a loop may run over a dictionary, but must not use its elements. So a loop that returns an
 element first calls `require_readable`, which raises in that case.
 """
 

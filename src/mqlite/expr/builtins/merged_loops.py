@@ -1,10 +1,7 @@
 """Loops that select and transform elements in a single pass.
 
-The optimiser turns the two loops of `map(filter(xs, # > 1), # * 2)`, where `#` is the current
-element, into one loop with the body `# > 1 ? # * 2 : SKIP`.
-
-Each loop is a generator: at `body_result = yield item`, the evaluator runs the body for that
-element and sends back the result.
+The optimiser turns the two loops of `map(filter(xs, # > 1), # * 2)` into one loop with the body
+`# > 1 ? # * 2 : SKIP`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""The expression language's builtin functions on numbers and bits.
-
-The decorators register each function with its compile-time type check. The functions check their
-arguments again, because some types are known only at run time. They charge their work and memory to
-`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
-expr-lang, the Go library that defines the language.
-"""
+"""The expression language's builtin functions on numbers and bits."""
 
 from __future__ import annotations
 
@@ -89,8 +83,8 @@ _register_rounding("round", _round_half_away_from_zero)
 
 # -- aggregates ----------------------------------------------------------------------------
 
-# Arrays can be nested more deeply than Python's recursion limit allows. So the recursive functions
-# below are generators (`Walk`) that yield each recursive call, and `trampoline.run` executes it.
+# Arrays can be nested more deeply than Python's recursion limit allows, so the recursive functions
+# below are generators (`Walk`).
 
 
 def _check_aggregate_types(builtin_name: str, types: list[Type]) -> Type:
@@ -268,5 +262,4 @@ _register_bit_operation(
 
 @builtin("bitnot", signature(INT, returns=INT))
 def bit_not(budget: Budget, value: Value) -> int:
-    """The bitwise complement."""
     return ~_require_int("bitnot", value)

@@ -1,8 +1,4 @@
-"""The registry of the expression language's builtin functions, and the helpers for declaring them.
-
-Each builtin has an implementation and a compile-time check of its argument types. The language is a
-port of the Go library expr-lang, so type names and error messages are Go's.
-"""
+"""The registry of the expression language's builtin functions, and the helpers for declaring them."""
 
 from __future__ import annotations
 
@@ -26,16 +22,12 @@ _VARIADIC_FUNCTION = Type("func(...interface {}) (interface {}, error)", "functi
 
 @dataclass(frozen=True, slots=True)
 class LoopRule:
-    """The syntax and typing of a builtin that loops over a collection.
-
-    In `filter(xs, # > 1)`, the loop's body is `# > 1`, and `#` is the current element.
-    """
+    """The syntax and typing of a builtin that loops over a collection."""
 
     compute_result_type: Callable[[Type, Type | None], Type]
     """Computes the result type from the collection's type and the body's type. The body's type is
     None if the call has no body."""
     requires_bool_body: bool = False
-    """Whether the body must be boolean."""
     loop_variable_types: Mapping[str, Type] = field(default_factory=dict)
     """The types of the variables that the body may use besides `#`, by name: "index" for `#index`,
     and "acc" for `#acc`."""
@@ -95,7 +87,6 @@ def _accepts_argument_count(call: Implementation, count: int) -> bool:
 
 
 def signature(*parameters: Type, returns: Type) -> Signature:
-    """Builds a `Signature` from its parameter types and its result type."""
     return Signature(parameters, returns)
 
 

@@ -1,8 +1,6 @@
 """The expression language's builtin functions on strings.
 
-They behave like those of expr-lang, the Go library that defines the language. So a string may hold
-invalid UTF-8, and a search in such a string compares bytes. Each function charges its work and
-memory to `budget`, which raises if the evaluation costs too much.
+As in Go, a string may hold invalid UTF-8, and a search in such a string compares bytes.
 """
 
 from __future__ import annotations
@@ -176,7 +174,6 @@ def replace(budget: Budget, text: Value, old: Value, new: Value, count: Value = 
 
 @builtin("repeat", signature(STRING, INT, returns=STRING))
 def repeat(budget: Budget, text: Value, count: Value) -> str:
-    """The text repeated `count` times."""
     text, times = require_string(text), to_int(count)
     if times < 0:
         raise EvaluationError(
@@ -197,7 +194,6 @@ def repeat(budget: Budget, text: Value, count: Value) -> str:
     signature(STRINGS, returns=STRING),
 )
 def join(budget: Budget, parts: Value, separator: Value = "") -> str:
-    """The strings of an array, joined by the separator."""
     separator = require_string(separator)
     # A plain tuple is Go's `[]string`. A subclass of tuple is another Go type, and is rejected.
     if type(parts) is not tuple and not isinstance(parts, list):

@@ -1,10 +1,4 @@
-"""The expression language's builtin functions for times, durations and time zones.
-
-The decorators register each function with its compile-time type check. The functions check their
-arguments again, because some types are known only at run time. They charge their work and memory to
-`budget`, which raises if the evaluation costs too much. Behavior and error messages follow
-expr-lang, the Go library that defines the language.
-"""
+"""The expression language's builtin functions for times, durations and time zones."""
 
 from __future__ import annotations
 

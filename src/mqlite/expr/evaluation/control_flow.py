@@ -1,13 +1,7 @@
 """Evaluates the control flow of filter expressions: conditionals, `??`, optional chains such as
 `a?.b`, and loops.
 
-Each class is an `Executable`, the compiled form of one syntax node. These nodes decide whether, and
-how often, their operands are evaluated.
-
-Each class has two implementations with the same behaviour. `build_closure` is the fast, normal one,
-and `evaluate_as_generator` is for expressions that are too deep for Python's stack. Throughout,
-`pos` is the source offset at which an error is reported. `budget` limits the work of an evaluation,
-and also holds its local variables.
+These executables decide whether, and how often, their operands are evaluated.
 """
 
 from __future__ import annotations
@@ -227,9 +221,6 @@ class LoopElement(Executable):
 class LoopOver(CompoundExecutable):
     """A call of a loop builtin such as `filter(xs, # > 1)`, which evaluates its body, `# > 1`, for
     each element of a collection.
-
-    The builtin itself is a generator. It yields an element, and is sent the body's result for that
-    element. Finally it returns the result of the loop.
     """
 
     def __init__(

@@ -1,9 +1,8 @@
 """Fast paths for the most common filter operations, as in `properties["a"] == "b"`: reading a
 member of a variable, and comparing a value with a string literal.
 
-The compiler turns an expression into a tree of `Executable` objects. Each of them can build an
-`Evaluator`: a closure that computes its value. The usual executable for an operation is `Apply`,
-whose closure calls a general function on the values of the operands.
+The usual executable for an operation is `Apply`, whose closure calls a general function on the
+values of the operands.
 
 The subclasses of `Apply` here build specialized closures, which skip the checks whose result is
 known at compile time. In an unusual case, such as an index out of range, they fall back to the

@@ -2,11 +2,7 @@
 and optimised syntax tree into a tree of `Executable` objects, which compute the expression's value.
 
 Most nodes become an `Apply(function, pos, *operands)`. At run time, an `Apply` calls
-`function(budget, *operand_values)`. The `budget` limits the work of one evaluation, and also holds
-its local variables. `pos` is the offset in the source text at which errors are reported.
-
-In this language, a builtin such as `filter(xs, # > 1)` is a *loop*. The loop evaluates its *body*,
-here `# > 1`, for each element `#` of the collection `xs`.
+`function(budget, *operand_values)`.
 """
 
 from __future__ import annotations
@@ -118,17 +114,12 @@ _LOOP_VARIABLE_SLOT_OFFSETS = {
 
 
 class _Lowering(nodes.Visitor[Executable]):
-    """Builds the executable for each node.
-
-    The methods return generators (`Walk`), so that a deep tree cannot overflow Python's stack. Read
-    `yield self.visit(child)` as a recursive call, and `completed_walk(x)` as plain `x`.
-    """
+    """Builds the executable for each node."""
 
     def __init__(self, env: Env) -> None:
         self.env = env
         self.slot_count = 0
-        """The number of slots allocated so far. A slot is the index of a local variable in
-        `Budget.locals`."""
+        """The number of slots allocated so far."""
         self.let_slots: list[tuple[str, int]] = []
         """The name and slot of each `let` variable in scope, innermost last."""
         self.loop_slots: list[int] = []
@@ -320,7 +311,6 @@ class _Lowering(nodes.Visitor[Executable]):
         return Apply(builtin.call, node.pos, *arguments)
 
     def _lower_loop(self, node: nodes.Builtin) -> Walk[Executable]:
-        """Lowers a builtin that is a loop, such as `filter(xs, # > 1)`."""
         collection: Executable = yield self.visit(node.arguments[0])
         slot = self._allocate_slots(SLOTS_PER_LOOP)
         self.loop_slots.append(slot)

@@ -1,9 +1,4 @@
-"""Splits a Go time layout into tokens, for formatting and parsing times.
-
-A layout is Go's kind of date format. It shows how the reference time, Mon Jan 2 15:04:05 2006
--0700, would be written. So in the layout "2006-01-02", the tokens `2006`, `01` and `02` stand for
-the year, month and day, and the hyphens are literal text.
-"""
+"""Splits a Go time layout into tokens, for formatting and parsing times."""
 
 from __future__ import annotations
 

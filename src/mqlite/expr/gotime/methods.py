@@ -1,7 +1,7 @@
 """The methods that a filter expression may call on times, durations and zones.
 
-They mirror those of Go's `time` package, from which the expression language takes these types. Only
-the methods in these tables are reachable, so an expression cannot call arbitrary Python attributes.
+Only the methods in these tables are reachable, so an expression cannot call arbitrary Python
+attributes.
 
 As in Go, a method's *receiver* is the value that it is called on: `t` in `t.Year()`.
 """

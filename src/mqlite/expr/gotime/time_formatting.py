@@ -1,9 +1,4 @@
-"""Formats a time with a Go layout, as Go's `Time.Format` does.
-
-A layout is Go's kind of date format. It shows how the reference time, Mon Jan 2 15:04:05 2006
--0700, would be written. Each of its tokens, such as `2006` or `Jan`, is replaced by that field of
-the time.
-"""
+"""Formats a time with a Go layout, as Go's `Time.Format` does."""
 
 from __future__ import annotations
 

@@ -29,8 +29,6 @@ class ZoneState(NamedTuple):
 
 
 class TimeZone:
-    """A named time zone."""
-
     __slots__ = ("_look_up_state", "name")
 
     def __init__(self, name: str, look_up_state: Callable[[int], ZoneState]) -> None:
