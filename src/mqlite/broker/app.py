@@ -1,11 +1,8 @@
 """The broker as a plain ASGI 3 application, to serve on its own or to mount under a prefix.
 
-The broker serves two HTTP APIs: mqlite's own API (`rpc.py`), and the `/v1` API (`rest/`), which is
-compatible with the queue server BlockQueue.
-
 Any ASGI server can run the broker. mqlite also has a built-in server. For common requests, the
-built-in server takes a *fast path*: it skips `Broker.__call__`, and calls the broker's other
-methods directly.
+built-in server takes a fast path: it skips `Broker.__call__`, and calls the broker's other methods
+directly.
 
 A request passes these checks, in an order that clients can rely on: CORS preflight, authentication,
 path and method, overload, size, decoding, and then the operation's own checks.
@@ -76,10 +73,8 @@ _INTERNAL_ERROR: Final = MqliteError("internal server error")
 class Broker:
     """Serves the HTTP APIs on one event loop. `core` is the open database behind the APIs.
 
-    To bound its memory, the broker has a *budget*: limits on the requests and responses in
-    progress. A request counts against the budget until its response is ready. The response may
-    then count until the client has read it. The broker refuses new requests while the budget is
-    full.
+    A request counts against the budget until its response is ready. The response may then count
+    until the client has read it. The broker refuses new requests while the budget is full.
     """
 
     def __init__(
@@ -108,7 +103,6 @@ class Broker:
         self.auth = Authenticator(tokens, monitor_tokens, origin_check)
         self.limits = limits or Limits()
         self.budget = RequestBudget(self.limits)
-        """Limits the number and the size of the requests and responses in progress."""
         self.poll_runner = LongPollRunner(self.budget, self.limits.polls)
         # The first API is the default. The others serve only the paths under their prefixes.
         self._default_api, *self._other_apis = apis or (rpc.HTTP_API, rest.HTTP_API)
@@ -174,9 +168,9 @@ class Broker:
         return self._draining or self.core.closing
 
     def drain(self) -> None:
-        """Refuses new operations, and ends the long polls (requests that wait for messages), which
-        respond with any messages that they already have. Must be called on the broker's event
-        loop."""
+        """Refuses new operations, and ends the long polls, which respond with any messages that
+        they already have. Must be called on the broker's event loop.
+        """
         self._draining = True
         self.poll_runner.stopper.stop_all()
 
@@ -193,7 +187,6 @@ class Broker:
             await send({"type": "websocket.close"})
 
     async def _http(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Serves one HTTP request."""
         if scope["method"] == "OPTIONS" and self.cors.is_enabled:
             await self.cors.send_preflight_response(send)
             return
@@ -203,7 +196,6 @@ class Broker:
         await self._respond_and_record(self._authenticate_and_run(call), call, send)
 
     def api_for_path(self, path: str) -> HttpApi:
-        """Returns the API that the path belongs to."""
         for api in self._other_apis:
             if path.startswith(api.prefix):
                 return api
@@ -248,8 +240,8 @@ class Broker:
     def admit_request(self, call: ServerCall, route: HttpRoute) -> BudgetShare:
         """Checks a request before its body is read, and counts the request in the budget.
 
-        Returns the budget's limits for this kind of request. They are higher for a settlement (a
-        request that ends or renews a message's lease), so that work can finish during an overload.
+        Returns the budget's limits for this kind of request. They are higher for a settlement, so
+        that work can finish during an overload.
 
         Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
         """

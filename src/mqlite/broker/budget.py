@@ -6,9 +6,8 @@ These limits are called the *budget*. They apply separately to three totals:
 - The bytes of those requests' bodies.
 - The bytes reserved for responses. They are released when the client has read the response.
 
-The last eighth of each limit is kept for small responses and for *settlements*: the requests that
-complete, abandon or otherwise act on a received message. During an overload, workers can thus still
-finish their messages, and the backlog can shrink.
+The last eighth of each limit is kept for small responses and for settlements. During an overload,
+workers can thus still finish their messages, and the backlog can shrink.
 """
 
 from __future__ import annotations
@@ -55,7 +54,6 @@ class RequestBudget:
 
     def __init__(self, limits: Limits) -> None:
         self.pending_requests = 0
-        """The number of pending requests."""
         self.pending_bytes = 0
         """The total size of the bodies of pending requests."""
         self.response_bytes = 0

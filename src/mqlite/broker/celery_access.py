@@ -1,7 +1,6 @@
 """Stops clients that only submit Celery tasks from forging results or controlling workers.
 
-The broker, mqlite's HTTP server, runs these checks on its clients' requests. Celery keeps four
-kinds of data in mqlite's key-value store:
+Celery keeps four kinds of data in mqlite's key-value store:
 
 - The *result* of each task.
 - *Groups*: lists of tasks that were submitted together.

@@ -37,7 +37,6 @@ def gauge(name: str, help_text: str, labels: Labels, samples: LabelledValues) ->
 
 
 def unlabeled_gauge(name: str, help_text: str, value: float) -> list[str]:
-    """Returns the lines of a gauge with one sample and no labels."""
     return gauge(name, help_text, labels=(), samples=[((), value)])
 
 

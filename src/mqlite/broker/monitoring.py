@@ -94,7 +94,6 @@ class Monitoring:
             self._meter.count_authentication("permission_denied" if denied else "success")
 
     def count_auth_failure(self, error: BaseException) -> None:
-        """Counts a request whose authentication failed."""
         if not self._auth_enabled:
             return
         outcome = error.outcome if isinstance(error, CredentialRefused) else "backend_error"

@@ -1,4 +1,4 @@
-"""Runs long polls: requests that wait until there are messages or other results to return.
+"""Runs long polls.
 
 A poll ends early when its client disconnects or the broker stops.
 """

@@ -1,8 +1,4 @@
-"""Formats the metrics of this process's publish buffer and PostgreSQL listener, for `/metrics`.
-
-The publish buffer holds messages that were published without waiting for the commit, and writes
-them to the database in batches.
-"""
+"""Formats the metrics of this process's publish buffer and PostgreSQL listener, for `/metrics`."""
 
 from __future__ import annotations
 

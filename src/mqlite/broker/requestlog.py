@@ -90,7 +90,6 @@ class RequestLog:
             self._arm()
 
     def flush(self) -> None:
-        """Writes the pending records."""
         _write_records(self._pending)
         dropped, self._dropped = self._dropped, 0
         if dropped:

@@ -1,12 +1,10 @@
-"""The interface between the broker (mqlite's HTTP server) and the HTTP APIs that it serves.
+"""The interface between the broker and the HTTP APIs that it serves.
 
-There are two APIs: mqlite's own (`rpc.py`), and a REST API under `/v1` (`rest/`). Each API provides
-routes. A route's handler gets a `ServerCall`, which represents one request, and returns an
-`HttpResponse`.
+Each API provides routes. A route's handler gets a `ServerCall`, which represents one request, and
+returns an `HttpResponse`.
 
-To bound its memory use, the broker limits the number and the size of the requests and responses in
-progress. Those limits are the *budget*. Each `ServerCall` records how much of the budget it uses,
-and releases that amount when the request ends.
+Each `ServerCall` records how much of the budget it uses, and releases that amount when the request
+ends.
 """
 
 from __future__ import annotations
@@ -56,9 +54,7 @@ class HttpRoute(msgspec.Struct, frozen=True):
     takes_body: bool = True
     """If false, the broker does not read the body, and `decode_body` gets an empty one."""
     is_settlement: bool = False
-    """Whether the operation acts on *leased* messages, which a client has received and is still
-    working on. Completing a message is an example. The broker keeps part of the budget free for
-    such requests."""
+    """The broker keeps part of the budget free for settlements."""
     only_reads: bool = False
     """Whether a read-only broker accepts the operation."""
 
@@ -192,7 +188,7 @@ class ServerCall(msgspec.Struct):
 
     @property
     def long_polls(self) -> LongPollStopper:
-        """The object that ends *long polls* (requests that wait for messages) at shutdown."""
+        """The object that ends long polls at shutdown."""
         return self.poll_runner.stopper
 
     @property

@@ -2,14 +2,9 @@
 
 An `Rpc` describes one method of the API. Most requests are validated and run by `dispatch_async`,
 which also serves calls within a process. This module adds what a remote call needs: decoding and
-encoding, permission checks, logging, and *long polls*. A long poll is a request that waits, for
-example until a message arrives.
+encoding, permission checks, logging, and long polls.
 
-A receive *claims* messages: the client gets a temporary lock on each, called a *lease*. A
-*settlement* is a request that ends or renews a lease, such as Complete.
-
-Sends, receives and settlements are the most frequent requests, so they also have a *fast path*. The
-fast path uses callbacks, which saves the cost of an asyncio task.
+Sends, receives and settlements are the most frequent requests, so they also have a fast path.
 """
 
 from __future__ import annotations
@@ -161,7 +156,7 @@ async def _send_with_separate_results(core: OpenDatabase, request: Send) -> resp
 
 
 async def _run_receive(call: ServerCall, request: Receive) -> responses.Claimed:
-    """Runs a receive request, and returns the messages that it has claimed (leased)."""
+    """Runs a receive request, and returns the messages that it has claimed."""
     clock = call.core.clock
     is_long_poll = request.wait_time_ms > 0
     began_ms = clock.elapsed()

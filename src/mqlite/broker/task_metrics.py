@@ -62,8 +62,6 @@ class TaskReadings(NamedTuple):
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
-    """Reads the data. The caller runs each database operation that this generator yields, and sends
-    the result back."""
     # `recent_counts` caches large counts, so they may be somewhat out of date.
     state_counts, _counted_at = yield from core.recent_counts.count_by_task()
     attempt_totals = yield task_history.totals()

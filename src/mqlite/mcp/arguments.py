@@ -22,8 +22,6 @@ _EXACT_FLOAT_LIMIT: Final = 2**53
 
 
 class JsonType(NamedTuple):
-    """The JSON type of an argument."""
-
     type: str
     """The type's name in JSON Schema, such as "integer"."""
     error_phrase: str
@@ -95,7 +93,7 @@ def arguments_schema(declared: Sequence[Argument]) -> dict[str, Any]:
 
 
 def normalize_arguments(declared: Sequence[Argument], arguments: ToolArguments) -> ToolArguments:
-    """Corrects for two habits of MCP hosts, the programs that run agents.
+    """Corrects for two habits of MCP hosts.
 
     Many hosts send null for an omitted optional argument, or "" if it is an enum. Such arguments
     are dropped. Some hosts write every number as a float. Where an integer is expected, a whole

@@ -1,8 +1,4 @@
-"""The MCP tools for jobs, and for the steps that a resumable job saves.
-
-Each tool calls one operation of the broker, and is named after its request class: `GetJob` becomes
-`get_job`. The strings are the descriptions that the AI agent reads.
-"""
+"""The MCP tools for jobs, and for the steps that a resumable job saves."""
 
 from __future__ import annotations
 

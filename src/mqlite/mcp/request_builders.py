@@ -15,7 +15,6 @@ from mqlite.requests.checks import parse_json, parse_json_or_text
 
 
 def build_send_request(arguments: ToolArguments) -> JsonObject:
-    """Builds the request of the `send` tool."""
     return {"queue": arguments["queue"], "messages": [_build_message(arguments)]}
 
 

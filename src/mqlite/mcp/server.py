@@ -1,5 +1,6 @@
-"""The MCP server, which offers the tools through the official SDK. It talks to the host (the
-application that runs the agent) over standard input and output."""
+"""The MCP server, which offers the tools through the official SDK. It talks to the host over
+standard input and output.
+"""
 
 from __future__ import annotations
 

@@ -41,8 +41,9 @@ _EMPTY: Final[Mapping[str, Any]] = {}
 
 
 class Hints(NamedTuple):
-    """The effects of a tool that changes something. The MCP host, which is the program that runs
-    the agent, uses them to decide whether to allow a call."""
+    """The effects of a tool that changes something. The MCP host uses them to decide whether to
+    allow a call.
+    """
 
     destructive: bool = False
     """Whether the change is one that no other tool can undo."""
@@ -56,8 +57,6 @@ async def send_unchanged(broker: BrokerClient, tool: Tool, request: JsonObject) 
 
 
 class Tool(NamedTuple):
-    """An MCP tool."""
-
     name: str
     rpc: Rpc
     """The broker operation that the tool calls."""

@@ -1,8 +1,7 @@
 """The list of MCP tools, and the general instructions for the AI agent that uses them.
 
-Each tool calls one operation of the broker, and is named after its request class: `ListQueues`
-becomes `list_queues`. The strings are the descriptions that the agent reads. There are deliberately
-few tools with few arguments, because every option is another way to misuse a tool.
+There are deliberately few tools with few arguments, because every option is another way to misuse a
+tool.
 """
 
 from __future__ import annotations

@@ -33,8 +33,6 @@ enum value 'x' - at `$.color`". The two groups are the text before and after the
 
 
 class _MsgspecSupport(NamedTuple):
-    """How much of a type msgspec can decode."""
-
     is_complete: bool
     """Whether msgspec can decode the whole type without help."""
     custom_classes: Sequence[Any] = ()

@@ -76,12 +76,9 @@ READ, REPEATABLE, UNSAFE = RetrySafety
 
 
 class Rpc(msgspec.Struct, frozen=True, dict=True):
-    """One RPC of the API."""
-
     name: str
     """The service and the method, such as "QueueService/Send"."""
     request_type: type[Request[Any]]
-    """The request's class."""
     response_type: type[msgspec.Struct]
     permission: RequiredPermission
     safety: RetrySafety

@@ -1,7 +1,7 @@
 """Computes, on the client's own clock, until when a lease is certain to last.
 
-A *lease* reserves a received message until a deadline. The broker's clock may differ from ours by
-hours, so we use the lease's remaining time (`lease_ms`) instead of the broker's deadline.
+The broker's clock may differ from ours by hours, so we use the lease's remaining time (`lease_ms`)
+instead of the broker's deadline.
 
 For example, we send a request at second 100 of our clock. The broker reports that it waited 5 s for
 a message (`waited_ms`), and that 30 s of the lease remain. So the lease lasts at least until 135.
@@ -19,8 +19,6 @@ _DATE_PRECISION_MS: Final = 1000
 
 
 class ResponseTiming(msgspec.Struct, frozen=True):
-    """The timing of one response."""
-
     sent_at_ms: int
     """When the request was sent, on `Clock.elapsed`."""
     date_header: str

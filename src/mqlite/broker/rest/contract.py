@@ -1,4 +1,4 @@
-"""Assembles the REST API `/v1`, which is compatible with the queue server BlockQueue.
+"""Assembles the REST API `/v1`.
 
 The other modules in this package define the endpoints. This module finds the endpoint for a
 request, and binds it to the request's path parameters and query. The result is a route, which the
@@ -127,8 +127,7 @@ async def _raise_no_endpoint_error(
 def _with_fast_path(
     route: HttpRoute, path_parameters: dict[str, str], query: str, raw_path: str
 ) -> HttpRoute:
-    """Returns the publish route with support for the fast path, on which the built-in server
-    handles a request through callbacks, without the cost of an asyncio task."""
+    """Returns the publish route with support for the fast path."""
     return FastPathRoute(
         route.label,
         route.required_permission,

@@ -34,11 +34,7 @@ from mqlite.wire.blockqueue.fields import (
 )
 from mqlite.wire.blockqueue.notation import format_optional_time, parse_duration_ms
 
-# A delivery is a published message in one subscriber's queue. To claim it is to lease it, which
-# yields a receipt token. Settling it (ack, nack, snooze) needs that token.
-#
-# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
-# docstrings of this module and its handlers are published in the OpenAPI document.
+# The docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 

@@ -109,16 +109,13 @@ class RestRequest(msgspec.Struct):
 
     @property
     def topic_and_subscriber(self) -> tuple[str, str]:
-        """The topic name and the subscriber name in the path."""
         return self.path_parameters["topic"], self.path_parameters["subscriber"]
 
     @property
     def topic_subscriber_and_id(self) -> tuple[str, str, str]:
-        """The topic name, the subscriber name and the message id in the path."""
         return *self.topic_and_subscriber, self.path_parameters["id"]
 
     async def run(self, operation: Operation[T]) -> T:
-        """Runs an engine operation and returns its result."""
         return await self.call.core.store.run_async(operation)
 
     def query_parameter(self, name: str) -> str:
@@ -170,8 +167,6 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     is_body_optional: bool = False
     """Whether the body may be empty or null."""
     is_settlement: bool = False
-    """Whether the endpoint acts on messages that the client has already received, for example to
-    acknowledge them. The broker reserves some of its capacity for such requests."""
 
     # Only the OpenAPI document uses these.
     response_type: Any = None

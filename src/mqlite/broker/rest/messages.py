@@ -20,8 +20,7 @@ from mqlite.wire.blockqueue import fields, inputs, outputs
 from mqlite.wire.blockqueue.fields import DELIVERY_STATE_BY_ENGINE_STATE
 from mqlite.wire.blockqueue.notation import format_optional_time, parse_duration_ms, parse_time_ms
 
-# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
-# docstrings of this module and its handlers are published in the OpenAPI document.
+# The docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 
@@ -191,7 +190,7 @@ async def get_message(request: RestRequest) -> RestReply:
 
 
 def _to_message_delivery(delivery: DeliveryStatus, published_at: int) -> outputs.MessageDelivery:
-    """Converts the status of a delivery (one subscriber's copy of a message) to its `/v1` form."""
+    """Converts the status of a delivery to its `/v1` form."""
     finished_at = format_optional_time(delivery.finished_at_ms)
     return outputs.MessageDelivery(
         subscriber_id=_subscriber_uuid(delivery),

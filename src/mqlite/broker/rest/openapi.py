@@ -1,5 +1,6 @@
 """Generates the OpenAPI 3.1 document of the broker's REST API, `/v1`, from the endpoints' request
-and response types. That API follows the HTTP contract of another queue server, BlockQueue."""
+and response types.
+"""
 
 from __future__ import annotations
 
@@ -110,7 +111,6 @@ def openapi_json(prefix: str = "") -> bytes:
 
 
 def build_openapi_document(prefix: str = "") -> dict[str, Any]:
-    """Returns the document as a dictionary."""
     schemas_by_type, components = _build_schemas()
     paths: dict[str, dict[str, Any]] = {}
     for endpoint in _ENDPOINTS:

@@ -22,8 +22,7 @@ from mqlite.types.schedules import Schedule, ScheduleConfig, ScheduleRun
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import format_optional_time
 
-# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
-# docstrings of this module and its handlers are published in the OpenAPI document.
+# The docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 

@@ -25,11 +25,7 @@ from mqlite.types.queues import QueueConfig, TopicInfo
 from mqlite.wire.blockqueue import fields, inputs, notation, outputs
 from mqlite.wire.blockqueue.notation import format_duration, parse_duration_ms
 
-# A subscriber, which the engine calls a subscription, has a queue of its own. That queue gets a
-# copy of each message that is published to the topic, unless the subscription has a filter.
-#
-# `@endpoint(method, path, required_permission, ...)` adds a handler to the HTTP API `/v1`. The
-# docstrings of this module and its handlers are published in the OpenAPI document.
+# The docstrings of this module and its handlers are published in the OpenAPI document.
 TABLE: Final[EndpointTable] = EndpointTable()
 endpoint = TABLE.endpoint
 

@@ -10,9 +10,6 @@ A request is handled in one of three ways, from the slowest to the fastest:
    task. If its body turns out to be large or arrives late, it falls back to the normal way.
 3. A request that repeats the header of a recent fast-path request, apart from Content-Length, takes
    the fast path without being parsed. The *header* here means everything before the body.
-
-A *cycle* is uvicorn's object for one request and its response, and a *scope* is the ASGI dict that
-describes the request. A request is *pipelined* if it is sent before the previous response arrives.
 """
 
 from __future__ import annotations

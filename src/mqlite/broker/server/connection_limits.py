@@ -6,9 +6,6 @@ This fixes four shortcomings of uvicorn:
 - It responds to malformed HTTP in plain text, ahead of responses that are still in progress.
 - It reports a disconnect only to the newest of several pipelined requests.
 - It resets a connection whose client is still sending.
-
-A cycle is uvicorn's object for one request and its response. A client may pipeline requests: send
-the next before it has the previous response. uvicorn then keeps the waiting ones in `pipeline`.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """The fast path: serves common requests with callbacks, without an asyncio task.
 
-The broker, mqlite's HTTP server, normally runs each request in an asyncio task. But a request to
-send, receive or complete messages usually waits for just one result from the database. A callback
-can handle that result, which saves about a sixth of the CPU time of a send. `FastPathCall` works
-this way. If a request has to wait for anything more, `FastPathCall` hands the request to a task.
+The broker normally runs each request in an asyncio task. But a request to send, receive or complete
+messages usually waits for just one result from the database. A callback can handle that result,
+which saves about a sixth of the CPU time of a send. `FastPathCall` works this way. If a request has
+to wait for anything more, `FastPathCall` hands the request to a task.
 
 The fast path also avoids parsing headers. When a client repeats a kind of request, only the
 Content-Length in the header changes. So `FastPathHeader` keeps the parsed header, and recognizes
@@ -118,12 +118,11 @@ class FastPathHeader:
 class FastPathCall:
     """Runs one completely received request on the fast path. Use it only on the event loop.
 
-    `begin` submits the request to the store (the database layer). The store normally reports its
-    result to a future. This object stands in for that future, so it has the methods `done`,
-    `set_result` and `set_exception`. The last two send the HTTP response.
+    `begin` submits the request to the store. The store normally reports its result to a future.
+    This object stands in for that future, so it has the methods `done`, `set_result` and
+    `set_exception`. The last two send the HTTP response.
 
-    The broker's *budget* limits the memory of the requests and responses in progress.
-    `admit_request` adds this request to it, and `release_resources` removes it.
+    `admit_request` adds this request to the budget, and `release_resources` removes it.
     """
 
     __slots__ = ("_broker", "_call", "_header", "_is_done", "_request", "_route", "_start_task")

@@ -39,9 +39,9 @@ closed one."""
 class BrokerServer(uvicorn.Server):
     """Serves a broker until a signal arrives, the database closes, or `stop` is called.
 
-    The server then accepts no new requests, ends the long polls (requests that wait for messages),
-    and finishes the requests in progress. A second signal stops it immediately. Unlike uvicorn, it
-    does not raise the signal again afterwards, because a requested stop is a successful exit.
+    The server then accepts no new requests, ends the long polls, and finishes the requests in
+    progress. A second signal stops it immediately. Unlike uvicorn, it does not raise the signal
+    again afterwards, because a requested stop is a successful exit.
     """
 
     config: BrokerConfig

@@ -1,8 +1,7 @@
 """Writes the broker's responses directly to an HTTP connection.
 
 This is faster than sending uvicorn two ASGI events. It also skips uvicorn's validation of header
-fields, because the broker builds them itself. A cycle is uvicorn's object for one request and its
-response.
+fields, because the broker builds them itself.
 """
 
 from __future__ import annotations

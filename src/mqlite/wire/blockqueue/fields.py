@@ -1,7 +1,6 @@
 """The limits and field types that the requests and responses of the `/v1` API share.
 
-`/v1` is the broker's REST API, which is compatible with the BlockQueue message broker. The
-annotations on the types are msgspec constraints, and they also appear in the OpenAPI document.
+The annotations on the types are msgspec constraints, and they also appear in the OpenAPI document.
 """
 
 from __future__ import annotations

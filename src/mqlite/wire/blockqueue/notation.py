@@ -1,7 +1,4 @@
-"""Parses and formats the durations, times and page cursors of `/v1`, the broker's REST API.
-
-The formats are those of BlockQueue, the Go program with which that API is compatible.
-"""
+"""Parses and formats the durations, times and page cursors of `/v1`, the broker's REST API."""
 
 from __future__ import annotations
 
@@ -132,5 +129,4 @@ def _decode_base64(cursor: str) -> str:
 
 
 def invalid_cursor_error() -> InvalidArgument:
-    """Returns the error for an invalid cursor."""
     return InvalidArgument("cursor must be the next_cursor of an earlier response")

@@ -1,10 +1,5 @@
 """The response bodies of the broker's `/v1` HTTP API.
 
-A client publishes a *message* to a *topic*. Each *subscriber* of the topic gets its own copy, a
-*delivery*. A consumer *claims* a delivery, which reserves the delivery for a limited time (a
-*lease*). The consumer then *settles* the delivery, by reporting success or failure. A delivery that
-has failed permanently is a *dead letter*.
-
 A publisher may give a message an *idempotency key*, so that publishing the message twice stores it
 only once. Unless the publisher asks for `wait_for=commit`, the broker responds while the message is
 still *buffered* in memory. A *schedule* publishes a message at recurring times.
