@@ -206,7 +206,6 @@ class OpenDatabase:
         )
 
     async def send_async(self, request: SendOrPublish) -> Any:
-        """The async version of `send`."""
         name = target_name(request)
         target = self.store.name_cache.get_by_name(name) or await self.store.run_async(
             catalog.look_up(name)

@@ -1,8 +1,7 @@
 """Keeps an open database usable after a fork, and after gevent's monkey patching.
 
-`mqlite.open` returns a *handle*, the object that the application calls. The connections and threads
-belong to an `OpenDatabase`, which the handle gets from a `DatabaseHolder` for each call. The holder
-replaces the database with a newly opened one in two cases:
+The connections and threads belong to an `OpenDatabase`, which a handle gets from a `DatabaseHolder`
+for each call. The holder replaces the database with a newly opened one in two cases:
 
 - The process is a forked child. A child must not use its parent's connections and threads.
 - gevent has patched the standard library. Waiting for a lock that was created before the patching

@@ -1,11 +1,4 @@
-"""The handles that `mqlite.open` and `mqlite.open_async` return.
-
-A handle is the object on which users call `send`, `receive` and so on. It inherits these methods
-from `MQ` or `AsyncMQ`. Each method builds a request object and passes it to the handle's `do`.
-
-The handles in this module are *embedded*: their `do` runs the request directly on a database that
-this process has opened, instead of sending it to a broker (mqlite's HTTP server).
-"""
+"""The handles that `mqlite.open` and `mqlite.open_async` return."""
 
 from __future__ import annotations
 
@@ -76,8 +69,7 @@ class _Handle:
         """The holder of the open database, which several handles can share. Get the database from
         it for each call, because the holder reopens the database in a forked child process."""
         self._context = LocalContext()
-        """The state that belongs to this handle alone. It tracks the handle's *long polls*: calls
-        that are blocked while they wait, for example for a message."""
+        """The state that belongs to this handle alone. It tracks the handle's long polls."""
 
     @property
     def core(self) -> OpenDatabase:
@@ -102,8 +94,7 @@ class _Handle:
     def _to_user_result(self, result: Any) -> Any:
         """Converts the database's result for a request into the result that the user gets.
 
-        They differ only if the result contains *leases*. A lease reserves a message for one
-        receiver for a limited time. Receiving a message starts a lease, and renewing extends it.
+        They differ only if the result contains leases.
         """
         # Such results are recognized by a method that only they have. `isinstance` would import
         # their classes, which are loaded lazily.
@@ -132,9 +123,9 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         return dispatch(self.opened.database, request, self._context, self._to_user_result)  # type: ignore[no-any-return]
 
     def _claim(self, request: Request[T], deliver: Callable[[T], R]) -> R:
-        """Runs a receive request, which *claims* (leases) messages, and passes its result to
-        `deliver`. If the request or `deliver` is interrupted, for example by Ctrl-C, the messages
-        are returned to their queue."""
+        """Runs a receive request, and passes its result to `deliver`. If the request or `deliver`
+        is interrupted, for example by Ctrl-C, the messages are returned to their queue.
+        """
         return dispatch(
             self.opened.database,
             request,

@@ -47,7 +47,6 @@ def renew_or_postpone(store: Store, queue: str, leases: list[Lease]) -> Renewals
 
 
 async def renew_or_postpone_async(store: Store, queue: str, leases: list[Lease]) -> Renewals:
-    """The async version of `renew_or_postpone`."""
     try:
         return await store.run_async(renew.renew_batch(queue, leases), _lock_timeout_s(store))
     except Unavailable as error:

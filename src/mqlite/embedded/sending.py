@@ -37,7 +37,6 @@ _Evaluation: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
 
 
 def target_name(request: SendOrPublish) -> str:
-    """Returns the name of the queue or topic that a request sends to."""
     return request.topic if isinstance(request, Publish) else request.queue
 
 

@@ -1,9 +1,5 @@
 """Turns a receiver's requests into `Operation` objects, which the database runs as transactions.
 
-A receiver holds a *lease*, a temporary lock, on each message that it is working on. The lease's
-*lock token* proves who holds it. Most requests here *settle* a message: they end the lease with an
-outcome, such as complete, abandon or reject. Others renew the lease or save a job's progress.
-
 A worker can attach a *report* on the job's run, with details such as its duration. The report is in
 the request's field `attempt`, or in `attempts` for a batch.
 

@@ -183,7 +183,6 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
 
 
 async def watch_async(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper) -> Any:
-    """The async version of `watch`."""
     condition = _condition_of(request)
     deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     waiter = TaskWaiter(store.waiters, store.clock, queue_id=_NO_QUEUE)

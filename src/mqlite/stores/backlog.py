@@ -23,8 +23,6 @@ Refusing those would cause the messages to be processed again."""
 
 
 class BacklogLimits:
-    """Limits the number and the total size of waiting operations."""
-
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
         self._full_limits = (max_pending, max_bytes)
         self._ordinary_limits = (

@@ -42,7 +42,6 @@ T = TypeVar("T")
 
 _SYNCHRONOUS_VALUES: Final = ("OFF", "NORMAL", "FULL", "EXTRA")
 DEFAULT_LOCK_TIMEOUT_S: Final = 5.0
-"""The default timeout for locks and connections."""
 CLOSE_TIMEOUT_S: Final = 30.0
 """How long `close` waits for work that was already accepted."""
 

@@ -227,7 +227,6 @@ class OperationPool:
         thread.start()
 
     def _run_batches_until_closed(self) -> None:
-        """Runs one batch after another, until the pool is closed and has no work left."""
         while True:
             with self._lock:
                 lane_and_batch = self._take_next_batch()

@@ -73,7 +73,6 @@ def is_server_url(database: str | os.PathLike[str]) -> TypeGuard[str]:
 
 
 def is_libsql_url(database: str | os.PathLike[str]) -> TypeGuard[str]:
-    """Whether `database` is a libSQL URL."""
     scheme = _match_scheme(database)
     return scheme is not None and bool(scheme["libsql"])
 

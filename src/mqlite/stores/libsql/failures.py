@@ -1,7 +1,7 @@
 """Decides which libSQL errors are retried, and translates the others into mqlite's errors.
 
 A statement that fails on the server raises the same `sqlite3` exception as it would on a local
-file. Failures of the HTTP request raise the classes defined here. sqld is libSQL's server program.
+file. Failures of the HTTP request raise the classes defined here.
 """
 
 from __future__ import annotations
@@ -20,7 +20,6 @@ from mqlite.stores.sqlite.failures import as_unavailable_error, is_busy
 T = TypeVar("T")
 
 _RETRY_DELAY_S: Final = 0.04
-"""The usual delay before a retry."""
 _RESTART_RETRY_DELAY_S: Final = 0.25
 """The delay before a retry while the server may be restarting."""
 _SQLITE_CODES: Final = {

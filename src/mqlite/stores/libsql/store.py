@@ -121,7 +121,6 @@ class LibsqlStore(RemoteStore):
         self._thread_pool = OperationPool(
             self._run, _WRITER_THREADS, _SETTLEMENT_THREADS, self._batch_wait_s
         )
-        """Runs the operations that write."""
         self._read_pool = OperationPool(self._run, _READER_THREADS, extra_settlement_threads=0)
 
     def _batch_wait_s(self) -> float:
@@ -329,7 +328,6 @@ class LibsqlStore(RemoteStore):
         )
 
     def pool_stats(self) -> Pool:
-        """Returns the metrics of the HTTP connections, and of the waits for the write lock."""
         idle, in_use = self.server.idle_connection_count, self.server.busy_connection_count
         return Pool(
             max_open=_WRITER_THREADS + _SETTLEMENT_THREADS + _READER_THREADS,

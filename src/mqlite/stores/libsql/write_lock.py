@@ -36,7 +36,6 @@ class SharedWriteLock:
         self.waited_s = 0.0
         """Their total waiting time."""
         self._active_writers = 0
-        """The number of operations that have shared access."""
         self._writer_finished = threading.Condition()
 
     @contextmanager

@@ -1,5 +1,5 @@
 """Runs mqlite's operations, such as a send, in a transaction that an application has opened on its
-own connection. This is called *joining* the transaction.
+own connection.
 
 Each operation runs in a savepoint, so that a failure leaves the transaction usable. Receivers are
 woken by a notification, which the server sends on commit and discards on rollback.
@@ -124,9 +124,7 @@ class JoinedRunner(PostgresRunner):
 
 
 class PostgresJoinedTransaction:
-    """Runs operations in the application's transaction. The methods are synchronous. For an async
-    connection, `AsyncPostgresJoinedTransaction` runs them in a greenlet, which lets synchronous
-    code pause while the event loop does the I/O."""
+    """Runs operations in the application's transaction. The methods are synchronous."""
 
     leaves_follow_ups = True
     """False for a test's transaction, which has no commit that follow-ups could wait for."""
@@ -148,8 +146,7 @@ class PostgresJoinedTransaction:
         self._check_store_usable = check_store_usable
         """Called before every operation. It raises if, for example, the store is closed."""
         self._on_follow_up = on_follow_up
-        """Called when an operation has recorded a *follow-up*: work that must wait until after the
-        commit, because doing it now would lock rows that other writers need."""
+        """Called when an operation has recorded a follow-up."""
 
     @cached_property
     def app_connection(self) -> ApplicationPostgresConnection:
@@ -228,12 +225,7 @@ class PostgresJoinedTransaction:
             )
 
     def _notify_on_commit(self, runner: PostgresRunner) -> None:
-        """Makes the server wake waiting threads and processes when the transaction commits.
-
-        The operation has recorded its consequences, such as new messages in a queue, as *effects*.
-        This method turns the effects into *wake codes*: short texts in the notification that say
-        whom to wake. For example, the code "7" wakes one receiver of the queue with id 7.
-        """
+        """Makes the server wake waiting threads and processes when the transaction commits."""
         effects = runner.take_effects()
         wake_codes = set()
         if has_follow_ups(effects):

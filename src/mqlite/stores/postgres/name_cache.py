@@ -12,8 +12,6 @@ _UNKNOWN_VERSION: Final = -1
 
 
 class VersionedNameCache(CatalogCache):
-    """The cached queues and topics of one catalog version."""
-
     def __init__(self, catalog_version: int) -> None:
         super().__init__()
         self.catalog_version = catalog_version

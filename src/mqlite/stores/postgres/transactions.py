@@ -2,13 +2,6 @@
 
 The transaction keeps one pooled connection until it ends. Both queue operations and the
 application's own SQL run on that connection.
-
-Two kinds of work must wait until after the commit:
-
-- An *effect* is an action outside the database, such as waking a receiver. The transaction collects
-  the effects of its queue operations, and *publishes* (performs) them after the commit.
-- A *follow-up* is database work that an operation postpones, so that the transaction holds fewer
-  locks.
 """
 
 from __future__ import annotations

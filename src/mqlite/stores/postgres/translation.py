@@ -58,7 +58,6 @@ SCHEMA_RULES: Final[Sequence[RewriteRule]] = (
 
 
 def translate_schema(script: str) -> str:
-    """Translates a migration script."""
     return _apply_rules(SCHEMA_RULES, script)
 
 

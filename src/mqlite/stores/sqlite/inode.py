@@ -72,7 +72,6 @@ def file_identity(file: Path | int) -> FileIdentity:
 
 
 def is_same_file(one: Path, other: Path) -> bool:
-    """Whether both paths lead to the same existing file."""
     try:
         return file_identity(one) == file_identity(other)
     except OSError as error:

@@ -37,8 +37,6 @@ _REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
 
 @dataclass(frozen=True)
 class SqliteLocation:
-    """Where a SQLite database is stored."""
-
     path: Path | None
     """Absolute, with symlinks resolved. None for a private database in memory."""
     display_name: str = ":memory:"
@@ -49,7 +47,6 @@ class SqliteLocation:
 
     @property
     def backend(self) -> str:
-        """The backend's name, as the status response reports it."""
         return "memory" if self.path is None else "local file"
 
     def uri(self, **options: str | int) -> str:
@@ -62,7 +59,6 @@ class SqliteLocation:
 
 
 def wal_path_of(path: Path) -> Path:
-    """Returns the path of a database's write-ahead log."""
     return path.with_name(path.name + "-wal")
 
 

@@ -3,9 +3,6 @@
 `HeldTransaction` is the interface, `BackendTransaction` is the code that all backends share, and
 `HeldAsyncTransaction` adapts a transaction to asyncio. A transaction belongs to the caller's
 `contextvars` context, not to its thread.
-
-The operations in a transaction produce *effects*: things to do after the commit, such as waking
-receivers. The transaction collects them, and carries them out ("publishes" them) if it commits.
 """
 
 from __future__ import annotations

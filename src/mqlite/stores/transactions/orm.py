@@ -129,6 +129,5 @@ def no_transaction_error(library: str) -> InvalidArgument:
 
 
 def unsupported_connection_error(connection: object, advice: str) -> InvalidArgument:
-    """Returns the error for a connection whose transaction mqlite cannot join."""
     cls = type(connection)
     return InvalidArgument(f"connection is of type {cls.__module__}.{cls.__qualname__}; {advice}")

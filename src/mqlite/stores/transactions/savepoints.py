@@ -1,9 +1,5 @@
 """Keeps mqlite correct when an application uses savepoints in a transaction that mqlite manages.
 
-In such a transaction, the application can mix its own SQL with mqlite *operations*, such as sending
-a message. An operation is a generator that yields *steps*. A step is usually an SQL statement or an
-*effect*. An effect is an action to take after the commit, such as waking a waiting consumer.
-
 Effects are normally kept in memory until the commit. But a rollback to a savepoint can undo an
 operation, and the operation's effects must then be discarded too. So after the first savepoint,
 effects are stored in the table `mqlite_effects`, where a rollback removes them automatically.

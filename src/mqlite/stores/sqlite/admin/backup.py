@@ -29,8 +29,6 @@ _LOG_SUFFIXES: Final = ("-wal", "-journal")
 
 
 class Snapshot(NamedTuple):
-    """A verified snapshot."""
-
     path: Path
     size_bytes: int
     sha256: str

@@ -53,7 +53,6 @@ class DiskMeter:
         return self._file_size_limit - file_size_or_zero(self._database)
 
     def growth_bytes_to_reach(self, size_bytes: int) -> int:
-        """Returns how much the database file must grow to reach this size."""
         return 0 if self._database is None else size_bytes - file_size_or_zero(self._database)
 
     def wal_bytes(self) -> int:
@@ -71,7 +70,6 @@ class DiskMeter:
 
 
 def file_size_or_zero(file: Path) -> int:
-    """Returns the file's size in bytes, or 0 if the file is missing or inaccessible."""
     try:
         return os.stat(file).st_size
     except OSError as error:

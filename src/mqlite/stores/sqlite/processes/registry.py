@@ -92,7 +92,6 @@ class ProcessRegistration:
         self._database = database
         self._slot_file: CompanionFile | None = None
         self._has_exclusive_lock = False
-        """Whether this process holds the state file's lock exclusively."""
         self._state_file = self._lock_state_file(_OPEN_TIMEOUT_S)
 
     def _lock_state_file(self, timeout: float) -> CompanionFile:

@@ -107,7 +107,6 @@ class WriteLockWrapper:
         return begin_took_lock or self.took_lock or self.has_changed_rows(raw_connection)
 
     def has_changed_rows(self, raw_connection: sqlite3.Connection) -> bool:
-        """Whether the open transaction has changed any row."""
         return raw_connection.total_changes != self.total_changes_at_begin
 
     def __call__(self, execute: Any, sql: str, parameters: Any, many: bool, context: Any) -> Any:

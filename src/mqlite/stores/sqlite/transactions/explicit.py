@@ -145,8 +145,6 @@ class SqliteTransaction(BackendTransaction):
 
 
 class SqliteTransactionFactory:
-    """Opens the transactions of one store."""
-
     def __init__(
         self,
         store: object,
@@ -195,7 +193,6 @@ class SqliteTransactionFactory:
         return transaction
 
     async def begin_async(self, deadline: float) -> HeldAsyncTransaction:
-        """The async version of `begin`."""
         lock_handle = self._writer.new_lock_handle()
         await self._writer.acquire_lock_async(lock_handle, deadline)
         async_wrapper = await HeldAsyncTransaction.begin(

@@ -1,17 +1,6 @@
 """Runs mqlite's operations inside a transaction on the application's own connection.
 
-This lets an application commit its own data and its messages together. We say that mqlite *joins*
-the application's transaction. An *operation* is one unit of mqlite's database work, such as sending
-a message.
-
-An operation can have *effects*: actions that must wait for the commit, such as waking receivers.
-But mqlite cannot act after the commit, because the application is the one that commits. So mqlite
-stores the effects as a row in the same transaction. After the commit, any process that has opened
-the database with mqlite can read that row and carry out the effects. A rollback discards the row.
-
-SQLite's *snapshots* explain much of the code. A transaction's first read fixes the version of the
-data that the transaction sees. If another connection commits after that read, the snapshot is out
-of date, and SQLite no longer lets the transaction write.
+This lets an application commit its own data and its messages together.
 """
 
 from __future__ import annotations
@@ -171,9 +160,8 @@ class SqliteJoinedTransaction:
             pending_effects = runner.take_effects()
             if pending_effects:
                 text = effects.encode(pending_effects)
-                # Record whether this connection leaves checkpoints (copying the write-ahead log
-                # into the database file) to mqlite. If it does not, some SQLite versions can lose
-                # data, and the process that reads this row logs a warning.
+                # Record whether this connection leaves checkpoints to mqlite. If it does not, some
+                # SQLite versions can lose data, and the process that reads this row logs a warning.
                 if wal_limit.delegates_checkpoints_to_mqlite(self._connection):
                     text = CONFIGURED_PREFIX + text
                 cursor.execute(INSERT_EFFECTS, (text,))

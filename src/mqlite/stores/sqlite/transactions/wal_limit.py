@@ -46,7 +46,6 @@ number of pages. An application is unlikely to choose the same number, so mqlite
 own setting."""
 
 _SIZE_CHECK_INTERVAL_S: Final = 0.05
-"""The normal pause between two checks of a WAL's size."""
 _PAUSE_AFTER_NO_PROGRESS_S: Final = 1.0
 """The pause after a checkpoint that made no progress."""
 _WRITE_LOCK_TIMEOUT_S: Final = 1.0

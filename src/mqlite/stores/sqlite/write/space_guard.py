@@ -1,9 +1,8 @@
 """Refuses commits that would leave the disk so full that even deleting data becomes impossible.
 
-A commit only appends to SQLite's write-ahead log. The database file grows later, when a
-*checkpoint* copies the log into the file. If the disk has no space for that growth, the checkpoint
-fails, and SQLite cannot reuse the log's space. Soon no write fits into the log, not even a
-deletion. So this module checks the future growth before each commit.
+If the disk has no space for the pending growth, the checkpoint fails, and SQLite cannot reuse the
+log's space. Soon no write fits into the log, not even a deletion. So this module checks the future
+growth before each commit.
 """
 
 from __future__ import annotations
@@ -33,8 +32,7 @@ class _PageCounts(NamedTuple):
 class SpaceGuard:
     """Checks how much each transaction grows the database, while the disk is nearly full.
 
-    The *reserve* is disk space that mqlite sets aside, so that consumers can still write on a full
-    disk. The `DiskReserve` object manages that space, and decides how much growth is allowed.
+    The `DiskReserve` object decides how much growth is allowed.
     """
 
     def __init__(self, connection: sqlite3.Connection, reserve: DiskReserve) -> None:

@@ -259,7 +259,6 @@ class Writer:
         self._backlog.add(ticket)
 
     def _enqueue_and_wait(self, ticket: SyncTicket) -> Any:
-        """Adds the ticket to the backlog, and waits for its outcome."""
         return ticket.wait(self._add_to_backlog, self._backlog.try_remove, self._timeout_error)
 
     def _timeout_error(self) -> Unavailable:
