@@ -26,8 +26,9 @@ from mqlite.receiver.execution.results import encode_result
 from mqlite.receiver.outcomes import InvalidPayload, Parked
 from mqlite.requests.jobs import report_progress as build_progress_request
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.tasks.arguments import place_updated_arguments
 from mqlite.tasks.retries import RetryPolicy, error_type_and_text
-from mqlite.types.jobs import JobState
+from mqlite.types.jobs import UPDATED_PROPERTY, JobState
 
 _log: Final = get_logger("mqlite.receiver")
 
@@ -126,6 +127,10 @@ class _AttemptRunner:
         task = task_result.task
         context_args = [base.TaskContext(task_result=task_result)] if task.takes_context else []
         try:
+            if updated := self._message.properties.get(UPDATED_PROPERTY):
+                place_updated_arguments(
+                    task.func, task_result.args, task_result.kwargs, updated, len(context_args)
+                )
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
             # `_park_outcome` is set once the task has asked to park. A task that returns anyway has

@@ -4,6 +4,7 @@ import { call, request } from "../api.js";
 import { loadAttempts, logs, numbered, timeline, trace, workerLink } from "../attempts.js";
 import { childrenCard, loadSteps, parseExactly, stepsCard, waitsFor } from "../checkpoints.js";
 import { body } from "../content.js";
+import { updateJob } from "../controls.js";
 import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { form, readJson } from "../form.js";
@@ -55,7 +56,7 @@ export const job = {
       ),
       h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : statusText(job, workflow)),
       progress(job),
-      card(null, details(page.data)),
+      card(null, details(page.data), message && job.state !== "running" && h("div.actions.changes", h("button", { type: "button", onclick: () => updateJob(job) }, "Update job"))),
       job.result && card(null, h("div.tools", h("h2", "Result"), copyable(job.result, "Copy")), h("pre.short", { tabindex: 0 }, job.result)),
       // The error's first line is already shown above, and the last attempt's error below.
       job.error?.includes("\n") && job.error !== attempts.at(-1)?.error && card("Error", h("pre", job.error)),
