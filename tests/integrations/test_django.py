@@ -106,6 +106,22 @@ def test_psycopg2_is_refused_by_name(tmp_path: Path) -> None:
     assert "needs psycopg 3" in python(tmp_path, "-c", f"{pretend}; {opening}").stderr
 
 
+def test_a_failed_enqueue_shows_no_password_in_its_frames(tmp_path):
+    database = {"ENGINE": "django.db.backends.postgresql", "NAME": "x", "PASSWORD": "swordfish"}
+    write_settings(tmp_path, {"default": database | {"HOST": str(tmp_path)}})
+    program = """
+import django, traceback
+django.setup()
+from integrations.django_cases import note
+try:
+    note.enqueue()
+except Exception as error:
+    traceback.TracebackException.from_exception(error, capture_locals=True).print()
+"""
+    said = python(tmp_path, "-c", program).stderr
+    assert ("OperationalError" in said, "swordfish" in said) == (True, False)
+
+
 def test_the_backend_on_postgresql(tmp_path: Path) -> None:
     assert "\nOK\n" in run_cases(tmp_path, on_postgresql())
 

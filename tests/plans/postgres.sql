@@ -19,7 +19,8 @@
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND (hashtextextended(h.line, 0) = hashtextextended(mqlite_messages.line, 0) AND h.line = mqlite_messages.line)
                   AND h.head = 1),
-           dead_lettered_at
+           dead_lettered_at,
+           (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
       FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- bulk_actions.SELECT_HIGHEST_SEQS (no_lock, uses_jobs_table)

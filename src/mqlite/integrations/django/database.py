@@ -109,7 +109,7 @@ def ensure_transaction(alias: str) -> Generator[Any]:
     """Yields the connection. If it has no open transaction, the `with` block runs in a new one."""
     connection = _supported_connection(alias)
     connection.validate_no_broken_transaction()
-    is_in_transaction = not connection.get_autocommit()
+    is_in_transaction = _connect_and_check_transaction(connection)
     # Two aliases can name the same SQLite file, which has only one write lock. With mqlite, an
     # `atomic` block may take that lock just to read. This thread may have such a block open on the
     # other alias. If that block has written nothing, release its lock, or the thread would wait for
@@ -120,6 +120,12 @@ def ensure_transaction(alias: str) -> Generator[Any]:
     else:
         with _read_committed(connection), transaction.atomic(alias):
             yield connection
+
+
+@hides_locals
+def _connect_and_check_transaction(connection: Any) -> bool:
+    """Connects if necessary, and returns whether a transaction is open."""
+    return not connection.get_autocommit()
 
 
 @contextmanager
