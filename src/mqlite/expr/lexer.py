@@ -1,4 +1,4 @@
-"""The lexer, which splits source text into tokens, and the cursor with which the parser reads them."""
+"""The lexer, which splits source text into tokens, and the parser's cursor over them."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Stores run the engine's operations: one package for each database, and the code they share.
 
-A *store* manages the connections and transactions of one database. Its modules share these terms:
+A *store* manages the connections and transactions of one database. The stores share these terms:
 
 - An *operation*, such as sending a message, is a generator that does no I/O. It yields *steps*,
-  such as SQL statements. A `Driver` executes each step and sends the result back. On a server, the
-  driver is called a *runner*. Several operations may share a transaction.
+  such as SQL statements. A `Driver` executes each step and sends the result back. Each database's
+  subclass of it is a *runner*. Several operations may share a transaction.
 - An *effect* is a step that must wait for the commit. *Publishing* it wakes waiters, records when
   maintenance is due, or counts an event for the metrics.
 - A *ticket* holds an operation, a deadline for its start, and a future. It waits in a *backlog*
@@ -17,8 +17,8 @@ A *store* manages the connections and transactions of one database. Its modules 
 - mqlite *joins* a transaction that an application has opened on its own connection. A *follow-up*
   is a row that leaves work to maintenance, so that an application's transaction need not lock rows
   that other writers need.
-- The *catalog* is the set of queues and topics. Each process keeps it in a *name cache*. On a
-  server, every change gives the database a new *catalog version*, which reveals outdated caches.
+- The *catalog* is the set of queues and topics. Each process keeps it in a *name cache*, to save
+  queries. Every change gives the database a new *catalog version*, which reveals outdated caches.
 - A *waiter* is a blocked thread or task. It waits on a *channel*, which is the id of a queue or of
   a *signal*: another event, such as the end of a job.
 - An *interrupt* is an exception, such as KeyboardInterrupt, that a signal handler can raise almost

@@ -108,8 +108,9 @@ class Driver(ABC):
         self.expects_follow_ups: Callable[[], bool] = lambda: False
         """Returns whether follow-ups may be waiting to run, because some were inserted recently."""
         self.lease_holder_id = ""
-        """The *process mark*: a text that identifies this process. So if the process dies, the
-        store can find and end its leases. The mark is "" unless the store sets it.
+        """The *process mark*: a text that identifies this process. Each lease's token includes the
+        mark. So if the process dies, the store can find and end its leases. The mark is "" unless
+        the store sets it.
         """
         self.get_expiry_postponed_until: Callable[[], int] = lambda: 0
         """Returns the time before which no worker's lease may expire. Workers cannot renew their

@@ -1,4 +1,4 @@
-"""The registry of the expression language's builtin functions, and the helpers for declaring them."""
+"""The registry of the expression language's builtins, and the helpers for declaring them."""
 
 from __future__ import annotations
 

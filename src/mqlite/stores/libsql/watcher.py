@@ -1,6 +1,6 @@
 """Polls the server for what other processes have done, because libSQL has no notifications.
 
-It covers both kinds of channel:
+Polls cover both kinds of channel:
 
 - Each poll checks whether an awaited queue has a message to receive. So a poll also finds messages
   whose wake-up was lost in an outage or a crash.

@@ -1,7 +1,8 @@
 """Adapts an application's own PostgreSQL connection, so that mqlite can send in its transaction.
 
 We create our own cursors on that connection, so that our type adapters and row factories and the
-application's do not affect each other. The code that uses these cursors is synchronous.
+application's do not affect each other. The code that uses these cursors is synchronous;
+`greenlet_bridge.py` lets it run on an async connection.
 """
 
 from __future__ import annotations

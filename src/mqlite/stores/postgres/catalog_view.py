@@ -1,4 +1,4 @@
-"""One transaction's view of the catalog cache.
+"""One transaction's view of the catalog cache, which all connections of a store share.
 
 If an operation, such as a send, has used the cache and its version differs from the database's, the
 operation restarts with an empty cache.

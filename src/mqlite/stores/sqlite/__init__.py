@@ -15,7 +15,7 @@
 - Each process has a number, its *slot*, which indexes its entries in shared memory. After a commit,
   a process sends a *wake-up* to the processes that wait for it. Shared memory is limited, so
   channels are hashed into *buckets*, and each process has one flag for each bucket.
-- The catalog version is a random value in the database, which every catalog change replaces.
+- The catalog version is a random value.
 """
 
 from mqlite.stores.sqlite.store import SqliteStore

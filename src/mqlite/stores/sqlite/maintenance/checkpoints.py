@@ -1,6 +1,6 @@
 """Runs checkpoints.
 
-Another connection's open read can prevent both the copying and the WAL's reset.
+Another connection's open read can keep the WAL from being copied or reset.
 
 Some SQLite versions have a bug that can corrupt the database if the WAL is reset while a checkpoint
 is copying. So a checkpoint here uses two connections. The *checkpoint connection* copies the

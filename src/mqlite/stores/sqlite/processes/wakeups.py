@@ -43,8 +43,7 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 OUTBOX_BUCKET: Final = 0
-"""This bucket is signaled after each outbox send, to announce that a commit will probably follow.
-"""
+"""Each outbox send signals this bucket, to announce that a commit will probably follow."""
 BUCKET_BY_DUE_KIND: Final = {kind: bucket for bucket, kind in enumerate(DUE_KINDS, start=1)}
 """The bucket for each kind of timed maintenance work, such as ending expired leases. A bucket is
 signaled when work of its kind will soon be due.

@@ -91,7 +91,7 @@ class GroupCommitter(Committer):
         self._recheck_leases_of(taken)
 
     def _recheck_leases_of(self, taken: list[Ticket]) -> None:
-        """Updates the results that contain leases, because a lease can expire during a slow commit."""
+        """Updates the results that contain leases, which can expire during a slow commit."""
         for ticket in taken:
             if ticket.error is None:
                 try:
