@@ -36,6 +36,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= tasks(mq)
     if hasattr(mq, "list_steps"):
         notes |= flows(mq)
+    if hasattr(mq, "pause_task"):
+        notes |= controls(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -72,6 +74,9 @@ def contents(mq: Any) -> Any:
         found["items"] = mq.list_items("checkpoint")
     if hasattr(mq, "list_steps"):
         found["steps"] = {id_: mq.list_steps(id_) for id_ in found["jobs"]}
+    if hasattr(mq, "pause_task"):
+        found["paused tasks"] = mq.list_paused_tasks()
+        found["limits"] = mq.list_limits()
     return _plain(found)
 
 
@@ -256,6 +261,39 @@ def flows(mq: Any) -> dict[str, Any]:
         failed, canceled = app.enqueue_batch(mqlite.chain(part.job(-1), part.job(5)))
         testing.work(app)
     return {"flows": {"failed": failed.id, "canceled": canceled.id}}
+
+
+def declare_fallback(mq: Any, calls: list[str]) -> tuple[Any, Any]:
+    """An app, and a task that handles a step's error and then waits."""
+    app = mqlite.App(mq, queue="controls", properties=lambda: {"tenant": "acme"})
+
+    def decline() -> None:
+        calls.append("decline")
+        raise LookupError("declined")
+
+    @app.task(name="fallback", limit=mqlite.limit("provider", concurrency=5))
+    def fallback(amount: int) -> list[Any]:
+        task = mqlite.current_task()
+        try:
+            task.step("charge", decline)
+        except LookupError as error:
+            return [amount, str(error), task.wait_signal("paid")]
+        return []
+
+    return app, fallback
+
+
+def controls(mq: Any) -> dict[str, Any]:
+    """A job with a stored error that an operator has updated, and whose task is paused."""
+    app, fallback = declare_fallback(mq, [])
+    with testing.open_app(app, mq):
+        job = fallback.enqueue(1)
+        testing.work(app)
+        mq.update_job(job.id, kwargs={"amount": 2})
+        mq.set_limit("provider", concurrency=1)
+        mq.pause_task("fallback")
+        job.signal("paid", "by transfer")
+    return {"controls": job.id}
 
 
 def schedules(mq: Any) -> None:

@@ -30,6 +30,7 @@ READING = (
     *("failure-groups", "task-stats", "workers list", "schedules list", "key list"),
     *("bulk delete --state completed --dry-run", "bulk retry --queue q --dry-run"),
     *("jobs list --prop tenant=a", "bulk delete --jobs-only --prop tenant=a --dry-run"),
+    *("tasks paused", "limits list", "jobs list --prop tenant=a"),
     *("redrive q --dry-run", "purge-dlq q --dry-run"),
 )
 

@@ -215,6 +215,18 @@ def test_flows_go_on(mq: mqlite.Embedded, notes: dict[str, Any]) -> None:
         assert app.get_job(notes["flows"]["canceled"]).result() == 10
 
 
+def test_a_paused_and_updated_job_continues_with_its_stored_error(mq, notes) -> None:
+    job_id = (notes if "controls" in notes else filling.controls(mq))["controls"]
+    calls: list[str] = []
+    app, _ = filling.declare_fallback(mq, calls)
+    with testing.open_app(app, mq):
+        testing.work(app)
+        [held] = mq.find_jobs(properties={"tenant": "acme"}).jobs
+        assert (held.id, held.state) == (job_id, "deferred")
+        mq.resume_task("fallback")
+        assert (app.get_job(job_id).result(), calls) == ([2, "declined", "by transfer"], [])
+
+
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
     def execute(sql: str):
         if database.startswith("postgresql"):

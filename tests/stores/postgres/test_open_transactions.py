@@ -237,6 +237,15 @@ def test_a_pause_and_its_end_reach_uncommitted_jobs(mq, own) -> None:
     assert texts(mq) == ["before", "during"]
 
 
+def test_a_job_is_canceled_while_its_dependent_is_uncommitted(mq, own) -> None:
+    first = mq.enqueue("q")
+    second = mq.join(own).enqueue("q", after=first)
+    assert mq.cancel_job(first).state == "canceled"
+    own.commit()
+    later(mq)
+    assert mq.get_job(second).state == "canceled"
+
+
 class Traffic:
     """Random work of open transactions, and of a worker next to them."""
 

@@ -45,7 +45,7 @@ SELECT_UNREPORTED: Final = Sql.no_lock("""
     SELECT seq, queue_id FROM mqlite_jobs
      WHERE seq IN (SELECT value FROM json_each(?)) AND last_attempt IS NULL
 """)
-LOCK_CANCELED: Final = Sql.for_update(f"""
+LOCK_CANCELED: Final = Sql.for_key_share(f"""
     SELECT seq, attempts, lease_until FROM mqlite_jobs
      WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
        AND retain_ms <> {job_states.ERASED_RETAIN_MS}
