@@ -174,6 +174,23 @@ for n in range(3):
 """
 
 
+def test_an_old_producers_jobs_keep_their_properties(fleet):
+    producer = """
+import service
+service.double.using(id="delayed", delay="1h", properties={"tenant": "a"}).enqueue(1)
+service.app.mq.enqueue("default", b"{}", id="debounced", unique="key", debounce="1h")
+service.app.close()
+"""
+    assert fleet.start("old", "-c", producer).wait(PATIENCE_S) == 0
+    mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
+    mq.maintain()
+    tenant = {"tenant": "a"}
+    mq.enqueue("default", b"{}", unique="key", debounce="1h", properties=tenant)
+    assert mq.cancel_matching(properties=tenant) == 2
+    assert [job.properties for job in mq.list_jobs()] == [tenant, tenant]
+    assert mq.delete_matching(properties=tenant, jobs_only=True) == 2
+
+
 def test_controls_apply_to_an_old_producer_and_end_before_a_rollback(fleet):
     mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
     fleet.serve("old")

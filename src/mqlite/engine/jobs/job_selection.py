@@ -29,7 +29,8 @@ _IN_LIST: Final = "IN (SELECT value FROM json_each(?))"
 
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT j.seq, j.queue_id, j.queue_name, j.subject, {job_states.state_sql("m.state")}, m.failure_count,
-           j.job_id, substr(j.error, 1, {MAX_NOTE_CHARS}), j.call_id < 0, j.limit_key, j.workflow, j.if_failed,
+           j.job_id, substr(j.error, 1, {MAX_NOTE_CHARS}), {job_properties.IS_INDEXED_SQL},
+           j.limit_key, j.workflow, j.if_failed,
            j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0
       FROM {JOBS_WITH_MESSAGES} WHERE j.seq {_IN_LIST}
 """)

@@ -117,7 +117,7 @@ def _job_queries(selection: JobSelection, span: WindowRange) -> list[_WindowQuer
     if not selection.only_unchecked:
         # An unindexed job can match for as long as it has a message.
         unindexed = [
-            span.select("unindexed", phase) for phase in ("blocked", "limited", "open", "failed")
+            span.select("unindexed", phase) for phase in job_properties.PHASES_WITH_MESSAGE
         ]
         digests = job_properties.digests(job_properties.indexed(selection.criteria.properties))
         queries += [

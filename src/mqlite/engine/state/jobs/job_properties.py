@@ -5,7 +5,8 @@ One of a job's rows also has all its properties as JSON, unless the job keeps no
 
 mqlite 0.3 may share the database, and writes no such rows. To distinguish its jobs from jobs without
 properties at no cost, this version stores `call_id` as a negative number. Any other job is
-*unindexed*: only its message has its properties.
+*unindexed*: its properties are read from its message, which 0.3 may change. Maintenance copies them
+to rows, which count once the message is gone.
 """
 
 from __future__ import annotations
@@ -29,17 +30,25 @@ _TRACE_HEADERS: Final = TRACE_PROPERTIES | {
 }
 _UNINDEXED_PREFIXES: Final = ("mqlite.", "x-b3-", "x-datadog-", "ot-tracer-")
 _ROWS_PER_SWEEP: Final = 1000
+_JOBS_PER_COPY: Final = 250
+PHASES_WITH_MESSAGE: Final = ("blocked", "limited", "open", "failed")
 
 OF_MESSAGE_SQL: Final = (
     f"(SELECT {content.PROPERTIES_SQL} FROM mqlite_messages AS b WHERE b.seq = j.seq)"
 )
 """SQL for the properties of the message of the job `j`, as JSON."""
-SHOWN_SQL: Final = f"""CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN {OF_MESSAGE_SQL} ELSE (
-    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END"""
+_OWN_ROWS: Final = "FROM mqlite_job_properties AS own WHERE own.seq = j.seq"
+_HAS_ROWS: Final = f"(SELECT own.seq {_OWN_ROWS} LIMIT 1) IS NOT NULL"
+IS_INDEXED_SQL: Final = f"(j.call_id < 0 OR m.state IS NULL AND {_HAS_ROWS})"
+"""SQL for whether the rows of the job `j` count. The query must join its message as `m`."""
+SHOWN_SQL: Final = f"""CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
+    CASE WHEN j.call_id >= 0 THEN {OF_MESSAGE_SQL} END,
+    (SELECT own.properties {_OWN_ROWS} AND own.properties <> '' LIMIT 1)) END"""
 """SQL for the properties that the job `j` shows, to be passed to `decode`."""
 
 INSERT: Final = Sql.write(
     "INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES (?, ?, ?, ?)"
+    " ON CONFLICT DO NOTHING"
 )
 DELETE: Final = Sql.write(
     "DELETE FROM mqlite_job_properties WHERE seq IN (SELECT value FROM json_each(?))"
@@ -52,6 +61,12 @@ SELECT_WITH_OWNERS: Final = Sql.no_lock("""
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > ? ORDER BY own.seq LIMIT ?
 """)
+SELECT_UNCOPIED: Final = Sql.no_lock(f"""
+    SELECT j.seq, j.job_id, j.keep_arguments,
+           CASE WHEN j.parent_id <> '' OR {_HAS_ROWS} THEN '' ELSE {OF_MESSAGE_SQL} END
+      FROM mqlite_jobs AS j WHERE j.call_id >= 0 AND j.phase = ? AND j.seq > ? ORDER BY j.seq LIMIT ?
+""")
+"""A child of mqlite 0.3 has inherited nothing. It gets no rows, so that filters still warn of it."""
 MARK_UNINDEXED: Final = Sql.write("""
     UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
@@ -78,9 +93,12 @@ def digests(properties: Mapping[str, str]) -> list[str]:
 
 def text_by_digest(job: OutJob) -> dict[str, str]:
     """Returns the columns `digest` and `properties` of the job's rows."""
-    properties = indexed(job.message.properties)
+    return _text_by_digest(indexed(job.message.properties), job.keep_arguments)
+
+
+def _text_by_digest(properties: dict[str, str], keep_arguments: bool) -> dict[str, str]:
     rows = dict.fromkeys(digests(properties), "")
-    if rows and job.keep_arguments:
+    if rows and keep_arguments:
         rows[min(rows)] = content.encode_properties(properties)
     return rows
 
@@ -105,6 +123,19 @@ def delete(seqs: Iterable[int]) -> OperationSteps[None]:
 def read_of_unfinished(job_id: str) -> OperationSteps[dict[str, str]]:
     [(stored,)] = yield Statement(SELECT_OF_MESSAGE, (job_id,))
     return decode(stored)
+
+
+@operation(try_without_write_lock=True)
+def copy_unindexed_properties(phase: str, after_seq: int) -> OperationSteps[int]:
+    """Gives rows to the next chunk of unindexed jobs. Returns where to continue, or 0 at the end."""
+    jobs = yield Statement(SELECT_UNCOPIED, (phase, after_seq, _JOBS_PER_COPY))
+    if rows := [
+        (seq, digest, job_id, text)
+        for seq, job_id, keep_arguments, stored in jobs
+        for digest, text in _text_by_digest(decode(stored), keep_arguments).items()
+    ]:
+        yield ExecuteMany(INSERT, rows)
+    return jobs[-1][0] if len(jobs) == _JOBS_PER_COPY else 0
 
 
 @operation(try_without_write_lock=True)
