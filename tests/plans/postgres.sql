@@ -1569,8 +1569,9 @@ SELECT j.seq,
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, (
     SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
-, CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
-    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+, CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
+    CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
+    (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_arguments.SELECT_POSSIBLE_MATCHES (no_lock, uses_jobs_table)
     SELECT j.seq FROM mqlite_jobs AS j
@@ -1674,11 +1675,11 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
     UPDATE mqlite_messages SET expires_at = 0
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND expires_at > 0;
 
--- job_inspection.LOCK_CANCELED (for_update, may_wait_for_row_lock, uses_jobs_table)
+-- job_inspection.LOCK_CANCELED (keep, may_wait_for_row_lock, uses_jobs_table)
     SELECT seq, attempts, lease_until FROM mqlite_jobs
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
        AND retain_ms <> -1
- FOR UPDATE;
+ FOR KEY SHARE;
 
 -- job_inspection.SELECT_CANCELED (no_lock, uses_jobs_table)
     SELECT seq, attempts, lease_until FROM mqlite_jobs
@@ -1779,7 +1780,7 @@ INSERT INTO mqlite_held_jobs (task, held_seq) VALUES ($1, $2) ON CONFLICT (task,
 DELETE FROM mqlite_job_properties WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_properties.INSERT (write, may_wait_for_row_lock)
-INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, $2, $3, $4);
+INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING;
 
 -- job_properties.MARK_UNINDEXED (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
@@ -1790,6 +1791,11 @@ UPDATE mqlite_job_properties SET seq = $1 WHERE seq = $2;
 
 -- job_properties.SELECT_OF_MESSAGE (no_lock, uses_jobs_table)
 SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) FROM mqlite_jobs AS j WHERE j.job_id = $1;
+
+-- job_properties.SELECT_UNCOPIED (no_lock, uses_jobs_table)
+    SELECT j.seq, j.job_id, j.keep_arguments,
+           CASE WHEN j.parent_id <> '' OR (SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = j.seq LIMIT 1) IS NOT NULL THEN '' ELSE (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END
+      FROM mqlite_jobs AS j WHERE j.call_id >= 0 AND j.phase = $1 AND j.seq > $2 ORDER BY j.seq LIMIT nullif($3::bigint, -1);
 
 -- job_properties.SELECT_WITH_OWNERS (no_lock, uses_jobs_table)
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
@@ -1861,8 +1867,9 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
 -- job_search.SELECT_LISTED (no_lock, uses_jobs_table)
     SELECT
     CASE WHEN j.keep_arguments = 1 THEN coalesce(length(j.arguments), m.body_size, 0) ELSE 0 END
-    + coalesce(length(CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
-    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END), 0)
+    + coalesce(length(CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
+    CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
+    (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END), 0)
 , j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
@@ -1878,7 +1885,8 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
     SELECT j.seq, j.queue_id, j.queue_name, j.subject, CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, m.failure_count,
            j.job_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.call_id < 0, j.limit_key, j.workflow, j.if_failed,
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, (j.call_id < 0 OR m.state IS NULL AND (SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = j.seq LIMIT 1) IS NOT NULL),
+           j.limit_key, j.workflow, j.if_failed,
            j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0
       FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
@@ -1947,8 +1955,9 @@ SELECT j.error, j.result,
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, (
     SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
-, CASE WHEN j.keep_arguments = 0 THEN '' WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) ELSE (
-    SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '') END, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
+, CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
+    CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
+    (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END,
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
