@@ -11,6 +11,7 @@ def test_a_task_is_paused_and_a_limit_overridden(tab, mq):
     tab.click("Pause <b>page")
     tab.answer("Pause")
     tab.see("1 held")
+    tab.see("<b>page")
     tab.check_looks()
     tab.go("#/limits")
     tab.click("Override <i>api")

@@ -127,10 +127,6 @@ class _AttemptRunner:
         task = task_result.task
         context_args = [base.TaskContext(task_result=task_result)] if task.takes_context else []
         try:
-            if updated := self._message.properties.get(UPDATED_PROPERTY):
-                place_updated_arguments(
-                    task.func, task_result.args, task_result.kwargs, updated, len(context_args)
-                )
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
             # `_park_outcome` is set once the task has asked to park. A task that returns anyway has
@@ -163,6 +159,14 @@ class _AttemptRunner:
         try:
             self._record.call = results.decode_task_call(message)
             task_result = results.build_task_result(self._backend.alias, self._job, self._record)
+            if updated := message.properties.get(UPDATED_PROPERTY):
+                task, call = task_result.task, self._record.call
+                place_updated_arguments(
+                    task.func, call.args, call.kwargs, updated, int(task.takes_context)
+                )
+                task_result = results.build_task_result(
+                    self._backend.alias, self._job, self._record
+                )
         except Exception as error:
             raise InvalidPayload(": ".join(error_type_and_text(error))) from error
         # Store the worker and the start time. Django shows the task as running only after this.

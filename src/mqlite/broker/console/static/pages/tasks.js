@@ -39,7 +39,7 @@ export const tasks = {
 
 function pausedCard(paused) {
   const line = ({ name, held, changed_at_ms, changed_by }) =>
-    h("div.tools", { key: name }, clipStart(name), h("span.quiet", `${count(held)} held, paused `, time(changed_at_ms), ` by ${changed_by}`), can("manage") && changeButton("Resume", name, () => resumeTask(name)));
+    h("div.tools", { key: name }, h("b", name), h("span.quiet", `${count(held)} held, paused `, time(changed_at_ms), ` by ${changed_by}`), can("manage") && changeButton("Resume", name, () => resumeTask(name)));
   return paused.length > 0 && card("Paused tasks", paused.map(line));
 }
 
