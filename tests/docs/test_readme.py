@@ -64,7 +64,8 @@ def test_every_block_runs(python, tmp_path):
         else:
             program = {"python": [python, "-c"], "bash": ["bash", "-euc"]}[language]
             printed.append(run([*program, block], folder, python))
-    result, _, message, listed = printed
+    result, resumed, _, message, listed = printed
+    assert "payment 7, approved by Ada" in resumed
     assert message == "hello\n"
     assert result.startswith("5\n")
     assert re.search(r'^queued .* arguments=.*"x":40,"y":2', listed, re.MULTILINE)
