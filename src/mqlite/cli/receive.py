@@ -1,7 +1,7 @@
 """Commands that receive messages, and that settle them afterwards (complete, abandon and so on).
 
-Receiving a message locks it for a limited time, called its lease. The lease outlives the command,
-so a later command can settle the message or renew the lease by giving its lock token.
+A lease can outlive the command, as over a broker. A later command can then settle the message or
+renew the lease by giving its lock token.
 """
 
 from __future__ import annotations
