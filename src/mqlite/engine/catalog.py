@@ -1,11 +1,7 @@
 """Looks up queues with their settings, and topics with their subscriptions.
 
-Each subscription keeps its messages in a queue of its own, called its *backing queue*. Most lookups
-here go through the store's cache. On a miss, the store calls the `load_` functions, which read the
-database.
-
-The generators here yield SQL or cache lookups to the store, which sends back the results; see
-`engine/steps.py`.
+Most lookups here go through the store's cache. On a miss, the store calls the `load_` functions,
+which read the database.
 """
 
 from __future__ import annotations
@@ -176,7 +172,6 @@ def all_queues() -> OperationSteps[list[Queue]]:
 
 @operation(read_only=True)
 def look_up(name: str) -> OperationSteps[Queue | Topic | None]:
-    """Returns the queue or topic of this name, or None."""
     target: Queue | Topic | None = yield ResolveName(name)
     return target
 

@@ -42,7 +42,6 @@ searches for an adapter for every None, which takes as long as passing ten numbe
 SENDER_PLACEHOLDERS: Final = ", ".join(
     _NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS
 )
-"""One placeholder for each column in `SENDER_COLUMN_LIST`."""
 
 
 def sender_column_values(message: OutMessage | MessageData, content: ContentColumns) -> Row:
@@ -106,10 +105,8 @@ CLAIM_COLUMNS: Final = _message_columns_without(
     "dead_letter_description",
     "lease_ms",
 )
-"""The select list for receiving (claiming) messages."""
 
 PEEK_COLUMNS: Final = _message_columns_without("lock_token", "lease_ms")
-"""The select list for peeking: reading messages without receiving them."""
 
 MESSAGE_COLUMN_COUNT: Final = len(MessageData.__struct_fields__)
 """The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select further
@@ -118,7 +115,6 @@ _PROPERTIES_INDEX: Final = MessageData.__struct_fields__.index("properties")
 
 
 def message_from_row(row: Row) -> MessageData:
-    """Builds a message from a row that begins with `CLAIM_COLUMNS` or `PEEK_COLUMNS`."""
     message = MessageData(*row[:MESSAGE_COLUMN_COUNT])
     message.properties = decode_properties(row[_PROPERTIES_INDEX])
     return message

@@ -3,9 +3,6 @@
 Small content goes into the message's own row. That row is rewritten at every change of state, so
 large content goes into a separate *payload* row. So does content that several messages share, as
 when a topic copies a message to each subscription.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -2,22 +2,6 @@
 
 Each check pairs the description of a problem with a query that finds the affected rows. A healthy
 database returns no rows for any of them.
-
-The checks rely on these parts of the schema:
-
-- A message is identified by its sequence number, `seq`. Each job has a message, which delivers the
-  job to a worker and has the same `seq`.
-- A message is in the state 'locked' while a receiver processes it. The receiver then holds a
-  *lease*, which consists of a token (`lock_token`) and a deadline (`locked_until`).
-- The messages of a *FIFO group* are delivered one at a time, in order. The column `line` names a
-  message's group, and is NULL for a message without a group.
-- The column `head` is 1 if a message does not have to wait for an earlier message. So `head` must
-  be 1 for the first message of each FIFO group, and for every message without a group.
-- A message that is published to a topic is delivered to each of the topic's subscriptions. Each
-  subscription has a queue of its own.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -75,8 +59,7 @@ _LOCKED_WITHOUT_LEASE: Final = "state = 'locked' AND (lock_token IS NULL OR lock
 _UNLOCKED_WITH_LEASE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
 _WAITS_FOR_UNUSED_LIMIT: Final = """phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
-"""The job `j` waits for its concurrency or rate limit, although no job is using that limit. A job
-that uses a limit holds a *slot*: a row of `mqlite_slots`."""
+"""The job `j` waits for its concurrency or rate limit, although no job is using that limit."""
 
 _MESSAGE_CHECKS: Final = {
     "a FIFO group has no head, or more than one": """
@@ -99,8 +82,6 @@ _MESSAGE_CHECKS: Final = {
     "a message has no queue": """
         SELECT seq FROM mqlite_messages AS m
          WHERE NOT EXISTS (SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id)""",
-    # If a message's body and properties are large, or shared with other messages, they are stored
-    # in a separate row. That row is called a payload.
     "a payload is missing": """
         SELECT seq FROM mqlite_messages AS m WHERE payload_id IS NOT NULL
            AND NOT EXISTS (SELECT 1 FROM mqlite_payloads AS p WHERE p.id = m.payload_id)""",
@@ -140,10 +121,7 @@ _JOB_CHECKS: Final = {
             'open active', 'open locked', 'open scheduled', 'open deferred', 'blocked deferred',
             'limited deferred', 'limited active',
             'failed dead_lettered', 'failed gone', 'completed gone', 'canceled gone')""",
-    # A job's predecessors are the jobs that must end before it can run. They are the job's rows
-    # in `mqlite_dependencies` that have `place >= 0`. The job's `waiting_for` must equal the number
-    # of its unfinished predecessors. `forget_at` is the time at which an ended job will be deleted,
-    # so `forget_at = 0` means that a job is unfinished.
+    # A job's predecessors are its rows in `mqlite_dependencies` that have `place >= 0`.
     "a job's pending dependencies do not match its predecessors": """
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
@@ -157,7 +135,6 @@ _JOB_CHECKS: Final = {
     "a job waits for a slot, and none is taken": f"""
         SELECT job_id FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT}""",
 }
-# A checkpoint is a row in which a job records its progress, or what it has paused to wait for.
 _CHECKPOINT_CHECKS: Final = {
     "a checkpoint belongs to no job": """
         SELECT id FROM mqlite_checkpoints AS c
@@ -205,9 +182,9 @@ _REPAIRED_BY_FOLLOW_UPS: Final = (
     "a job waits for a slot, and none is taken",
     *_CHECKPOINT_CHECKS,
 )
-"""The problems that can appear briefly in a healthy database. A transaction can postpone part of
-its work until after its commit, by recording a *follow-up*. These problems may exist until the
-follow-up has run."""
+"""The problems that can appear briefly in a healthy database. These problems may exist until a
+follow-up has run.
+"""
 CHECKS_UNLESS_FOLLOW_UPS_PENDING: Final = {
     description: Sql.no_lock(f"""
         SELECT * FROM ({CHECKS[description].text}) AS found

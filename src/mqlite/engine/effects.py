@@ -1,8 +1,7 @@
 """Defines effects: announcements of what a transaction has done, such as "messages are ready".
 
-An operation (a generator that runs one transaction; see `steps.py`) yields effects between its SQL
-statements. The store publishes them only after the commit, so a rolled-back change wakes no
-receiver and changes no metric.
+The store publishes them only after the commit, so a rolled-back change wakes no receiver and
+changes no metric.
 """
 
 from __future__ import annotations
@@ -39,8 +38,7 @@ DUE_KINDS: Final = (
 they wake each other."""
 
 FilterFailureStage = Literal["compile", "evaluate"]
-"""A subscription's filter is an expression that selects the messages it gets. A filter can fail
-while it is compiled, or while it is evaluated for a message."""
+"""A subscription's filter can fail while it is compiled, or while it is evaluated for a message."""
 
 
 class _Effect(msgspec.Struct, frozen=True, gc=False, array_like=True):

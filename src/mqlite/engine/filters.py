@@ -1,8 +1,7 @@
 """Compiles and caches the filters of subscriptions, and prepares what they need to run.
 
-A filter is an expression that decides whether a subscription gets a message. It runs with a
-`Budget`, which limits its time and its work, counted in abstract units. The filter raises when
-either runs out.
+A filter runs with a `Budget`, which limits its time and its work, counted in abstract units. The
+filter raises when either runs out.
 
 Importing the filter language, `mqlite.expr`, takes longer than importing the rest of the package,
 so it is imported only when the first filter is used.
@@ -27,7 +26,6 @@ if TYPE_CHECKING:
 _CACHE_SIZE: Final = 1024
 
 _BASE_SECONDS: Final = 1.0
-"""The base time limit of a budget."""
 # A budget grows with its batch, so that a filter does not fail merely because the batch is large.
 # It gets extra work units for each evaluation and for the bytes of the bodies. Each extra unit also
 # adds one microsecond to the time limit.

@@ -63,7 +63,6 @@ def check_nonempty_text(name: str, field: str = "queue") -> None:
 
 
 def check_choice(field: str, value: str, choices: tuple[str, ...]) -> None:
-    """Raises InvalidArgument unless the value is one of the choices."""
     if value not in choices:
         raise InvalidArgument(f"{field} must be one of {', '.join(choices)}; got {value!r}")
 

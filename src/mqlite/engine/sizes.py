@@ -123,8 +123,7 @@ def check_metadata(message: OutMessage, field_prefix: str) -> None:
 
 
 def check_fan_out(deliveries: int) -> None:
-    """Raises MessageTooLarge if publishing a batch would create too many deliveries. A delivery is
-    the copy of one message for one subscription."""
+    """Raises MessageTooLarge if publishing a batch would create too many deliveries."""
     if deliveries > MAX_FAN_OUT:
         raise MessageTooLarge(
             f"the batch makes more than {MAX_FAN_OUT} deliveries to the topic's subscriptions;"

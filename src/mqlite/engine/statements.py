@@ -3,8 +3,7 @@
 SQLite and libSQL allow one writer at a time, so their statements need no further locks. PostgreSQL
 lets many transactions write concurrently, so each statement must declare how it protects the rows
 that it reads. The class method that creates the statement, such as `Sql.for_update`, makes this
-declaration. The *stores* (the database backends) accept only `Sql` objects, so that no statement
-can omit the declaration.
+declaration. The stores accept only `Sql` objects, so that no statement can omit the declaration.
 
 Some statements must lock something that has no row yet, such as an unused deduplication key. They
 take an *advisory lock*: a lock on a name, which lasts until the transaction ends.
@@ -74,9 +73,9 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     refers to its parameters by number."""
     advisory_key: LockKeySpec | None = None
     only_changes_leases: bool = False
-    """Whether the statement only takes or extends *leases*, which reserve a message for one
-    receiver for a limited time. The commit then need not wait for the disk: if a crash loses a
-    lease, the message is simply delivered again."""
+    """Whether the statement only takes or extends leases. The commit then need not wait for the
+    disk: if a crash loses a lease, the message is simply delivered again.
+    """
     stores_error_text: bool = False
     """Whether the statement stores errors, reasons or notes. The store then escapes any character
     that the database's encoding lacks, so that reporting a failure cannot itself fail."""

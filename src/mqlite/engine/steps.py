@@ -61,18 +61,14 @@ class ExecuteAndCount(_Step, frozen=True):
 
 
 class DeleteWithReceipts(_Step, frozen=True):
-    """Deletes messages, and writes a *receipt* for each. The result is the number of deleted
+    """Deletes messages, and writes a receipt for each. The result is the number of deleted
     messages.
-
-    A receipt is a row that records the deletion. If the client retries its request, the receipt
-    shows that the first try succeeded.
 
     The store may commit right after this step. So use this step only if no later write has to be in
     the same transaction as the deletion.
     """
 
     sql: Sql
-    """The DELETE statement."""
     receipt_sql: Sql
     """The statement that writes the receipts. It runs first."""
     params: Sequence[Any]

@@ -1,13 +1,8 @@
 """Retries, cancels or deletes the messages that `bulk_actions` has selected, in one transaction.
 
-Messages are identified by `seq`, their sequence number. A *dead letter* is a message that has
-failed, and stays in its queue without being delivered.
-
 A message may carry a job. When a job fails, the jobs that were to run after it (its *dependents*)
 are canceled. With `restore_dependents`, a retry undoes their cancellation. Without that option, it
 only reports which dependents stay canceled.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -102,7 +97,6 @@ def _retry(
         waiting = yield from job_retry.repair_waiting_jobs([ref.seq for ref in scheduled])
         outcome.restored.extend(waiting.restored)
         outcome.still_canceled.extend(waiting.still_canceled)
-    # `create_steps` makes `deliver_now` run in the current transaction, instead of in its own.
     yield from delayed.deliver_now(queue.name, [ref.seq for ref in scheduled]).create_steps()
     return len(redriven) + len(scheduled), outcome
 

@@ -1,9 +1,7 @@
 """The query that counts recently completed messages, which `traffic.py` runs periodically.
 
-Completing a message deletes its row, but leaves a *receipt* for 30 minutes: a row that lets a
-client safely retry its request. The query counts these receipts. Each run is called a *read*.
-
-`seq` is a message's sequence number, which is higher for newer messages.
+Completing a message deletes its row, but leaves a receipt for 30 minutes. The query counts these
+receipts. Each run is called a *read*.
 """
 
 from __future__ import annotations
@@ -16,7 +14,6 @@ from mqlite.engine.steps import Row, Statement
 
 MINUTE_MS: Final = 60_000
 
-# The parameters of `SELECT_RECEIPTS`.
 _MIN_EXPIRY: Final = "?1"
 _MAX_EXPIRY: Final = "?2"
 _HIGHEST_COUNTED_SEQ: Final = "?3"  # earlier reads have counted the sends up to this `seq`

@@ -7,8 +7,7 @@ retried. Two messages are in the same group if they agree in all of these:
 - their task, whose name is the message's `subject`;
 - the exception type of their latest failure, and the location at which it was raised.
 
-The messages are read in batches, each in its own transaction. `collect_failure_groups` is a
-generator: it yields each read to the store (the database backend), which sends back the rows.
+The messages are read in batches, each in its own transaction.
 """
 
 from __future__ import annotations
@@ -46,7 +45,6 @@ SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     )
     + ")"
 )
-"""Selects the id and name of each queue that has a failed message."""
 SELECT_FAILING: Final = {
     kind: Sql.no_lock(f"""
     SELECT m.seq, m.job_id, substr(m.subject, 1, {MAX_TASK_CHARS}), {failure_causes.CAUSE_COLUMNS},

@@ -1,8 +1,7 @@
-"""Counts how many messages each task has in each state, for the statistics that operators see.
+"""Counts how many jobs and plain messages each task has in each state, for the statistics that
+operators see.
 
-A *task* here is a queue name together with a message subject. A *job* is a message that also has a
-row in `mqlite_jobs`; that row remains after the message is deleted. Any other message is a *plain
-message*. The statistics count both kinds.
+A *task* here is a queue name together with a message subject.
 
 The cost of a count grows with the messages, but not with the history; see `finished_counts.py`.
 """
@@ -30,7 +29,6 @@ StateCounts = dict[TaskKey, Counter[str]]
 - "jobs" alone counts the jobs in all states.
 """
 JOB_COUNT_KEY: Final = "jobs"
-"""The counter's key for the number of jobs in all states."""
 
 COUNT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_id, subject, state, is_job FROM (

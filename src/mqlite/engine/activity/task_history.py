@@ -4,9 +4,6 @@ Workers send these numbers with their heartbeats, as a `TaskSample` for each tas
 each sample to three running totals: for the task's lifetime, the current minute and the current
 hour. The table `mqlite_tasks` holds the lifetime totals. A minute or an hour is a *period*, and the
 table `mqlite_task_periods` holds the totals of periods. A period's length is called `span_ms`.
-
-The generators here yield SQL statements. The caller runs each statement and sends back its rows. A
-generator that yields a tuple of statements gets one list of rows for each statement.
 """
 
 from __future__ import annotations

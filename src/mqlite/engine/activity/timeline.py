@@ -1,15 +1,9 @@
 """Lists the attempts of a job or message: the failed ones, followed by the running or final one.
 
-An *attempt* is one try by a worker to process a message. A job is a message whose status is also
-tracked in `mqlite_jobs`. The job and its message have the same sequence number, `seq`.
-
 No single table lists all attempts. The earlier attempts come from `mqlite_failures`, which is
 called the *history*. The latest attempt comes from the job's row or from the message's row.
 
 A worker may store a *report* with an attempt, with details such as its number and running time.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -67,12 +61,12 @@ class _JobRow(NamedTuple):
     queue_id: int
     subject: str
     phase: str
-    """The job's state, such as "completed"."""
     delivery_count: int
     finished_at: int
     lease_until: int
     """If the job was canceled while a worker was running it, the time at which that worker's lease
-    (its lock on the job) ends. Otherwise 0."""
+    ends. Otherwise 0.
+    """
     report_json: str | None
     """The worker's `AttemptReport` of the last attempt, with details such as number and timing."""
 

@@ -9,8 +9,7 @@ Counting needs no extra writes, because it uses rows that exist anyway:
   deleted when the message is completed. If the message belongs to a job, the job's row is counted
   instead, because that row outlives the message.
 - Failures: each failed attempt leaves a row in `mqlite_failures`.
-- Completions: completing a message leaves a *receipt* for 30 minutes. A receipt is a row that lets
-  a client safely retry its request.
+- Completions: completing a message leaves a receipt for 30 minutes.
 
 A message without a job can be both sent and completed between two reads. Only its receipt is then
 left, so that receipt counts as both a send and a completion.
@@ -20,9 +19,6 @@ the counts are too low.
 
 Workers also keep their own totals of succeeded and failed attempts for each task. A read reports
 the growth of these totals separately, in `Traffic.attempts`.
-
-The generators here yield SQL statements to the *store* (the database backend), which runs them and
-sends back the rows.
 """
 
 from __future__ import annotations
@@ -194,7 +190,6 @@ def _sum_by_minute(rows: list[Row]) -> tuple[CountsByMinute, int]:
 
 def _read_attempt_totals() -> OperationSteps[dict[task_history.TaskKey, AttemptTotals]]:
     """Returns the totals that workers have reported, by queue name and task name."""
-    # `totals()` normally gets a transaction of its own. `create_steps` lets it run in this one.
     tasks = yield from task_history.totals().create_steps()
     return {(each.queue, each.task): AttemptTotals(each.succeeded, each.failed) for each in tasks}
 

@@ -6,9 +6,6 @@ or the job asked to run again later (it "snoozed").
 
 The job's history should still show an uncounted run. So the run gets a row in the table
 `mqlite_failures`, with a code that distinguishes it from a real failure.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -85,8 +82,8 @@ def wrap_to_record_runs(
     """Returns an operation that records the runs in `reports`, and then runs `operation` in the
     same transaction.
 
-    A *lease* is a worker's temporary lock on the message that carries a job. `reports` maps each
-    lease to the worker's report on the run, which says, for example, how long the run took.
+    `reports` maps each lease to the worker's report on the run, which says, for example, how long
+    the run took.
     """
     usable_reports = {
         (seq, lock_token): report

@@ -5,8 +5,6 @@ state, and *samples*: measurements that are added to the statistics of the worke
 
 To *drain* is to stop taking jobs and finish the running jobs. An operator sets the `drain` column
 to request this. The `draining` column says whether the worker has reported that it is draining.
-
-The generators here yield SQL to the store (the database backend), which sends back the rows.
 """
 
 from __future__ import annotations

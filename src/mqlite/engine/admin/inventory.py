@@ -1,11 +1,4 @@
-"""Counts the messages of all queues by state, and measures how far maintenance is behind.
-
-Maintenance consists of *passes*: periodic background tasks, such as expiring leases. A message is
-*active* while it waits to be received, and *locked* while a receiver holds its lease.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
-"""
+"""Counts the messages of all queues by state, and measures how far maintenance is behind."""
 
 from __future__ import annotations
 

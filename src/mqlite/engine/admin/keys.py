@@ -2,9 +2,6 @@
 
 A key's token is its secret. It is returned once, when the key is created, and only its digest is
 stored.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. `FinalStatement` lets the store commit together with a statement.
 """
 
 from __future__ import annotations
@@ -34,7 +31,6 @@ from mqlite.types.keys import (
 
 Permissions = tuple[Permission, ...]
 RefusalReason = Literal["invalid", "revoked", "expired"]
-"""Why a token is refused."""
 
 TokenLookup = tuple[str, Permissions | RefusalReason]
 """`(key_id, permissions)` for a valid token, and `(key_id, reason)` for a refused one. The id is

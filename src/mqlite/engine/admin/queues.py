@@ -1,12 +1,4 @@
-"""Creates, updates, pauses, deletes and lists queues.
-
-A topic copies each published message to its subscriptions. Each subscription keeps its copies in a
-*backing queue*, which is a queue of the kind "subscription".
-
-The generators here yield SQL to the store (the database backend), which runs the SQL and sends back
-the rows. The store caches each queue's definition. After changing a queue, a generator yields
-`CatalogChanged`, so that the store drops the cached definition.
-"""
+"""Creates, updates, pauses, deletes and lists queues."""
 
 from __future__ import annotations
 
@@ -273,8 +265,6 @@ def _check_empty(queue: Queue) -> OperationSteps[None]:
 
 
 def mark_deleted(queue: Queue) -> OperationSteps[None]:
-    """Marks a queue as deleted, which frees its name immediately. Background maintenance deletes
-    the queue's rows later, in chunks."""
     now: int = yield GET_TIME
     yield Statement(RELEASE_ALL_LEASES, (queue.id,))
     yield Statement(MARK_DELETED, (now, queue.id))

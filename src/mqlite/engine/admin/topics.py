@@ -1,18 +1,11 @@
 """Manages topics and their subscriptions.
 
-A topic copies each published message to its subscriptions. Each subscription stores its copies in a
-queue of its own, the *backing queue*.
-
 A topic is *permanent* if it was created explicitly or has ever had a schedule. Otherwise, the
 topic is created with its first subscription, and deleted with its last subscription.
 
 This module has two sets of operations on subscriptions, because two APIs identify them differently.
 mqlite's own API uses the name of the backing queue, such as "orders/billing". The `/v1` HTTP API
 uses the subscription's name within its topic, such as "billing".
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. After a change, they yield `CatalogChanged`, which invalidates the store's cached
-entry for that queue or topic.
 """
 
 from __future__ import annotations
@@ -79,9 +72,6 @@ SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""
     SELECT s.topic, q.name, s.expr FROM mqlite_subscriptions AS s
       JOIN mqlite_queues AS q ON q.id = s.queue_id ORDER BY s.topic, q.name
 """)
-
-
-# Topics
 
 
 @operation()
@@ -309,7 +299,6 @@ def discard_subscription(topic: str, subscription: str) -> OperationSteps[None]:
 def set_subscription_paused(topic: str, subscription: str, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes delivery from one subscription. Raises NotFound."""
     queue = yield from require_backing_queue(topic, subscription)
-    # `create_steps` runs that operation within the current transaction.
     yield from queues.set_paused(queue.name, paused).create_steps()
 
 

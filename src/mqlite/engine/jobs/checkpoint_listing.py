@@ -11,9 +11,6 @@ calls the same row a *step*. A step is one of:
 
 Stored values can be large. So each listing first reads only ids and sizes, and then loads the rows
 that fit on a page.
-
-The generators here yield SQL to the store (the database backend), which runs the SQL and sends back
-the rows. `OperationSteps[T]` is the type of such a generator that returns a `T`.
 """
 
 from __future__ import annotations
@@ -53,15 +50,16 @@ SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
 """Selects two values for a job:
 
 - The id of the job's most recent wait, which is in the column `parked_in`. For a finished job, the
-  query gives 0 instead. A job is finished if its `forget_at` is not 0.
+  query gives 0 instead.
 - The id of any one of the job's steps, or NULL if the job has no steps.
 """
 _SELECT_SIZES_TEMPLATE: Final = """
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
 """
-"""Selects the ids and value sizes of a job's steps. The `+ 0` stops the query planner from using
-the index on `id`. With that index, the query would scan the steps of all other jobs too."""
+"""Selects the ids and value sizes of a job's steps. Without the `+ 0`, the query would use the
+index on `id`, and scan the steps of all other jobs too.
+"""
 SELECT_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format(""))
 SELECT_NAMED_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format("AND name = ?"))
 SELECT_STEPS: Final = Sql.no_lock(f"""
@@ -88,8 +86,8 @@ SELECT_CHILD_SIZES: Final = Sql.no_lock("""
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place LIMIT ?
 """)
-"""Selects three values for each child of a gather: the child's sequence number (`seq`, an integer
-key of the job), the size of its result, and its `place`.
+"""Selects three values for each child of a gather: the child's `seq`, the size of its result, and
+its `place`.
 
 Each child has a row in `mqlite_dependencies`, where `job_id` is the parent and `after_id` is the
 child. The children of one gather have consecutive numbers in the column `place`. The ranges of two
@@ -154,7 +152,6 @@ def list_steps(job_id: str, name: str, after_id: int, limit: int) -> OperationSt
 
 
 def _step_from_row(row: Row, last_wait_id: int, now: int) -> JobStep:
-    """Builds a `JobStep` from a row of `SELECT_STEPS`."""
     id_, kind, name, state, saved_at, due_at, child_count, fatal, value = row
     # The stored state "waiting" can be out of date: a sleep may have reached its end time, or the
     # job may have finished or begun another wait.

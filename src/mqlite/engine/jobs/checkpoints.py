@@ -3,11 +3,7 @@
 Progress is stored as named *checkpoints*, which are rows of `mqlite_checkpoints`. For example, a
 job can save the result of a *step* (a part of the job), so that a later run skips that step.
 
-Each job is delivered to a worker as a message. The worker holds a *lease* (a time-limited lock) on
-that message while the job runs. Only the worker that holds the lease may save a checkpoint.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+Only the worker that holds the lease may save a checkpoint.
 """
 
 from __future__ import annotations
@@ -166,8 +162,7 @@ def save(
     lease_params = (seq, queue.id, token, now)
     in_app_transaction = yield IN_APP_TRANSACTION
 
-    # Try the single statement that covers the usual case. `FinalStatement` lets the store send the
-    # commit in the same round trip.
+    # Try the single statement that covers the usual case.
     if not (in_app_transaction or must_exist or must_count):
         saved_rows = yield FinalStatement(
             Statement(SAVE_IF_LEASED, (*checkpoint_params, *lease_params))

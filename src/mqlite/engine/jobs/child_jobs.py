@@ -1,11 +1,7 @@
 """Enqueues child jobs: jobs that another job starts and then waits for.
 
-A running job (the *parent*) can start several children, and pause until they have all ended. This
-is called a *gather*. This module enqueues the children and links them to their parent. It refuses
-a child that would itself have to wait for the parent, because neither job could ever end.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+This module enqueues the children and links them to their parent's gather. It refuses a child that
+would itself have to wait for the parent, because neither job could ever end.
 """
 
 from __future__ import annotations
@@ -83,7 +79,6 @@ def enqueue_children(
         replace(job, message=replace(job.message, properties=inherited | job.message.properties))
         for job in requested
     ]
-    # `create_steps` runs the enqueue within the current transaction.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job
     # with `duplicate` set. The parent then waits for the existing job.

@@ -5,9 +5,6 @@ another job with the same unique key. The waiting job is then called the *origin
 its *duplicate*. The original takes over the duplicate's content, and its delay starts again.
 
 For example, with a delay of 10 s, jobs enqueued at 0 s and at 4 s become one job that runs at 14 s.
-
-Each job is carried by a message, and both are identified by the sequence number `seq`. The
-generators here yield SQL statements. Their caller runs each statement, and sends back the rows.
 """
 
 from __future__ import annotations
@@ -91,9 +88,8 @@ def merge_into_stored_jobs(
 
     `duplicates` maps each stored original to its duplicate.
 
-    A large body is stored in a separate row, called a *payload*. `old_payload_ids` maps each
-    original's `seq` to the id of its payload, or to None. Payloads that are no longer used after
-    the merge are deleted.
+    `old_payload_ids` maps each original's `seq` to the id of its payload, or to None. Payloads that
+    are no longer used after the merge are deleted.
     """
     if not duplicates:
         return
@@ -129,8 +125,7 @@ def merge_into_stored_jobs(
 
 
 def postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_PostponedJob]]:
-    """Schedules jobs for their new times. The `WorkDue` values tell the background maintenance when
-    the first of these jobs becomes due, and when the first one expires."""
+    """Schedules jobs for their new times."""
     yield ExecuteMany(POSTPONE, [(due_at, seq) for seq, due_at in due_at_by_seq.items()])
     job_rows = yield Statement(
         job_transitions.STOP_WAITING_FOR_LIMIT, (json.dumps([*due_at_by_seq]),)

@@ -1,19 +1,12 @@
 """Restores the dependents of a failed job when that job is retried.
 
-A dependent is a job that runs after other jobs, its predecessors. Suppose that B runs after A:
+Suppose that B runs after A:
 
 1. A fails, so B is canceled. B's message leaves its queue, but is *kept* in the table
    `mqlite_finished`. B also gives up its *unique key*, which stopped duplicates of B from being
    enqueued. B's row remembers that key in the column `former_key`.
 2. A is retried. This module moves B's message back to its queue, gives B its key back, and makes B
    wait for A again.
-
-A *failure handler* is a special dependent, which runs only if a predecessor fails.
-
-A job and its message share one sequence number, `seq`. A job's state is called its *phase*.
-
-The generators here yield SQL to the store, which runs the SQL and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -41,26 +34,25 @@ SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
     SELECT seq, queue_id, former_key FROM mqlite_jobs
      WHERE {_SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
 """)
-"""Selects the unique keys that the given jobs gave up when they ended. Debounced jobs (jobs that
-merge repeated calls into one run) are left out."""
+"""Selects the unique keys that the given jobs gave up when they ended. Debounced jobs are left out.
+"""
 SELECT_UNIQUE_KEY_HOLDER: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
 )
 RETAKE_KEYS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {_SEQ_IN_LIST} AND forget_at + 0 = 0"
 )
-"""Gives jobs their unique keys back, if the jobs are unfinished again. `forget_at` is 0 for an
-unfinished job. The `+ 0` stops the query planner from using an index on that column."""
+"""Gives jobs their unique keys back, if the jobs are unfinished again."""
 
 _RESTORED_STATE_SQL: Final = "CASE WHEN visible_at > ? THEN 'scheduled' ELSE 'deferred' END"
 """A message that is not due yet becomes 'scheduled'. Any other message becomes 'deferred', which
 hides it from receivers while its job waits for predecessors. The parameter is the current time."""
 _RESTORED_LINE_SQL: Final = "CASE WHEN ? = 1 THEN '' ELSE group_id END"
-"""The column `line` names the message's *FIFO group*: a set of messages that are delivered in
-order. The parameter is 1 for a `strict_fifo` queue, where all messages form one group, named ''."""
+"""The parameter is 1 for a `strict_fifo` queue, where all messages form one group, named ''."""
 _RESTORED_HEAD_SQL: Final = "CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END"
-"""The column `head` is 1 if no other message must be delivered first. A message in a FIFO group
-gets 0 until `fifo.correct_heads` runs. The parameter is again 1 for a `strict_fifo` queue."""
+"""A message in a FIFO group gets `head = 0` until `fifo.correct_heads` runs. The parameter is again
+1 for a `strict_fifo` queue.
+"""
 RESTORE_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, job_id,

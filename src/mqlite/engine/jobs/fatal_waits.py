@@ -9,9 +9,6 @@ its column `kind` matter here:
 A wait is marked `fatal` if it made the job fail: the wait timed out, or a child did not complete. A
 retried job runs its code from the start, and reads the stored outcome of each wait. Without a
 reset, the job would therefore fail again immediately.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -48,12 +45,8 @@ SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock("""
 """)
 """Selects the failed and the unfinished children of one gather.
 
-A row of `mqlite_dependencies` links a parent (`job_id`) to one child (`after_id`). The column
-`place` numbers the parent's links, and each gather of that parent has its own range of numbers.
-Parameters: the parent's id, and the start and end of the gather's range.
-
-Appending `|| ''` to `phase` keeps the database from using an index on that column, which would be
-slower here.
+The column `place` numbers the parent's links, and each gather of that parent has its own range of
+numbers. Parameters: the parent's id, and the start and end of the gather's range.
 """
 LOCK_AWAITING_ATTEMPT: Final = Sql.for_update("""
     SELECT job_id, seq, queue_id FROM mqlite_messages AS m

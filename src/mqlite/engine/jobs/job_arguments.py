@@ -1,11 +1,7 @@
 """Reads and searches the arguments of jobs, for listings.
 
-Each job has a message, which delivers the job to a worker. The two share a sequence number, `seq`.
-The job's arguments are the body of that message. The message may be deleted once the job has ended,
-so the first bytes of the body are then copied to the job's column `arguments`.
-
-`load_arguments` yields SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+A job's arguments are the body of its message. The message may be deleted once the job has ended, so
+the first bytes of the body are then copied to the job's column `arguments`.
 """
 
 from __future__ import annotations

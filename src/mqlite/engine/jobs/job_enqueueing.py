@@ -8,9 +8,6 @@ There are two ways to enqueue:
 - The *fast path* is for a single job without special options. It writes the job in one statement,
   so the store need not take the database's write lock in advance.
 - The *general path* is for all other requests. It skips the duplicates, and inserts the other jobs.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,12 +1,4 @@
-"""Writes a batch of new jobs, after `job_enqueueing` has validated it and removed the duplicates.
-
-Each job is a message and a row of `mqlite_jobs`, which share one sequence number, `seq`. A job's
-predecessors are the jobs that it must run after (`OutJob.after`). A job is blocked while it waits
-for one of them. Jobs that are linked in this way form a workflow.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
-"""
+"""Writes a batch of new jobs, after `job_enqueueing` has validated it and removed the duplicates."""
 
 from __future__ import annotations
 

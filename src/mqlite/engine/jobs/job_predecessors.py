@@ -1,11 +1,7 @@
 """Connects new jobs to their predecessors, the jobs that they must run after (`OutJob.after`).
 
-Jobs that are connected in this way form a workflow. When a batch of jobs is enqueued, this module
-locks those predecessors that are already in the database. It then computes each new job's position
-in its workflow, which `job_insertion` writes.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
+When a batch of jobs is enqueued, this module locks those predecessors that are already in the
+database. It then computes each new job's position in its workflow, which `job_insertion` writes.
 """
 
 from __future__ import annotations
@@ -38,15 +34,14 @@ PROTECT_PREDECESSORS: Final = Sql.for_key_share("""
 INSERT_DEPENDENCY: Final = Sql.write("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
 """)
-"""Records that the job `job_id` waits for the job `after_id`. For a predecessor, `place` is its
-index in the list `OutJob.after`."""
+"""For a predecessor, `place` is its index in the list `OutJob.after`."""
 
 
 class WorkflowPosition(NamedTuple):
     """Where a job stands in its workflow."""
 
     phase: str
-    """The state in the job's row, such as "completed" or "failed". A new job is "open"."""
+    """A new job is "open"."""
     workflow: int
     """The number that all jobs of the workflow share. A job on its own uses its sequence number."""
     depth: int

@@ -1,6 +1,6 @@
 """Retries a failed job, and undoes the consequences of its failure.
 
-When a job fails, its message is set aside as a *dead letter*. A retry has three parts:
+A retry has three parts:
 
 1. The retry *redrives* the job: the dead letter becomes an active message again.
 2. The retry restores the job's *dependents*. These are the jobs that were to run after the job, and
@@ -8,9 +8,6 @@ When a job fails, its message is set aside as a *dead letter*. A retry has three
 3. The retry resets any *fatal wait*. A job can wait for a signal or for its child jobs, and mqlite
    saves the result of the wait. A wait is fatal if its result made the job fail. Without the reset,
    the retried job would read the same saved result, and fail again.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -60,8 +57,8 @@ def retry_job(job_id: str) -> TransactionPlan[Job]:
 
 @operation(try_without_write_lock=True, logged_as="settle_follow_ups")
 def run_pending_follow_ups() -> OperationSteps[None]:
-    """Runs the *follow-ups*: work that earlier transactions postponed until after their commit. If
-    another process is running the follow-ups, this waits for that process.
+    """Runs the pending follow-ups. If another process is running the follow-ups, this waits for
+    that process.
 
     A retry must run them first. For example, a pending follow-up may be about to cancel a dependent
     of the failed job. The retry can restore that dependent only after it has been canceled. A
@@ -97,7 +94,6 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
 
 
 def _read_job(job_id: str) -> OperationSteps[Job]:
-    """Runs the operation `get_job` within the current transaction."""
     return job_tracking.get_job(job_id).create_steps()
 
 

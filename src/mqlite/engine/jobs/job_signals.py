@@ -6,9 +6,6 @@ lost if it arrives before the job begins to wait.
 
 A job keeps only the first signal of each name. There is one exception: if the job could not decode
 the first signal's value, a later signal replaces the first.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,15 +1,4 @@
-"""Reads the state and result of jobs, records progress, and cancels jobs.
-
-An unfinished job is stored in two rows, which have the same sequence number, `seq`: a row of
-`mqlite_jobs`, and a message in `mqlite_messages`. The job's column `forget_at` is the time at which
-a finished job may be deleted. It is 0 until the job finishes, so `forget_at = 0` means unfinished.
-
-A job may have *predecessors*, which are other jobs that must end before it runs. A job may also
-start *child jobs* and wait for them.
-
-The generators here yield SQL statements to the store, which runs them and sends back the rows.
-Wrapping the last statement in `FinalStatement` lets the store commit in the same round trip.
-"""
+"""Reads the state and result of jobs, records progress, and cancels jobs."""
 
 from __future__ import annotations
 
@@ -79,15 +68,11 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
-"""Selects the ids of a job's predecessors, in order. A row of `mqlite_dependencies` says that the
-job `job_id` waits for the job `after_id`. For a predecessor, `place` is its position in the list of
-predecessors. For a child job, `place` is negative."""
+"""Selects the ids of a job's predecessors, in order."""
 COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
 """)
-"""Counts a job's unfinished child jobs. The `+ 0` stops the query planner from using an index on
-`forget_at`."""
 LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ? AND j.forget_at = 0)
@@ -185,8 +170,8 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     return job
 
 
-# The store reserves some write capacity for settling (for example, completing) messages.
-# `is_settlement` lets this operation use that capacity, so that a flood of sends cannot block it.
+# `is_settlement` lets this operation use the capacity that is reserved for settlements, so that a
+# flood of sends cannot block it.
 @operation(is_settlement=True)
 def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     """Cancels a job, even a running one. Raises InvalidArgument, NotFound.
@@ -208,7 +193,6 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
             yield from removal.purge_messages_of_deleted_queue([message])
         else:
             yield from cancel_unfinished_message(queue, message, reason)
-    # `create_steps` runs `get_job` within the current transaction.
     job = yield from get_job(job_id).create_steps()
     has_predecessors = job.step > 0
     if had_ended and has_predecessors and job.state == "canceled":

@@ -8,8 +8,8 @@ If the new job is *debounced*, it also postpones the holder, so that a burst of 
 one run. It is too late for that once the holder has started or has waited its maximum time. The new
 job is then stored after all, and *supersedes* the holder, which is not retried if it fails.
 
-A *dependent* is a job that runs after other jobs, its *predecessors*. A report after job A does not
-duplicate a report after job B, so a dependent's key includes a digest (hash) of the predecessors.
+A report after job A does not duplicate a report after job B, so a dependent's key includes a digest
+(hash) of the predecessors.
 
 The column `unique_key` allows each value only once per queue. It stores the key in one of three
 forms. They sort in this order, so a query can select them by range:
@@ -17,9 +17,6 @@ forms. They sort in this order, so a query can select them by range:
 1. "report", normally.
 2. "report<tab><job id>", if "report" is taken, for example by a superseded job.
 3. "report<newline><digest>", for a dependent.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -61,7 +58,7 @@ _SELECT_HOLDERS_IN_RANGE: Final = f"""
      WHERE queue_id = ?1 AND unique_key >= ?2 AND unique_key < ?3 AND unique_key <> ''
 """
 """Selects the fields of `KeyHolder` for each job of the queue `?1` whose stored key is at least
-`?2` and less than `?3`. `seq` is the job's sequence number, which is higher for newer jobs.
+`?2` and less than `?3`.
 
 The conditions `<> ''` let the database use its indexes, which omit the jobs without a key.
 """
@@ -79,16 +76,12 @@ LOCK_UNSTARTED: Final = Sql.for_update(f"""
 """)
 """Takes a list of sequence numbers, and locks the messages of the jobs that have never started.
 
-Each job has a message in its queue, and a worker starts the job by receiving that message. A job
-that has saved its progress in a checkpoint has started, even if its delivery count is 0.
+A job that has saved its progress in a checkpoint has started, even if its delivery count is 0.
 """
 
 
 class KeyHolderLookup:
-    """Finds the originals for one batch of new jobs. Run `load` before calling `original_of`.
-
-    A `UniqueKey` is a pair of a queue's id and the text of a key.
-    """
+    """Finds the originals for one batch of new jobs. Run `load` before calling `original_of`."""
 
     def __init__(self, queues: Mapping[str, Queue], now: int) -> None:
         self.taken_keys: set[UniqueKey] = set()
@@ -98,8 +91,8 @@ class KeyHolderLookup:
         """The holders that a debounced duplicate can still postpone, because they have not started.
         This transaction has locked the holders' messages.
 
-        An entry maps the holder's sequence number to its payload id. A large message body is stored
-        in a separate row, and the payload id identifies that row. The id is None for a small body.
+        An entry maps the holder's sequence number to its payload id. The id is None for a small
+        body.
         """
         self._queues = queues
         self._now = now

@@ -1,15 +1,12 @@
 """Parks a running job, so that the job can wait without occupying a worker.
 
-Parking ends the job's *lease*, the worker's lock on the job's message. When the wait is over, the
-job runs again. The wait is stored as a row of `mqlite_checkpoints`, the table that holds a job's
-progress from one run to the next. The row's `kind` says what the job waits for:
+Parking ends the job's lease. When the wait is over, the job runs again. The wait is stored as a row
+of `mqlite_checkpoints`, the table that holds a job's progress from one run to the next. The row's
+`kind` says what the job waits for:
 
 - "sleep": a time.
 - "wait": a signal, which the application sends to the job by name.
 - "gather": the end of its child jobs.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`. A job and its message share one sequence number, `seq`.
 """
 
 from __future__ import annotations
@@ -90,8 +87,6 @@ CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at 
 
 
 class _WaitRequest(NamedTuple):
-    """What a job asks to wait for."""
-
     kind: str
     """One of "sleep", "wait" (for a signal) and "gather", or `_NO_WAIT`."""
     name: str

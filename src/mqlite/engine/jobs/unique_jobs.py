@@ -1,14 +1,10 @@
 """Filters the duplicates out of a batch of jobs that is being enqueued.
 
-An application can give a job a *unique key*, so that the same work is not queued twice. If an
-earlier, unfinished job has the same key, the new job is a *duplicate* and the earlier job is its
-*original*. A duplicate is not inserted. The application gets the original instead.
+If an earlier, unfinished job has the same unique key, the new job is a *duplicate* and the earlier
+job is its *original*. A duplicate is not inserted. The application gets the original instead.
 
 A job with a unique key can also be *debounced*, so that a burst of enqueues leads to one run. A
 debounced duplicate is merged into its original instead of being ignored.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Defines how the unique key of a job is stored and locked.
 
-An application gives a job a unique key, such as `report`, to prevent duplicates of the job. The job
-*holds* the key until the job ends. The key is stored in the column `mqlite_jobs.unique_key`, whose
-values must be unique within a queue.
+A job *holds* its key until the job ends. The key is stored in the column `mqlite_jobs.unique_key`,
+whose values must be unique within a queue.
 
 In two cases, several unfinished jobs may have the same key. A suffix keeps the stored values apart:
 
@@ -50,7 +49,6 @@ class KeyHolder(NamedTuple):
     """A stored job that holds a key. Holders compare by `seq`, so `max` returns the newest."""
 
     seq: int
-    """The sequence number of the job and its message."""
     id: str
     unique_key: str
     enqueued_at: int

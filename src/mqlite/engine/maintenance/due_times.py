@@ -1,9 +1,9 @@
 """Finds out when each kind of timed maintenance work, such as expiring leases, is next due.
 
-In each process, the *store* (the object that accesses the database) keeps a timer for each kind of
-work. But other processes create deadlines too. For example, when another process leases a message,
-the lease must expire on time. If the store gets no notifications from other processes, it polls the
-database for the earliest deadlines. This module builds the query and interprets its result.
+In each process, the store keeps a timer for each kind of work. But other processes create deadlines
+too. For example, when another process leases a message, the lease must expire on time. If the store
+gets no notifications from other processes, it polls the database for the earliest deadlines. This
+module builds the query and interprets its result.
 """
 
 from __future__ import annotations
@@ -49,8 +49,7 @@ _DEADLINE_SOURCES: Final = (
     ),
     # A job's attempt occupies a slot of its rate limit even after it has ended, until `free_at`.
     _DeadlineSource(LIMIT_SLOT_DUE, "free_at", "mqlite_slots WHERE free_at IS NOT NULL"),
-    # A follow-up is work that a transaction has postponed until after its commit. Follow-ups use
-    # the same timer as slots.
+    # Follow-ups use the same timer as slots.
     _DeadlineSource(LIMIT_SLOT_DUE, "due_at", "mqlite_follow_ups WHERE due_at >= 0"),
 )
 NEXT_DUE_COLUMNS: Final = (

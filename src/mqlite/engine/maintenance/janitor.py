@@ -2,14 +2,6 @@
 
 The rows are expired bookkeeping records, the rows of deleted queues, and *orphans*. An orphan is a
 row that belongs to a message, job or schedule that no longer exists.
-
-The functions are generators of two kinds (see `engine/steps.py`):
-
-- An `@operation` is one transaction. It yields SQL to the store (the database layer), which sends
-  back the rows. An operation deletes only a small *chunk* of rows, so other writers wait only
-  briefly.
-- A `TransactionPlan` works through many chunks. It yields one operation for each chunk, and the
-  store sends back that operation's result.
 """
 
 from __future__ import annotations
@@ -125,9 +117,6 @@ DELETE_RECEIPT: Final = Sql.write("DELETE FROM mqlite_receipts WHERE seq = ? AND
 
 def delete_expired_receipts(*, full_scan: bool = False) -> TransactionPlan[None]:
     """Deletes expired receipts.
-
-    When a client settles a message (completes it, for example), mqlite stores a *receipt*. If the
-    client retries that request, the receipt shows that the request has already succeeded.
 
     Receipts are scanned in the order of their messages' sequence numbers. The receipts of older
     messages usually expire first. So the scan stops at the first chunk that has no expired receipt,

@@ -1,15 +1,10 @@
 """Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
-A dead letter is a message that has failed permanently. Messages are ordered by their sequence
-number, `seq`: an older message has a lower number. A message's age counts from its send, and a job's
-from its failure.
+A message's age counts from its send, and a job's from its failure.
 
 For each queue, `find_excess` finds the newest dead letter that exceeds a limit. That dead letter
 and all older dead letters are the queue's *excess*. The excess is deleted in small chunks, with one
 transaction per chunk, so that other writers never wait long.
-
-A function marked `@operation` is one transaction. It yields SQL to the store, which runs the SQL
-and sends back the rows. A `TransactionPlan` is a generator that yields several operations.
 """
 
 from __future__ import annotations

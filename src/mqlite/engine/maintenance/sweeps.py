@@ -1,9 +1,8 @@
 """Lists the maintenance passes: a store's background work, such as expiring leases, activating
 scheduled messages and deleting old rows.
 
-A pass is a generator that yields operations, and the store runs each operation in its own
-transaction. An operation handles a bounded *chunk* of rows, so that a backlog never blocks other
-writers for long.
+An operation handles a bounded *chunk* of rows, so that a backlog never blocks other writers for
+long.
 
 Every pass runs at an interval, which a store may lengthen. A pass with a `due_kind` also runs when
 work of that kind is due. For example, the "locks" pass runs when a lease expires. The interval of
@@ -89,11 +88,6 @@ def build_passes(
 
 
 def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
-    """Runs follow-ups, and then frees expired slots.
-
-    A *follow-up* is work that a transaction has left to be done after its commit. A *slot* is the
-    place that one job occupies under a concurrency or rate limit.
-    """
     yield from _run_until_done(
         follow_up_runner.run_due, follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
     )
@@ -108,11 +102,7 @@ def _delete_dedup_and_lock_rows() -> TransactionPlan[None]:
 
 
 def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
-    """Deletes expired records by which the engine recognizes a retried request.
-
-    A *receipt* records a request that settled a message, for example by completing it. A *receive
-    attempt* records a request that received messages.
-    """
+    """Deletes expired records by which the engine recognizes a retried request."""
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
     # This has no deadline, and clients decode the names of passes, so it shares a frequent one.

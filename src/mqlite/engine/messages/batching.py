@@ -1,16 +1,13 @@
 """Lets a store merge concurrent requests into one transaction, to save round trips to its server.
 
-A *store* is a database backend, and an *operation* is the work that it runs in one transaction. If
-ten threads each complete one message of a queue, the store can replace their ten operations with a
-single operation. The same works for *claims*: operations that lease the next message of a queue.
+If ten threads each complete one message of a queue, the store can replace their ten operations with
+a single operation. The same works for claims of one message.
 
 Each public function here returns an operation that has a `MergeSpec`. The store uses it as follows:
 
 1. It collects the waiting operations whose `key` is equal.
 2. It passes their `item` values to `build_operation`, which returns the merged operation.
 3. It runs the merged operation, which returns a list with one result for each original caller.
-
-`yield from op.create_steps()` runs the operation `op` as part of the current transaction.
 """
 
 from __future__ import annotations

@@ -1,11 +1,7 @@
 """The SQL that takes the next ready messages of a queue for a receiver.
 
-Taking messages is called a *claim*. A claim normally *leases* the messages: it reserves them for
-the receiver until a deadline, and gives them the state 'locked'. In the mode receive-and-delete, a
-claim deletes the messages instead.
-
 A message is *ready* if it is active, has not expired, and does not wait behind another message of
-its FIFO group. A FIFO group is a set of messages that are delivered one at a time, in order.
+its FIFO group.
 
 A claim chooses its batch in three steps:
 
@@ -72,8 +68,7 @@ _READY_IN_ORDER: Final = """
     queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Finds a queue's ready messages, in order. `head = 1` means that a message is first in its FIFO
-group, or is in no group. Parameters: the queue id and the current time."""
+"""Finds a queue's ready messages, in order. Parameters: the queue id and the current time."""
 
 _MORE_READY: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
@@ -171,9 +166,9 @@ the token, the queue id and the current time."""
 TOKEN_SUFFIX_CHARS: Final = 8
 """How many hex digits of a message's sequence number end its lock token.
 
-A lock token proves that a client holds a message's lease. A batch needs one token for each message,
-so the caller passes one random prefix, and the SQL appends these digits. The digits are easy to
-guess, but the prefix is known only to a client that has a token of the same batch.
+A batch needs one token for each message, so the caller passes one random prefix, and the SQL
+appends these digits. The digits are easy to guess, but the prefix is known only to a client that
+has a token of the same batch.
 """
 
 _LAST_8_HEX_DIGITS: Final = 0xFFFFFFFF
@@ -269,8 +264,7 @@ SELECT_OBSTACLES: Final = Sql.no_lock(f"""
 """Finds out why a claim took nothing. It selects three values:
 
 - 1 if a candidate has `standby = 1`, 0 if none has, or NULL if there are no candidates.
-- The id of a due follow-up, or NULL. A follow-up is work that an earlier transaction postponed, and
-  that can make messages ready.
+- The id of a due follow-up, or NULL.
 - Whether any task is paused or any limit is overridden.
 
 Parameters: the queue id, the current time, the message limit, and the current time again.

@@ -1,10 +1,6 @@
 """Defines `ClaimedMessages`, the result of a claim.
 
-A *claim* takes a batch of messages from a queue for a receiver. Normally the claim *leases* the
-messages: it reserves them for that receiver for a limited time. In receive-and-delete mode, the
-claim deletes the messages instead.
-
-The batch may fail to reach the receiver. There are two ways to recover from that:
+A claimed batch may fail to reach the receiver. There are two ways to recover from that:
 
 - mqlite undoes the claim, which puts the messages back in the queue.
 - The receiver retries its request. If the request has an *attempt id*, mqlite has recorded the
@@ -73,8 +69,7 @@ class ClaimedMessages(list[MessageData]):
 
 
 def count_deliveries(claimed: ClaimedMessages) -> OperationSteps[None]:
-    """Adds these deliveries to the queue's metrics. The store (the database layer) runs this
-    generator, and counts each event that the generator yields."""
+    """Adds these deliveries to the queue's metrics."""
     yield CountMessageEvent("delivered", claimed.queue_id, len(claimed))
     redelivered_count = sum([message.delivery_count > 1 for message in claimed])
     if redelivered_count:

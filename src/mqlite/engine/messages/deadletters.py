@@ -1,17 +1,13 @@
-"""Redrives or purges a queue's dead letters: the messages that it has given up delivering.
+"""Redrives or purges a queue's dead letters.
 
-A *redrive* makes dead letters deliverable again, and a *purge* deletes them. Both first call
-`determine_scope`, which decides which dead letters to handle. Messages sent later are left alone.
+Both first call `determine_scope`, which decides which dead letters to handle. Messages sent later
+are left alone.
 
 Each transaction handles one small chunk, so that other writers never wait long and the work can be
 canceled between chunks. `preview` counts the affected dead letters without changing them.
 
 A dead letter can be a failed job. Other jobs, its *dependents*, may have been canceled because of
 that failure. A redrive does not restore the dependents, so its result lists their ids.
-
-The generators here yield work for the store (the database layer) to run; see `engine/steps.py`. A
-generator of the type `TransactionPlan` yields whole transactions. A generator of the type
-`OperationSteps` yields the steps of one transaction, such as SQL statements.
 """
 
 from __future__ import annotations
@@ -219,7 +215,6 @@ def _run_chunks(
 
 
 def _merge_job_ids(earlier: Sequence[str], later: Sequence[str]) -> tuple[str, ...]:
-    """Concatenates both lists, drops repeated ids, and keeps at most `MAX_JOBS_PER_PAGE` ids."""
     unique_ids = tuple(dict.fromkeys((*earlier, *later)))
     return unique_ids[:MAX_JOBS_PER_PAGE]
 

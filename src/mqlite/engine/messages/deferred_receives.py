@@ -1,10 +1,7 @@
 """Leases deferred messages by sequence number.
 
 A receiver defers a message to set it aside. An ordinary receive then skips the message, so a
-receiver must request it by its sequence number, `seq`. The receiver then gets a lease: the sole
-right to handle the message until a deadline.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+receiver must request it by its sequence number, `seq`.
 """
 
 from __future__ import annotations

@@ -1,23 +1,11 @@
 """Implements the `/v1` HTTP API's operations on the deliveries of a subscription.
 
-Each subscription of a topic has its own queue, the *backing queue*. A *delivery* is the copy of a
-published message in that queue.
-
-A subscriber *claims* a delivery, and so gets a *lease*: the sole right to process the delivery for
-a limited time. A *lock token* identifies the lease. The subscriber then *settles* the delivery: it
-reports the outcome, together with the message id and the token.
-
-A delivery that fails too often becomes a *dead letter*, and is no longer delivered. To *redrive* a
-dead letter is to make it available to subscribers again.
-
 The database identifies a message by its sequence number, `seq`. The API identifies a message by a
 UUID, which is one of two kinds:
 
 - A *stored id* is in the row's `message_id` column. The SQL condition `HAS_UUID_LENGTH` restricts a
   query to the rows that can have such an id.
 - A *derived id* encodes the sequence number. A message gets a derived id if its row has no UUID.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -102,7 +90,6 @@ def claim(
     queue_claim = receive.claim(
         queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve_memory, remote=True
     )
-    # `yield from` runs `queue_claim` as part of the current transaction.
     return (yield from queue_claim.create_steps())
 
 

@@ -1,14 +1,8 @@
 """Finds a delivery by the message id that clients of the REST API (`/v1`) use.
 
-When a message is published, the queue of each matching subscription gets a copy, called a
-*delivery*. A delivery is *queued* while it has a row in `mqlite_messages`. That includes a dead
-letter, which has failed for good but is kept. A completed or canceled delivery is *finished*, and
-the queue may keep it in `mqlite_finished`.
-
-A consumer that receives a delivery gets a *lease*, a temporary lock that is identified by a *lock
-token*. `seq` is a delivery's sequence number.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+A delivery is *queued* while it has a row in `mqlite_messages`. That includes a dead letter, which
+has failed for good but is kept. A completed or canceled delivery is *finished*, and the queue may
+keep it in `mqlite_finished`.
 """
 
 from __future__ import annotations

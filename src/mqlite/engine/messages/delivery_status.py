@@ -1,10 +1,8 @@
 """Reports the status of a published message in each subscription of its topic, and cancels its
 deliveries.
 
-A delivery is the copy of a message in one subscription's queue. It is *queued* while it has a row
-in `mqlite_messages`. Once it is completed or canceled, it may be retained in `mqlite_finished`.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+A delivery is *queued* while it has a row in `mqlite_messages`. Once it is completed or canceled, it
+may be retained in `mqlite_finished`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,8 @@
 """Finds the jobs that were canceled because an earlier job did not complete.
 
-If job B is enqueued to run after job A, then B is a *dependent* of A, and A is a *predecessor* of
-B. Jobs that are connected in this way form a *workflow*.
-
-If A fails, B is canceled. mqlite saves a copy of B's message, the *kept message*, so that it can
-later *restore* B, that is, undo the cancellation. The user has two ways to run A again:
+If job A fails, its dependent B is canceled. mqlite saves a copy of B's message, the *kept message*,
+so that it can later *restore* B, that is, undo the cancellation. The user has two ways to run A
+again:
 
 - A *retry* puts A back into its queue, and also restores B.
 - A *redrive* only puts A back into its queue. B stays canceled.
@@ -19,8 +17,6 @@ A job counts as B's replacement if it has B's task, queue and `if_failed` option
 predecessor with B, and was enqueued after the redrive. Jobs have increasing sequence numbers
 (`seq`), so the redrive records the highest number so far in B's kept message, as `redriven_after`.
 If that number is 40, only jobs from 41 on can be replacements.
-
-The generators yield SQL statements, which the store (the database backend) runs.
 """
 
 from __future__ import annotations
@@ -34,12 +30,6 @@ import msgspec
 
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
-
-# Idioms in the SQL below:
-# - `+ 0` and `|| ''` leave a value unchanged, but keep the planner off that column's slower index.
-# - `CROSS JOIN ... ON` is an ordinary join, whose tables SQLite must read in the written order.
-# - `(SELECT ... LIMIT 1) IS NOT NULL` means that such a row exists.
-# A row of `mqlite_dependencies` links a dependent (`job_id`) to a predecessor (`after_id`).
 
 _DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
 """The start of the error text of a job that was canceled because of a predecessor."""
@@ -128,7 +118,6 @@ class CanceledDependent(msgspec.Struct):
     """The job's level in the workflow (the column `step`). A job's depth is always greater than the
     depths of its predecessors."""
     seq: int
-    """The sequence number of its message, which is also the key of the job's row."""
     id: str
     queue_id: int
     is_failure_handler: int

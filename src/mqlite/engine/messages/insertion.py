@@ -1,12 +1,4 @@
-"""Inserts the rows of new messages, for sends, publishes and jobs.
-
-The messages of a *FIFO group* are delivered in order. The column `line` holds the name of a
-message's group. The column `head` is 1 if the message need not wait for an earlier message of its
-group. In a `strict_fifo` queue, all messages form one group.
-
-The generators here yield steps to the *store* (the database backend). A step is either a statement
-to run, or an *effect*: something to do after the commit, such as waking a receiver.
-"""
+"""Inserts the rows of new messages, for sends, publishes and jobs."""
 
 from __future__ import annotations
 
@@ -38,7 +30,6 @@ STATE_AND_TIME_COLUMN_LIST: Final = (
     "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
 )
 _EXPIRES_AT_INDEX: Final = -1
-"""The position of `expires_at` in `STATE_AND_TIME_COLUMN_LIST`."""
 
 INSERT_MESSAGES_PREFIX: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
@@ -61,8 +52,6 @@ class SendTimes(msgspec.Struct, frozen=True):
 
 
 class JobMessage(NamedTuple):
-    """The message of a new job."""
-
     queue: Queue
     message: OutMessage
     times: SendTimes

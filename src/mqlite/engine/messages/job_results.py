@@ -5,9 +5,6 @@ To save statements, a result is stored in one of two ways:
 - A *short* result is small and ASCII. This module returns the short results to its caller. The
   caller puts them all into one JSON parameter of the SQL statement that marks the jobs as finished.
 - Every other result is *long*. This module stores long results with a separate statement.
-
-`store_long_results` is a generator. It yields requests, such as SQL statements, to the database
-backend, which sends back the outcome. `seq` is the sequence number of a message and of its job.
 """
 
 from __future__ import annotations
@@ -28,7 +25,6 @@ results would make the statement slow."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 STORE_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
-"""Stores the result of a job. `forget_at = 0` means that the job has not finished yet."""
 SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
      WHERE {_SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)

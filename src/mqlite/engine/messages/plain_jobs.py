@@ -1,9 +1,5 @@
 """A fast path that completes plain jobs, with a single statement on PostgreSQL.
 
-Each job has a row in `mqlite_jobs`, and a message that delivers the job to a worker. The job and
-its message have the same sequence number, `seq`. While the worker runs the job, it holds a *lease*
-on the message: the pair of `seq` and a secret lock token.
-
 A job is *plain* if completing it affects no other job or message. Most jobs are plain. The caller
 tries this module first, and completes the remaining jobs by a slower, general path.
 
@@ -11,11 +7,10 @@ Completing a plain job takes three writes:
 
 1. Mark the job as completed.
 2. Delete its message.
-3. Store a *receipt*, a record by which a retry of the same request is recognized.
+3. Store a receipt.
 
-The entry point is the generator `complete`. It yields SQL statements to the store (the database
-backend), which runs them. On PostgreSQL, the statement `COMPLETE` does all three writes. On other
-databases, `COMPLETE` only marks the job, and two more statements follow.
+On PostgreSQL, the statement `COMPLETE` does all three writes. On other databases, `COMPLETE` only
+marks the job, and two more statements follow.
 """
 
 from __future__ import annotations
@@ -47,9 +42,6 @@ from mqlite.types.messages import Lease
 #   ?2  the queue id
 #   ?3  the current time
 #   ?4  1 if the disk has space to keep the arguments of completed jobs, and otherwise -1
-#
-# `column + 0` and `column || ''` do not change a value. They stop the query planner from using an
-# index on that column, because looking the rows up by `seq` is faster.
 
 _IS_PLAIN_JOB: Final = """
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
@@ -193,7 +185,6 @@ def complete(
     keep_arguments = yield from job_ending.keep_arguments_parameter(len(entries))
     statement = Statement(COMPLETE, (json.dumps(entries), queue.id, now, keep_arguments))
     also_deletes_messages = yield SUPPORTS_COMBINED_WRITES  # true on PostgreSQL
-    # `FinalStatement` lets the store commit together with the statement.
     rows = yield (FinalStatement(statement) if also_deletes_messages else statement)
     completed = [(seq, entries[seq][_TOKEN_INDEX]) for seq, _ in rows]
     if completed and not also_deletes_messages:

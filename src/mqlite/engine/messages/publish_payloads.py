@@ -12,8 +12,6 @@ The options are stored in the payload's row, so a message with options always ge
 
 If there is an idempotency key, the payload also has a *fingerprint*: a hash of the message. A later
 publish with the same key is a retry if its fingerprint matches, and a *conflict* otherwise.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -73,7 +71,6 @@ INSERT_PAYLOADS_PREFIX: Final = Sql.write("""
     ) VALUES
 """)
 PAYLOAD_PLACEHOLDERS: Final = "(?, ?, ?, ?, ?, ?)"
-"""The placeholders of one row for `INSERT_PAYLOADS_PREFIX`."""
 PUBLISH_OPTIONS_JSON_SQL: Final = """
     coalesce((
         SELECT CAST(json_array(
@@ -167,6 +164,5 @@ def _payload_row(
     scheduled_at: int,
     conflicts: int | None,
 ) -> Row:
-    """Returns a row for `INSERT_PAYLOADS_PREFIX`."""
     properties = encode_properties(message.properties)
     return (message.body, properties, idempotency_key, fingerprint, scheduled_at, conflicts)

@@ -1,14 +1,9 @@
 """Publishes messages to the subscriptions of a topic.
 
-Each subscription that matches a message gets a *delivery*: a copy of the message, with the same id,
-in the subscription's queue.
-
 A publisher can give a message an idempotency key, so that retrying the publish is safe. The key is
 remembered for as long as any delivery of the message is stored. During that time, a second message
 with the same key is not published. The second message is a *duplicate* if it equals the first, and
 a *conflict* if it differs, whether in its content or in its requested delay or time.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

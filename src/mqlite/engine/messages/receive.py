@@ -3,9 +3,6 @@
 In peek-lock mode, a claim leases the messages: the receiver gets a lock token for each, and must
 settle (for example, complete) the message before a deadline. In receive-and-delete mode, the claim
 deletes the messages immediately.
-
-The generators yield steps for the store (the database backend) to run, and get each result back. A
-step can be a SQL statement, a question such as `GET_TIME`, or a notice such as `MessagesReady`.
 """
 
 from __future__ import annotations
@@ -192,8 +189,7 @@ def _prepare_queue(queue: Queue, now: int) -> OperationSteps[bool]:
         if not ready_rows:
             return False
     if (yield FOLLOW_UPS_EXPECTED):
-        # An application's transaction has left *follow-ups*: work to do after its commit, which can
-        # make messages ready. Run them now, so that a program that commits and then claims sees all
-        # effects of its commit.
+        # An application's transaction has left follow-ups, which can make messages ready. Run them
+        # now, so that a program that commits and then claims sees all effects of its commit.
         yield from follow_up_runner.run_due(wait_for_lock=True).create_steps()
     return True

@@ -1,11 +1,8 @@
 """Receives messages in receive-and-delete mode.
 
-A receiver normally locks a message, and deletes it after handling it. In this mode, the *claim*
-(the transaction that takes messages from a queue for a receiver) deletes the messages immediately.
-The claim's result keeps a copy of each deleted message, so that mqlite can insert the messages
-again if they never reach the receiver.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
+A receiver normally locks a message, and deletes it after handling it. In this mode, the claim
+deletes the messages immediately. The claim's result keeps a copy of each deleted message, so that
+mqlite can insert the messages again if they never reach the receiver.
 """
 
 from __future__ import annotations
@@ -35,8 +32,7 @@ from mqlite.types.limits import ReserveMemory
 from mqlite.types.messages import MessageData
 
 _REF_COLUMNS: Final = slice(restoring.DELETED_MESSAGE_COLUMN_COUNT, MORE_READY_INDEX)
-"""The columns of a `DELETE_BATCH` row that form a `MessageRef`. A `MessageRef` identifies the data
-to clean up after a message is deleted, such as a body that is stored in another table."""
+"""The columns of a `DELETE_BATCH` row that form a `MessageRef`."""
 
 
 def delete_ready_messages(
@@ -49,9 +45,9 @@ def delete_ready_messages(
 ) -> OperationSteps[None]:
     """Deletes up to `limit` ready messages, and adds them to `claimed`, the claim's result.
 
-    A FIFO group is a set of messages that are delivered in order, so only its first message is
-    ready. Deleting that message makes the next one ready. This function therefore deletes in
-    several rounds, until the batch is full or no message is ready.
+    Only the first message of a FIFO group is ready. Deleting that message makes the next one ready.
+    This function therefore deletes in several rounds, until the batch is full or no message is
+    ready.
 
     If `reserve_memory` is given, this function calls it with a number of bytes before loading
     messages. That lets a server limit the memory that its requests use.
@@ -97,9 +93,9 @@ def delete_ready_messages(
 def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:
     """Returns a step that copies each message's delivery count and body to the row of its job.
 
-    A job is a message with an extra row, which records the job's status and outlives the message.
-    That row shows the delivery count as the job's attempts, and the body as the job's arguments.
-    `removal.end_jobs` cannot copy these values here, because the message is already deleted.
+    That row outlives the message, and shows the delivery count as the job's attempts, and the body
+    as the job's arguments. `removal.end_jobs` cannot copy these values here, because the message is
+    already deleted.
     """
     # A job keeps only the start of a long body. One extra byte shows that the body was cut off.
     rows = [

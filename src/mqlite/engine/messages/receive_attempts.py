@@ -4,8 +4,6 @@ The client chooses an *attempt id* for its receive. The receive takes (*claims*)
 messages, and records that batch under the id. A retry with the same id *replays* the batch: it
 returns the same messages, instead of claiming others. Each record is a `ReceiveAttempt`, stored in
 the column `answer` of `mqlite_attempts`.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,14 +1,10 @@
 """*Redrives* dead letters: makes them active again, in their own queue or in another.
 
-A dead letter is a message that is no longer delivered, for example because it failed too often.
-If the message belongs to a failed job, redriving it makes the job unfinished again.
+If a dead letter belongs to a failed job, redriving it makes the job unfinished again.
 
 The exception is a *superseded* job. Jobs can share a *debounce key*, which means that only the
 latest of them needs to run. A job is superseded if a later job, its *successor*, has the same key.
 Redriving cancels a superseded job, and its message is not delivered again.
-
-The generators here yield SQL to the store, which runs it and sends back the rows. Each generator
-works within one transaction. A message is identified by its sequence number, `seq`.
 """
 
 from __future__ import annotations
@@ -33,11 +29,9 @@ LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
 """Locks each given message that is a dead letter of the queue, and selects the fields of
 `LockedDeadLetter`."""
 
-# A FIFO group is a set of messages that are delivered one at a time, in order. The two statements
-# below put each redriven message back into its group by setting two columns:
+# The two statements below put each redriven message back into its FIFO group by setting `line` and
+# `head`:
 #
-# - `line` is the group's name, which is normally the message's `group_id`. In a strict FIFO queue,
-#   all messages form one group, named ''.
 # - `head` is 1 if a receiver may claim (take) the message. A message in no group gets 1. A message
 #   in a group gets 0, and `_make_claimable` later sets 1 for the first message of each group.
 #
@@ -74,7 +68,6 @@ class LockedDeadLetter(NamedTuple):
     """A dead letter whose row this transaction has locked."""
 
     ref: MessageRef
-    """The message's sequence number, and the ids of related rows such as its job."""
     enqueued_at: int
     group_id: str | None
 

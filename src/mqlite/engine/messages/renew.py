@@ -1,15 +1,4 @@
-"""Renews the leases of received messages, individually or in a batch.
-
-A receiver holds a *lease* on each message that it is processing, so that no other receiver gets the
-message. The type `Lease` identifies a lease by the message's sequence number and a lock token.
-
-A lease can be renewed only while it is *live*. An ordinary lease is live until its deadline. A
-*worker*, the process in which mqlite runs an application's handlers, gets more time: a worker's
-lease stays live after the deadline, until background maintenance returns the message to its queue.
-
-The generators here yield SQL statements and other steps. The *store* (the database backend) runs
-each step, and sends back the result.
-"""
+"""Renews the leases of received messages, individually or in a batch."""
 
 from __future__ import annotations
 
@@ -37,7 +26,8 @@ RENEW: Final = Sql.write(
     only_changes_leases=True,
 )
 """Extends one lease. Parameters: the new deadline, the sequence number, the queue id, the token and
-the current time. `only_changes_leases` lets the store commit without waiting for the disk."""
+the current time.
+"""
 RENEW_DURABLY: Final = Sql.write(RENEW.text)
 """Like `RENEW`, but the store waits until the commit has reached the disk."""
 RENEW_BATCH: Final = Sql.write(
@@ -79,8 +69,6 @@ locked rows. That version has three stages:
 1. `held` finds the live leases. It renames `seq` to `place`, and `locked_until` to `until`.
 2. `free` locks the rows of these leases, but skips any row that another transaction has locked.
 3. `renewed` extends the leases in `free`. A skipped lease is returned with its old deadline.
-
-`|| ''` and `IS TRUE` do not change the result. They keep PostgreSQL from choosing a slower plan.
 """
 SELECT_TOKENS: Final = Sql.no_lock("""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
@@ -159,8 +147,8 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     new_deadline = now + queue.config.lock_duration_ms
     statement = Statement(RENEW_BATCH, (new_deadline, json.dumps(leases_with_token), queue.id, now))
     worker_leases = [(seq, token) for seq, token in leases_with_token if is_worker_token(token)]
-    # `FinalStatement` lets the store send the commit along with the statement. If the batch has a
-    # worker's lease, the transaction must stay open for `extend_slots_on_hold` below.
+    # If the batch has a worker's lease, the transaction must stay open for `extend_slots_on_hold`
+    # below.
     rows = yield (statement if worker_leases else FinalStatement(statement))
     deadlines = {(seq, token): deadline for seq, token, deadline in rows}
     # A worker may have lost a lease because the job was canceled. Its attempt to renew shows that

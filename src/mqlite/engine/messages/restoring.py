@@ -7,12 +7,6 @@ from which `restore` can insert the row again.
 A publisher can give a message an *idempotency key*, so that publishing the message again is
 recognized as a duplicate. The key must outlive the deleted message; `retain_idempotency_keys` sees
 to that.
-
-A message's *content* is its body and properties. The content is stored either in the message's own
-row, or in a row of a separate table, called a *payload row*.
-
-The generators here yield SQL statements, which the caller runs. They also yield notifications, such
-as `MessagesReady`, which wakes waiting receivers.
 """
 
 from __future__ import annotations
@@ -126,9 +120,8 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
 
     Each message gets back its sequence number and its place in the queue.
 
-    A *FIFO group* is a set of messages that are delivered in order. Receivers may take only the
-    group's first message, called its *head*. A restored message can still end up out of order,
-    because the group's next message may already have been delivered.
+    A restored message can still end up out of order, because its FIFO group's next message may
+    already have been delivered.
     """
     contents = yield from _restore_contents(messages)
     fifo_groups = [queue.fifo_group_of(deleted.message.group_id) for deleted in messages]

@@ -12,9 +12,6 @@ A send has these stages:
 A send that needs only one SQL statement is atomic without a transaction. mqlite may then run it
 without first taking the database's write lock, which is faster. If the send turns out to need more
 statements, it starts over with the lock.
-
-The generators here do no I/O. They yield *steps*, such as SQL statements. The *store* (the database
-backend) runs each step, and sends the result back into the generator.
 """
 
 from __future__ import annotations
@@ -167,8 +164,7 @@ def _send(
     if queue.config.dedup_window_ms:
         return (yield from _send_with_deduplication(queue, messages, times))
 
-    # A message's *content* is its body and its properties. Small contents are stored inline, in the
-    # message's own row. `contents` is None if any content is so large that it needs a separate row.
+    # `contents` is None if any content is so large that it needs a separate row.
     contents = content.try_inline_contents(messages)
     if len(messages) == 1:
         # The normal insert needs several statements for large content or FIFO ordering. A send

@@ -1,18 +1,4 @@
-"""Settles one leased message: completes, abandons, releases, rejects or defers it.
-
-A receiver gets a *lease* on each message: the sole right to handle it until a deadline. To settle
-the message, the receiver passes its sequence number, `seq`, and proves the lease with a lock token.
-
-The lease must still be valid, or *live*. An ordinary lease stops being live at its deadline. A
-worker's lease is different, because the worker renews it automatically and may merely be late. That
-lease stays live after the deadline, until background maintenance takes the message back.
-
-Each settlement also writes a *receipt*, which holds a digest of the request. A client that missed
-the response may send the same request again. The lease is gone by then, but the receipt proves that
-the first request succeeded, so the second succeeds too.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
-"""
+"""Settles one leased message: completes, abandons, releases, rejects or defers it."""
 
 from __future__ import annotations
 
@@ -58,14 +44,13 @@ IS_SIMPLE_MESSAGE: Final = """
 """
 """The SQL condition that a message is *simple*, which means that it has none of these:
 
-- A FIFO group (`line`): a set of messages that are delivered in order.
+- A FIFO group (`line`).
 - A body in a separate table (`payload_id`).
 - A history of failed deliveries.
-- A job, which tracks the state and result of the message's work.
+- A job.
 
-`failure_count = 0` alone does not rule out a failure history. A message that keeps failing is set
-aside as a *dead letter*. Requeuing a dead letter resets the count but keeps the history, so
-`dead_lettered_at` must be 0 too.
+`failure_count = 0` alone does not rule out a failure history. Requeuing a dead letter resets the
+count but keeps the history, so `dead_lettered_at` must be 0 too.
 """
 COMPLETE: Final = Sql.write(
     f"DELETE FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE} AND {IS_SIMPLE_MESSAGE}"

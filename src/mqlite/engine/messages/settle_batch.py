@@ -1,13 +1,6 @@
 """Completes or releases a batch of messages, with a result for each.
 
-A consumer that receives a message gets a *lease* on it, which is identified by the message's
-sequence number (`seq`) and a lock token. Completing the message removes it from its queue.
-Releasing the message makes it available again.
-
-A consumer may retry a request, for example because the response was lost. The first request has
-already ended the lease, so the retry would fail. To prevent that, both actions store a *receipt*: a
-row with the `seq` and a *digest*, which identifies the successful request. A lease that is not
-valid and has no receipt is *lost*, and is reported with `ok=False`.
+A lease that is not valid and has no receipt is *lost*, and is reported with `ok=False`.
 
 A message is completed in one of three ways:
 
@@ -15,8 +8,6 @@ A message is completed in one of three ways:
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
    history or job. One DELETE completes them, and may be committed before the rest of the batch.
 3. The general path, for all other messages.
-
-The generators here yield SQL statements to the store (the database backend), which runs them.
 """
 
 from __future__ import annotations
@@ -51,7 +42,6 @@ from mqlite.types.messages import Lease, SettleResult
 CHUNK_ROWS: Final = 512
 """The most messages that one statement completes."""
 _SEQ: Final = 0
-"""The position of the sequence number in a `Lease`, which is the pair (seq, lock token)."""
 
 _FROM_SIMPLE_LEASED: Final = f"""
       FROM json_each(?1) AS lease CROSS JOIN mqlite_messages AS m

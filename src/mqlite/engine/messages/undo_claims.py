@@ -1,8 +1,7 @@
 """Returns received messages to their queue if they never reached the receiver.
 
-A *claim* is the transaction that takes a batch of messages for a receiver. The receiver may
-disconnect or be interrupted before it gets the batch. One of three operations then undoes the
-claim:
+The receiver may disconnect or be interrupted before it gets a claimed batch. One of three
+operations then undoes the claim:
 
 - `undo_leasing` is for a normal receive, which *leases* (temporarily locks) the messages. The
   operation releases the leases.
@@ -16,8 +15,6 @@ same messages again, and the record's flag `repeated` is set.
 
 A replayed batch is not undone automatically. Even if one response was lost, the other response may
 have reached the receiver, which could be processing the messages.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ A run is one firing of a schedule, identified by the schedule and the time that 
 for. Finishing a run's message does not update the run. The run keeps the status "running" until a
 listing or maintenance notices that the message has finished or become a dead letter. A run that
 enqueued a job has the outcome of that job.
-
-The generators here yield SQL to the store, which runs it and sends back the rows; see
-`engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -7,12 +7,6 @@ and advances the schedule to its next time, so no run is lost or repeated.
 The previous run's message might not be finished yet. The schedule's *overlap policy* then decides
 whether the new run starts, is skipped, or is *queued*. A queued run is only recorded. It sends its
 message once the earlier runs have finished.
-
-There are two kinds of generator here:
-
-- An `@operation` is one transaction. It yields SQL to the store (the database backend), which sends
-  back the rows. `logged_as` is only the operation's name in logs.
-- A `TransactionPlan` needs several transactions. It yields operations, and gets back their results.
 """
 
 from __future__ import annotations
@@ -368,11 +362,7 @@ def _check_overlap(schedule: Schedule, scheduled_for: int) -> OperationSteps[_He
 def _record_and_send(
     schedule: Schedule, scheduled_for: int, now: int, routes: Routes | None
 ) -> OperationSteps[ScheduleRun]:
-    """Records the run as running, and sends its message: to a topic, as a job, or to a queue.
-
-    `publish`, `enqueue` and `send` each return an operation, normally a separate transaction.
-    `create_steps` runs the operation's SQL in the current transaction instead.
-    """
+    """Records the run as running, and sends its message: to a topic, as a job, or to a queue."""
     target: Queue | Topic | None = yield ResolveName(schedule.queue)
     # The id is random. A producer that could predict it could send a message with that id first,
     # and the run's message would then be dropped as a duplicate.

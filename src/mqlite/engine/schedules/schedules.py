@@ -5,9 +5,6 @@ module `runs` does the sending.
 
 A schedule's *target* is the queue or topic that it sends to. In the public class `Schedule`, the
 field `queue` holds the target's name, even if the target is a topic.
-
-The generators here yield SQL to the store, which executes the SQL and sends back the rows; see
-`engine/steps.py`. They also yield `WorkDue`, which sets the timer for a schedule's next run.
 """
 
 from __future__ import annotations
@@ -47,7 +44,6 @@ _CONFIG_COLUMNS: Final = """
 """The columns that both `create` and `update` write."""
 _COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG_COLUMNS}"
 _TARGET_INDEX: Final = 1
-"""The position of `target` in `_COLUMNS`."""
 
 SELECT_SCHEDULE: Final = Sql.for_update(f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?")
 SELECT_NAMED: Final = Sql.no_lock(
@@ -256,7 +252,6 @@ def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
 
 
 def schedule_from_row(row: Row) -> Schedule:
-    """Builds a schedule from a row of `_COLUMNS`."""
     (
         id_,
         target,
@@ -296,12 +291,10 @@ def schedule_from_row(row: Row) -> Schedule:
 
 
 def row_id(schedule: Schedule) -> int:
-    """Returns the id of the schedule's row."""
     return decode_row_uuid("schedule", schedule.id)
 
 
 def _config_values(config: ScheduleConfig, next_run_at: int, now: int) -> Row:
-    """Returns the values for the columns in `_CONFIG_COLUMNS`."""
     return (
         config.name,
         config.cron,

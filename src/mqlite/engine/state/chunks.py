@@ -3,10 +3,6 @@
 Bulk actions and maintenance split their work into *chunks*, and run each chunk in its own
 transaction. A chunk must be small for two reasons. It must not hold the write lock for long. On a
 nearly full disk, its writes must also fit into the space that is left for the write-ahead log.
-
-A chunk is given as the sequence numbers (`seq`) of its messages or jobs.
-
-The generators here yield SQL, or whole transactions, for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

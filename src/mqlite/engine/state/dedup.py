@@ -3,8 +3,6 @@
 The key is the message id, or the body's digest if there is no id. The window starts at the first
 accepted send, and a suppressed duplicate does not extend it. A message with a known key but another
 body is a *conflict*. Only the body is compared, as in the Go implementation of mqlite.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""Makes scheduled messages active when they are due, or earlier on request.
-
-Receivers can take (*claim*) an active message if its `head` column is 1, which means that no
-earlier message of its FIFO group blocks it. `seq` is a message's sequence number.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
-"""
+"""Makes scheduled messages active when they are due, or earlier on request."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """Works out why a message last failed, so that similar failures can be shown as one group.
 
-Two kinds of message have a failure cause: a message that is being retried, and a *dead letter*,
-which is a message that the queue has given up delivering. Such messages form a *failure group* if
-they have the same queue, subject, error type and location in the code.
+Two kinds of message have a failure cause: a message that is being retried, and a dead letter. Such
+messages form a *failure group* if they have the same queue, subject, error type and location in the
+code.
 
 The cause comes from one of two sources:
 
@@ -74,7 +74,6 @@ class FailureCause(NamedTuple):
     is_in_history: bool = False
 
     def group_id(self, queue: str, subject: str) -> str:
-        """Returns the id of the failure group."""
         return _digest(queue, subject[:MAX_TASK_CHARS], self.error_type, self.location)
 
 

@@ -2,8 +2,6 @@
 
 The history is in `mqlite_failures`, keyed by the message's sequence number (`seq`). Receiving
 and completing a message never read it.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -17,9 +17,6 @@ On PostgreSQL, two transactions could change the same group concurrently. To pre
 statement made with `Sql.with_advisory_lock` first locks the groups that it touches. Its
 `LockKeySpec` says which parameters hold the queue id and group names. Its `kind` is "group_send"
 if an application's long transaction may hold the lock, and "engine" if only mqlite's own can.
-
-The generators here yield SQL statements to the store (the database backend), which runs each
-statement and sends back the rows.
 """
 
 from __future__ import annotations
@@ -151,8 +148,9 @@ COUNT_CLAIMABLE: Final = Sql.no_lock("""
 _NOT_DEAD_LETTER_CONDITIONS: Final = [
     condition for name, condition in INDEX_RANGE_CONDITIONS.items() if name != "dead_lettered"
 ]
-"""SQL conditions that together cover all messages except dead letters (messages that mqlite has
-given up delivering). Each condition can use an index, so each gets a statement of its own."""
+"""SQL conditions that together cover all messages except dead letters. Each condition can use an
+index, so each gets a statement of its own.
+"""
 ASSIGN_SINGLE_GROUP: Final = tuple(
     Sql.exclusive(
         f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {condition}"

@@ -3,12 +3,8 @@
 A queue retains such messages for the time in its setting `retain_completed_ms`. If the setting is
 0, the queue normally retains nothing.
 
-The exception is a message with an *idempotency key*. A publisher attaches such a key so that
-publishing the message twice stores it only once. These messages are always retained, because the
-retained row is needed to recognize the second publish.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
-sequence number.
+The exception is a message with an idempotency key. It is always retained, because the retained row
+is needed to recognize a second publish.
 """
 
 from __future__ import annotations

@@ -1,18 +1,4 @@
-"""Runs *follow-ups*: work that a transaction recorded to be done after its commit.
-
-A transaction postpones work if another transaction has locked a row that the work needs. On
-PostgreSQL, an application's own transaction also postpones work: it may stay open for a long time,
-so its row locks would block consumers.
-
-The transaction stores a follow-up instead, and background maintenance runs it later. A follow-up is
-a row with two main fields:
-
-- `kind` says what to do, such as "make the first message of a FIFO group available to receivers".
-- `name` identifies what the work concerns: a job, a concurrency or rate limit, or a FIFO group
-  (messages that must be delivered in order).
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
-"""
+"""Runs the follow-ups that `follow_ups.py` has recorded."""
 
 from __future__ import annotations
 
@@ -109,7 +95,6 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 
     yield from superseded.cancel_after_enqueue(names_by_kind[follow_ups.CANCEL_IF_SUPERSEDED])
 
-    # If job B must run after job A, then A is a *predecessor* of B, and B is a *dependent* of A.
     # First link new jobs to their predecessors. Then unblock or cancel the dependents of jobs that
     # have ended. Either step may cancel jobs, whose messages must then be deleted.
     new_job_ids = names_by_kind[follow_ups.LINK_TO_PREDECESSORS]

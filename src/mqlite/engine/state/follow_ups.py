@@ -10,8 +10,6 @@ A transaction postpones work in this way mainly in two cases:
 A follow-up only names a kind of work, and the FIFO group, limit or job that needs it.
 `follow_up_runner` later reads the current state of that group, limit or job, and decides what to
 do. Running a follow-up twice is therefore harmless.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

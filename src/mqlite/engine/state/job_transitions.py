@@ -90,8 +90,8 @@ def end_job_set_clause(
 
     Besides the outcome, the clause saves two values for later:
 
-    - `lease_until`, if a running job is canceled: when the worker's lease (its lock on the message)
-      would have ended. Until then, the worker can find out that it must stop the job.
+    - `lease_until`, if a running job is canceled: when the worker's lease would have ended. Until
+      then, the worker can find out that it must stop the job.
     - `former_key`, if the job did not complete: its `unique_key`, which kept duplicates from being
       enqueued. Ending the job frees the key, but a retry needs it back.
     """

@@ -1,10 +1,7 @@
 """Reclaims leases that have expired, or whose process has died.
 
-A *lease* gives one receiver the exclusive use of a message for a limited time. A leased message has
-the state "locked", and its lease ends at `locked_until`. To *reclaim* the lease is to take the
-message back. That counts as a failed delivery, so the message is retried or becomes a dead letter.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+To *reclaim* a lease is to take the message back. That counts as a failed delivery, so the message
+is retried or becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -49,7 +46,6 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     """,
     lock_fifo_groups=True,
 )
-"""Selects the messages whose leases have expired."""
 SELECT_EXPIRED_EXCEPT_WORKERS: Final = Sql.skip_locked(
     f"""
     SELECT queue_id, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages

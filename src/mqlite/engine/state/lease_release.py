@@ -1,11 +1,6 @@
 """Releases leased messages: puts them back into their queue as if they had not been delivered.
 
-A receiver *leases* a message to process it, which puts the message in the state "locked". A `Lease`
-is the pair of the message's sequence number (`seq`) and its lock token. Only a *live* lease, one
-that has not ended, can be released.
-
-The generators here yield SQL statements, which the store runs. They also yield effects, such as
-`MessagesReady`, which are actions for after the commit.
+Only a *live* lease, one that has not ended, can be released.
 """
 
 from __future__ import annotations
@@ -34,9 +29,6 @@ RELEASE: Final = Sql.write(f"""
 """)
 """Parameters: the new state, the sequence number, the lock token, the queue id and the current
 time.
-
-The statement returns `head`, which is 1 if receivers can get the message. It is 0 if the message
-must wait for an earlier message of its FIFO group (a set of messages that are delivered in order).
 """
 RELEASE_SEVERAL: Final = Sql.write(f"""
     UPDATE mqlite_messages AS m

@@ -13,7 +13,6 @@ class MessageRef(NamedTuple):
     """Identifies a message, and the rows that must be updated or deleted when it is removed."""
 
     seq: int
-    """The message's sequence number, which is the key of its row."""
     fifo_group: str | None
     """The `line` column: the message's FIFO group, or None if it is in none."""
     payload_id: int | None
@@ -32,7 +31,6 @@ class MessageRef(NamedTuple):
 
 
 MESSAGE_REF_COLUMNS: Final = "seq, line, payload_id, failure_count, dead_lettered_at, job_id"
-"""The SQL select list for a `MessageRef`."""
 MESSAGE_REF_COLUMN_COUNT: Final = len(MessageRef._fields)
 
 

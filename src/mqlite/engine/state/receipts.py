@@ -1,16 +1,11 @@
 """Stores receipts, which make it safe to retry a request that settles a message.
 
-A receiver holds a lease on each message that it has received. A *settlement* ends that lease, for
-example by completing or abandoning the message. If the response gets lost, the receiver repeats its
-request. The repeated request should succeed, although the lease has already ended.
+If the response gets lost, the receiver repeats its settlement. The repeated request should succeed,
+although the lease has already ended.
 
 So each settlement writes a *receipt* in its transaction: a row with a digest of the request. A
 repeated request finds the receipt, and succeeds without writing anything. A receipt is valid for 30
 minutes from when it was written.
-
-`seq` is the message's sequence number, and `token` is the lock token that identifies the lease.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,20 +1,13 @@
-"""Removes messages from their queue, by deleting them or by dead-lettering them. A *dead letter* is
-a message that failed, was rejected or expired. Its row stays, but it is no longer delivered.
+"""Removes messages from their queue, by deleting them or by dead-lettering them.
 
 Removing a message can have three consequences:
 
 - If the message belongs to a job, the job ends.
-- If the message is in a *FIFO group*, whose messages are delivered one at a time and in order, the
-  group's next message can be delivered.
-- If the message is deleted, so are the history of its failures and its *payload*: the separate row
-  that holds a large or shared body.
+- If the message is in a FIFO group, the group's next message can be delivered.
+- If the message is deleted, so are the history of its failures and its payload.
 
 `dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` each perform a complete
 removal. The other functions are building blocks.
-
-The generators here yield SQL for the store (the database backend) to run. They take each message as
-a `MessageRef`, which holds the message's sequence number (`seq`), its FIFO group, and the ids of
-its job and its body.
 """
 
 from __future__ import annotations
@@ -51,8 +44,7 @@ DEAD_LETTER: Final = Sql.write(
 )
 """Dead-letters a message.
 
-The column `line` names the message's FIFO group, and `head = 1` means that no earlier message
-blocks this message. So `line = NULL, head = 1` takes the message out of its group.
+`line = NULL, head = 1` takes the message out of its FIFO group.
 
 The parameters are the number of failures to add, the reason, the description, the time and the
 sequence number. A NULL description keeps the old description.

@@ -1,8 +1,4 @@
-"""Decides what follows a failed delivery: a retry, now or after a backoff, or dead-lettering.
-
-`retry_or_dead_letter` yields SQL for the store to run; see `engine/steps.py`. `seq` is a message's
-sequence number.
-"""
+"""Decides what follows a failed delivery: a retry, now or after a backoff, or dead-lettering."""
 
 from __future__ import annotations
 
@@ -27,8 +23,7 @@ from mqlite.types.activity import AttemptReport
 from mqlite.types.queues import QueueConfig
 
 FAILED_MESSAGE_COLUMNS: Final = f"{MESSAGE_REF_COLUMNS}, delivery_count, message_id, head"
-"""The columns of a message that `retry_or_dead_letter` needs. `head` is 0 if the message must wait
-for an earlier message of its FIFO group, and 1 otherwise."""
+"""The columns of a message that `retry_or_dead_letter` needs."""
 
 REQUEUE_MESSAGE: Final = Sql.write("""
     UPDATE mqlite_messages
@@ -173,7 +168,6 @@ def _retry_delay_ms(config: QueueConfig, jitter_seed: str, failure_count: int) -
 
 
 def _fnv1a(text: str) -> int:
-    """Returns the 64-bit FNV-1a hash of the text."""
     value = _FNV_OFFSET
     for byte in text.encode():
         value = ((value ^ byte) * _FNV_PRIME) & _MASK_64_BITS

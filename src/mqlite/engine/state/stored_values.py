@@ -5,8 +5,6 @@ In `mqlite_values`, the `items` column is the length of the key's list. In `mqli
 
 A read returns one *page* of data, which ends once it has reached `PAGE_BYTES`. So it first selects
 only the sizes, and then the data of the entries that belong on the page.
-
-The generators here yield SQL for the database backend to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -7,9 +7,6 @@ into the job that is still waiting. But suppose that job A is already running:
    A is now *superseded*.
 2. A's attempt fails. A retry of A could run after B, and overwrite B's work with outdated results.
 3. So A is canceled instead of retried.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message.
 """
 
 from __future__ import annotations
@@ -45,9 +42,6 @@ SELECT_UNFINISHED: Final = Sql.no_lock("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
 """)
-"""Selects the given jobs that have not finished. `forget_at` is the time at which to delete a
-finished job, so it is 0 for an unfinished job. The `+ 0` keeps the query planner from using an
-index on that column."""
 _HAS_RUN: Final = f"delivery_count > 0 OR {waits.HAS_CHECKPOINTS_SQL}"
 """SQL for whether a message's job has been delivered, or has saved progress in an earlier run."""
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
@@ -80,8 +74,8 @@ def cancel_after_enqueue(older_job_ids: Collection[str]) -> OperationSteps[None]
         return
     if (yield IN_APP_TRANSACTION):
         # The enqueue is part of the application's own transaction, which can stay open for a long
-        # time. Locking the messages for that long would block workers. So store a *follow-up*: a
-        # row that asks background maintenance to cancel the jobs after the commit.
+        # time. Locking the messages for that long would block workers. So store a follow-up, which
+        # cancels the jobs after the commit.
         yield from follow_ups.record(follow_ups.CANCEL_IF_SUPERSEDED, older_job_ids)
         return
     rows = yield Statement(SELECT_UNFINISHED, (json.dumps([*older_job_ids]),))

@@ -27,8 +27,6 @@ def truncate_for_storage(text: str, max_bytes: int = MAX_ERROR_BYTES) -> str:
 def truncate_to_fit_disk(text: str, max_bytes: int = MAX_ERROR_BYTES) -> OperationSteps[str]:
     """Like `truncate_for_storage`, but cuts the text to `MAX_BYTES_ON_FULL_DISK` if the disk is
     nearly full. The last free space is reserved, so that consumers can still finish messages.
-
-    The store sends back a bool for the yielded `HasDiskSpace`; see `engine/steps.py`.
     """
     text = truncate_for_storage(text, max_bytes)
     size = len(text.encode())

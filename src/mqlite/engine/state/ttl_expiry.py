@@ -1,9 +1,6 @@
 """Dead-letters or discards the messages whose time to live has ended, as their queue specifies.
 
 There is one exception: a running job with `expire_running=False` may finish its current attempt.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. `seq` is a message's
-sequence number.
 """
 
 from __future__ import annotations

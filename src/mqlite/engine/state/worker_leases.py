@@ -1,7 +1,7 @@
 """Recognizes the leases of workers, by a mark in their lock tokens.
 
-A lease gives one receiver a message until a deadline, and its lock token identifies it. A worker
-renews its leases automatically. They differ from the leases of a plain receive in three ways:
+A worker renews its leases automatically. They differ from the leases of a plain receive in three
+ways:
 
 - After the deadline, the worker can still renew the lease or settle the message, until background
   maintenance takes the message back.

@@ -1,14 +1,11 @@
-"""Handles a *claim* (an attempt to take messages from a queue) that came back empty.
+"""Handles a claim that came back empty.
 
 Usually the queue simply has no ready message. But there are two obstacles that can be removed:
 
 - A job is on *standby*: it is not yet decided whether the job may run. For example, the queues A
   and B each have a job, and the two jobs share a limit of "one at a time". The decision is left
   until a receiver comes for one of them. A claim that meets such a job takes nothing.
-- A *follow-up* is due. That is work which an earlier transaction postponed until after its commit,
-  and which can make messages ready.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+- A follow-up is due, which can make messages ready.
 """
 
 from __future__ import annotations

@@ -3,8 +3,6 @@
 A queue delivers a message only a limited number of times (`max_delivery_count`). If a receiver
 crashes during the *last delivery*, the message gets no further chance. A receiver can therefore ask
 for a batch with at most `max_last_deliveries` such messages.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations

@@ -1,10 +1,4 @@
-"""Leases a queue's next ready messages: reserves them for one receiver until a deadline.
-
-The receiver gets a *lock token* for each message, with which it later proves that it has the lease.
-
-The generators here yield SQL for the store (the database backend) to run. They also yield notices:
-`WorkDue` schedules the check for expired leases, and `CountMessageEvent` updates the metrics.
-"""
+"""Leases a queue's next ready messages: reserves them for one receiver until a deadline."""
 
 from __future__ import annotations
 

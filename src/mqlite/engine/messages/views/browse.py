@@ -6,9 +6,8 @@ The entry point is `peek`, which returns one page of messages. There are two kin
 - A *search* has further conditions, such as a subject. It reads a chunk of messages with
   `read_candidates`, keeps the matching messages, and repeats this until the page is full.
 
-`peek` and `read_candidates` are generators that yield their work for a store to run; see
-`engine/steps.py`. Each call of `read_candidates` is one transaction. Filtering is slow, so `peek`
-yields that work as a `BlockingCall`, which the store runs outside any transaction.
+Each call of `read_candidates` is one transaction. Filtering is slow, so `peek` yields that work as
+a `BlockingCall`, which the store runs outside any transaction.
 """
 
 from __future__ import annotations
@@ -71,9 +70,6 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
 """)
 """Selects messages, with further columns that explain each message's state.
-
-A FIFO group is a set of messages that are delivered one at a time, in order. In the table, the
-column `line` holds the name of a message's FIFO group.
 
 The further columns are:
 
@@ -322,7 +318,6 @@ def read_candidates(
 
 
 def _message_from_row(row: Row, queue: Queue, now: int, *, with_diagnostics: bool) -> PeekedMessage:
-    """Decodes a row of `SELECT_MESSAGES`."""
     message = PeekedMessage(*astuple(columns.message_from_row(row)))
     if with_diagnostics:
         job_phase, is_head, group_head_seq, dead_lettered_at, keep_arguments = row[

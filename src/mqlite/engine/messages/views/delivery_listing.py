@@ -1,14 +1,4 @@
-"""Lists a subscription's deliveries, and the failures of one delivery, for the `/v1` API.
-
-Each subscription of a topic has its own *backing queue*. Publishing a message to the topic puts a
-copy into these queues, and each copy is a *delivery*. Deliveries have increasing sequence numbers
-(`seq`).
-
-A receiver *leases* (temporarily locks) a delivery to process it. Each failed attempt is recorded as
-a *failure*. After too many failures, the delivery is set aside as a *dead letter*.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
-"""
+"""Lists a subscription's deliveries, and the failures of one delivery, for the `/v1` API."""
 
 from __future__ import annotations
 

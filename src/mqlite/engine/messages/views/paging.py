@@ -7,9 +7,6 @@ No single index lists all messages of a queue, so `find_seqs` combines *sources*
 named set of messages that one index can find. For example, the source "scheduled" has the scheduled
 messages. Each message state has one source, except that active messages are split between two
 indexes, and so between two sources.
-
-`find_seqs` and `read_page` are generators. They yield SQL statements to the store (the database
-backend), which runs each statement and sends back the rows.
 """
 
 from __future__ import annotations

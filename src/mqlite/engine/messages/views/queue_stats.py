@@ -1,7 +1,5 @@
 """Reads one queue's statistics: its message counts by state, and the age of its oldest message.
 Also counts the queues and subscriptions.
-
-The generators yield steps, such as SQL statements, for a store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -44,8 +42,7 @@ SELECT_OLDEST_CANDIDATES: Final = {
      WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
     """)
 }
-"""Statements that find the oldest message that is active (waiting for a receiver) or locked (held
-by a receiver), without scanning the queue.
+"""Statements that find the oldest message that is active or locked, without scanning the queue.
 
 Each statement selects the enqueue time of one candidate, and `stats` takes the earliest time.
 
@@ -55,7 +52,6 @@ locked messages are in a third. Each index supplies the message with the lowest 
 A message with a lower sequence number is normally older, but a job can be an exception. If a job
 had to wait for other jobs, its enqueue time is reset when the wait ends. So the statement "next
 job" adds a fourth candidate: the message that would be delivered next, if that message is a job.
-Its condition `head = 1` excludes messages that must wait for an earlier message.
 """
 
 COUNT_QUEUES: Final = Sql.no_lock(
@@ -72,7 +68,6 @@ def stats(queue_name: str) -> OperationSteps[QueueStats]:
     now: int = yield GET_TIME
     count_query = Statement(COUNT_ALL, (queue.id,))
     oldest_queries = [Statement(sql, (queue.id,)) for sql in SELECT_OLDEST_CANDIDATES.values()]
-    # For a tuple of statements, the store sends back the rows of each.
     [count_row], *oldest_results = yield (count_query, *oldest_queries)
     count_by_state: dict[str, int] = dict(zip(MESSAGE_STATES, count_row, strict=True))
     enqueue_times = [time for rows in oldest_results for (time,) in rows if time is not None]

@@ -1,7 +1,4 @@
-"""Finds out which of many queues have a message ready to be received, in one statement.
-
-The generator yields steps, such as SQL statements, for a store to run; see `engine/steps.py`.
-"""
+"""Finds out which of many queues have a message ready to be received, in one statement."""
 
 from __future__ import annotations
 
@@ -29,8 +26,8 @@ SELECT_NEXT: Final = Sql.no_lock("""
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
 """)
 """Selects each named queue, whether it or its topic is paused, and its next ready message as
-"<sequence number>.<delivery count>". `head = 1` excludes messages that wait behind another in a
-FIFO group. Parameters: the current time and the names."""
+"<sequence number>.<delivery count>". Parameters: the current time and the names.
+"""
 SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL AND q.paused = 0
@@ -54,8 +51,6 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
 
 
 class QueueState(NamedTuple):
-    """A queue and its next delivery."""
-
     id: int
     name: str
     max_delivery_count: int

@@ -1,24 +1,16 @@
 """Keeps the messages of jobs that were canceled because an earlier job failed.
 
-Suppose that job B must run after job A. B is then a *dependent* of A, and A is a *predecessor* of
-B. A *workflow* is a set of jobs that such dependencies connect.
+Suppose that job B must run after job A.
 
-Each job has a message in a queue, which delivers the job to a worker. If A fails, mqlite cancels B
-and deletes B's message. But if the user then retries A, B must be restored, and needs its message
-again. So before the deletion, the message is copied to `mqlite_finished`, the table of finished
-messages. The copy is called a *kept* message.
+If A fails, mqlite cancels B and deletes B's message. But if the user then retries A, B must be
+restored, and needs its message again. So before the deletion, the message is copied to
+`mqlite_finished`, the table of finished messages. The copy is called a *kept* message.
 
 A kept message has the queue id 0, which no real queue has. This hides the copy from the listings of
 each queue, and from the cleanup of each queue's old messages.
 
 The message of a canceled child is kept under the queue id -1, so that the retry of a predecessor
 does not restore it. Only a retry of the child itself does.
-
-The generators here yield SQL to the store, which runs it and sends back the rows. A job's `seq` is
-the sequence number of its message.
-
-Some SQL below adds `+ 0` or `|| ''` to a column. This leaves the value unchanged, but stops the
-query planner from choosing a slow index on that column.
 """
 
 from __future__ import annotations
@@ -174,7 +166,6 @@ def find_jobs_needed_for_retry(job_ids: Collection[str]) -> OperationSteps[set[s
     candidates = yield Statement(SELECT_KEPT_OR_PREDECESSOR, (json.dumps([*job_ids]),))
     if not (workflows := [*{workflow for _, workflow in candidates}]):
         return set()
-    # Yielding a tuple of statements returns one list of rows for each.
     row_lists = yield tuple(Statement(SELECT_RETRYABLE, (workflow,)) for workflow in workflows)
     retryable_workflows = {
         workflow for workflow, rows in zip(workflows, row_lists, strict=True) if rows

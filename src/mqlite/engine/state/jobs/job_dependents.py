@@ -1,22 +1,14 @@
 """Finds and locks the jobs that wait for other jobs, and keeps count of what they wait for.
 
-If job B must run after job A, then B is a *dependent* of A, and A is a *predecessor* of B. A row of
-`mqlite_dependencies` records this, with B in `job_id` and A in `after_id`. Jobs that are connected
-in this way form a *workflow*.
-
 These columns of `mqlite_jobs` matter here:
 
-- `seq` is the sequence number of the job's message.
-- `phase` is the job's state, such as 'failed'.
 - `waiting_for` counts the predecessors that still block the job. The job is *waiting* while this
   count is above 0.
 - `if_failed` is 1 for a *failure handler*: a dependent that runs only if a predecessor failed.
 
 To lock a job, a transaction locks the row of the job's message.
 
-The generators here yield SQL for the store to run; see `engine/steps.py`. In the SQL, `j` is a job,
-`a` is a predecessor, and `d` is the row that links them. `+ 0` and `|| ''` leave a value unchanged,
-but keep the database from choosing a slow index on that column.
+In the SQL, `j` is a job, `a` is a predecessor, and `d` is the row that links them.
 """
 
 from __future__ import annotations
@@ -55,7 +47,6 @@ SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
 SELECT_WORKFLOWS: Final = Sql.no_lock(
     "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
 )
-"""Selects the workflows of the given jobs."""
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
 """True if the job `j` has a dependent or a predecessor. `followed` is 1 if the job has a dependent.
 `step` is the job's depth in its workflow, and is above 0 if the job has a predecessor.
@@ -81,8 +72,6 @@ _FROM_PREDECESSORS: Final = """
 _UNFINISHED_PREDECESSOR_COUNT: Final = (
     f"(SELECT count(*) {_FROM_PREDECESSORS} AND a.forget_at + 0 = 0)"
 )
-"""Counts the predecessors that have not ended. `forget_at`, the time at which a job may be deleted,
-is 0 until the job ends."""
 SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
     SELECT seq, waiting_for - {_UNFINISHED_PREDECESSOR_COUNT},
            CASE WHEN if_failed = 0 THEN (
@@ -122,7 +111,7 @@ def lock_dependents(
     """Locks and returns the waiting dependents of these jobs.
 
     A dependent that another transaction has locked is left out. For such a dependent, this records
-    a follow-up: a request to update it after the current transaction has committed.
+    a follow-up.
     """
     if not job_ids:
         return []

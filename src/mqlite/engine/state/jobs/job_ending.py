@@ -1,17 +1,10 @@
 """Records that jobs have completed, failed or been canceled, and notifies the code that waits for
 them.
 
-A job has a message in `mqlite_messages`, whose body holds the job's arguments. It also has a row in
-`mqlite_jobs`, which outlives the message. Both have the same sequence number (`seq`). When the job
-ends, its row gets the outcome and `forget_at`, the time at which the row may be deleted. So
-`forget_at = 0` means that a job is unfinished.
-
 Other jobs can wait for a job in two ways:
 
 - A *parent* has started to run, and has paused until its child jobs end. This module resumes it.
 - A *dependent* was enqueued to start after the job. The caller, `job_propagation`, updates it.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -81,8 +74,7 @@ class EndedJob(NamedTuple):
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
-    """Returns the notification for the callers that wait for this job to end. A generator sends
-    the notification by yielding it."""
+    """Returns the notification for the callers that wait for this job to end."""
     return WakeWaiters.for_name(f"job {job_id}")
 
 

@@ -1,16 +1,14 @@
 """Updates an unfinished job when it becomes due, is retried, or stops waiting.
 
-A job is stored in two rows with the same sequence number (`seq`): a message in `mqlite_messages`,
-which workers receive, and a row in `mqlite_jobs`. The second row has the job's `phase`, which says
-whether anything holds the job back:
+A job's `phase` says whether anything holds the job back:
 
 - "open": the job runs as soon as its message is delivered to a worker.
 - "blocked": the job cannot run until other jobs end, or until the application sends it a signal.
 - "limited": the job waits for a *slot*: permission to run under a concurrency or rate limit. A
   concurrency limit of 2, for example, has two slots.
 
-The message has a `state` of its own, and workers see only "active" messages. A scheduled job that
-depends on other jobs and also has a limit normally goes through these stages:
+The job's message has a `state` of its own, and workers see only "active" messages. A scheduled job
+that depends on other jobs and also has a limit normally goes through these stages:
 
     the job waits for       phase      state of its message
     its scheduled time      open       scheduled
@@ -20,8 +18,7 @@ depends on other jobs and also has a limit normally goes through these stages:
 
 So a job becomes blocked or limited only once it is *due*: once its scheduled time has come.
 
-A transaction must lock a job's message before it changes the phase. The generators here yield SQL
-for the store to run; see `engine/steps.py`.
+A transaction must lock a job's message before it changes the phase.
 """
 
 from __future__ import annotations
@@ -41,15 +38,13 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
-"""SQL for the phase of a message's job, or NULL if the message has no job or has outlived it.
-`forget_at`, the time at which to delete an ended job, is 0 until the job ends."""
+"""SQL for the phase of a message's job, or NULL if the message has no job or has outlived it."""
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active' WHERE {_SEQ_IN_LIST} AND state = 'deferred'
     RETURNING queue_id, head
 """)
-"""Makes deferred messages active. The returned `head` is 1 if a worker can claim (receive) the
-message now, and 0 if an earlier message of its FIFO group comes first."""
+"""Makes deferred messages active."""
 RECORD_HELD: Final = Sql.write(
     "INSERT INTO mqlite_held_jobs (task, held_seq) VALUES (?, ?) ON CONFLICT (task, held_seq) DO NOTHING"
 )
@@ -140,8 +135,7 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
     if queue.is_strict_fifo:
         yield from job_limits.check_no_limited_jobs(queue)
     yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
-    # A *failure handler* is a job that waits for other jobs, and runs only if one of them fails. A
-    # reopened job no longer counts as failed, so its failure handlers must wait for it again.
+    # A reopened job no longer counts as failed, so its failure handlers must wait for it again.
     handlers = yield from job_dependents.lock_dependents(
         seq_by_job_id.keys(), job_dependents.FAILURE_HANDLERS
     )

@@ -1,6 +1,6 @@
 """Ends jobs, and passes the consequences on to the jobs that depend on them.
 
-A *dependent* is a job that runs after other jobs, its *predecessors*. There are two kinds:
+There are two kinds of dependent:
 
 - An *ordinary dependent* is unblocked (allowed to run) once all its predecessors have completed.
   It is canceled if a predecessor fails or is canceled.
@@ -16,10 +16,7 @@ functions here call each other recursively.
 
 A job may end inside the application's own PostgreSQL transaction; `yield IN_APP_TRANSACTION` is
 then true. That transaction can stay open for long, so it must not lock other jobs. It stores a
-*follow-up* instead: a row that asks background maintenance to update those jobs after the commit.
-
-Each job has a message, which delivers the job to a worker. The two share a sequence number, `seq`.
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+follow-up instead.
 """
 
 from __future__ import annotations
@@ -86,8 +83,7 @@ def end_jobs_and_update_dependents(
         canceled_children = yield from cancel_children(parent_ids, depth)
         _merge_into(canceled, canceled_children)
 
-    # Free the jobs' *slots*: their places under the concurrency or rate limit named `limit_key`.
-    # This comes last, for two reasons:
+    # Free the jobs' slots. This comes last, for two reasons:
     # - Freeing a slot locks the limit until the commit, which delays the limit's other jobs.
     # - An enqueue also locks jobs first and limits second. Using the same order avoids deadlocks.
     limit_key_by_seq = {job.seq: job.limit_key for job in ended}

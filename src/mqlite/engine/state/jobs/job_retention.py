@@ -1,12 +1,6 @@
 """Deletes finished jobs, unless a retry or a dependent job may still need them.
 
-A finished job's `forget_at` is the time at which it may be deleted; it is 0 while the job is
-unfinished. A *dependent* is a job that runs after another, and may read the other job's result.
-
-Each job has a message, which delivers the job to a worker. The message of a failed job can remain
-as a *dead letter*, from which the job can be retried.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+A dependent may read its predecessor's result.
 """
 
 from __future__ import annotations
@@ -40,8 +34,7 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = """(
          CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
-"""True for a job with a dependent that can still run: it is unfinished, or has a dead letter.
-CROSS JOIN is an inner join whose tables SQLite must read in the order given."""
+"""True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
 SELECT_NEEDED: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_jobs
      WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE})
@@ -53,8 +46,7 @@ LOCK_FINISHED: Final = Sql.skip_locked(f"""
 """Locks those of the given jobs that are finished. Parameters: the job ids and the current time.
 
 A job that was canceled while running is left out until `lease_until`, when its lease would have
-ended. Until then, its worker may still read the job's row to learn of the cancellation. The `+ 0`
-keeps the query planner from using the index on `forget_at`, which would be slower.
+ended. Until then, its worker may still read the job's row to learn of the cancellation.
 """
 DELETE_CHECKPOINTS: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}")
 _JOB_OF_RUN: Final = "FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id"
@@ -170,7 +162,6 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
         return []
     ids_json = json.dumps([*job_ids])
     yield ExecuteMany(COPY_OUTCOMES_TO_RUNS, [(ids_json,)])
-    # Yielding a tuple of statements returns one list of rows for each.
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
     linked_seqs = [seq for seq, is_linked in deleted_jobs if is_linked]
     # A canceled dependent or child may have a copy of its message, for a retry.

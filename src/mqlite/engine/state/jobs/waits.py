@@ -10,14 +10,8 @@ application, or the end of the child jobs that it has enqueued. A parked job is 
 - A row of `mqlite_dependencies` links the parent (`job_id`) to each child (`after_id`). The link
   keeps the child from being deleted while its parent can still run.
 
-`mqlite_dependencies` also holds other links, which this module ignores. Only a link to a child has
-a negative position in the column `place`, so `place < 0` in the SQL means "is a link to a child".
-
-A job and its message have the same sequence number, `seq`. To resume or cancel a job, a transaction
-must lock the message. If it cannot, it records a *follow-up*: a row that asks background
-maintenance to check the job again after the commit.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`.
+To resume or cancel a job, a transaction must lock the message. If it cannot, it records a follow-up
+to check the job again after the commit.
 """
 
 from __future__ import annotations
@@ -33,14 +27,10 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 
-# In the SQL below, adding `+ 0` or `|| ''` to a column does not change the value. It only keeps the
-# query planner from choosing that column's index, which would be slower.
-#
 # The alias `c` is a row of `mqlite_checkpoints`.
 _SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 _IS_UNFINISHED: Final = "forget_at + 0 = 0"
-"""`forget_at` is the time at which to delete a job, and is 0 until the job finishes."""
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
 """SQL for the `place` of the first child of the wait `c`. Its other children follow consecutively.

@@ -1,14 +1,7 @@
 """Links new jobs to the jobs that they run after, and merges the workflows that this connects.
 
-A job can be set to run after other jobs, its *predecessors*. Each such dependency is a row of
-`mqlite_dependencies`, which names the job (`job_id`) and the predecessor (`after_id`).
-
-A *workflow* is a set of jobs that are connected by dependencies. The jobs of a workflow have the
-same number in their `workflow` column. If a new job runs after jobs from two workflows, the two
-workflows must therefore be merged.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message.
+The jobs of a workflow have the same number in their `workflow` column. If a new job runs after jobs
+from two workflows, the two workflows must therefore be merged.
 """
 
 from __future__ import annotations
@@ -40,24 +33,20 @@ SELECT_DEPENDENCIES: Final = Sql.no_lock("""
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE d.job_id IN (SELECT value FROM json_each(?)) AND d.place >= 0
 """)
-"""Selects one row for each predecessor of the given jobs. `d.place >= 0` excludes the table's other
-rows, which link a parent job to a child job that it has started."""
+"""Selects one row for each predecessor of the given jobs."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
 )
-"""Locks the given jobs. Jobs that another transaction has locked are skipped."""
 MARK_HAS_DEPENDENTS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET followed = 1 WHERE {_SEQ_IN_LIST} AND followed = 0"
 )
 LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"
 )
-"""Locks the jobs of the given workflows. Jobs that another transaction has locked are skipped."""
 COUNT_MEMBERS: Final = Sql.no_lock(
     f"SELECT count(*) FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"
 )
 RENUMBER: Final = Sql.write(f"UPDATE mqlite_jobs SET workflow = ? WHERE {_IS_IN_LISTED_WORKFLOW}")
-"""Moves the jobs of the given workflows to another workflow."""
 
 
 class _DependencyRow(NamedTuple):

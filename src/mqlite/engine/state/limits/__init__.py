@@ -1,4 +1,12 @@
-"""Concurrency and rate limits of jobs: which jobs get a slot to run, and when it is freed."""
+"""Concurrency and rate limits of jobs: which jobs get a slot to run, and when it is freed.
+
+A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key, even in
+different queues, share a number of *slots*, and a job needs a slot for each attempt. A key has
+three slots if it allows 3 jobs at a time, or 3 attempts per minute.
+
+A *standby* is a job whose message is active although it has no slot; see `standbys.py`. The column
+`standby` means "decide which job gets the slot before claiming this message".
+"""
 
 from typing import TYPE_CHECKING
 

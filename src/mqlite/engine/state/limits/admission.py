@@ -1,12 +1,10 @@
 """Decides which jobs may run under a concurrency or rate limit.
 
-A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
-number of *slots*, and a job needs a slot to run. A concurrency limit of 2, for example, means two
-slots. Each job carries its own value for the limit, so the number of free slots depends on which
-job wants one: `key.free_slot_count(job)`.
+Each job carries its own value for the limit, so the number of free slots depends on which job wants
+one: `key.free_slot_count(job)`.
 
-A worker starts a job by *claiming* (receiving) the job's message from a queue. Slots are given out
-before that, so an ordinary claim need not check any limit:
+A worker starts a job by claiming the job's message from a queue. Slots are given out before that,
+so an ordinary claim need not check any limit:
 
 1. A *waiting* job has no slot, and its message is normally hidden from workers.
 2. Free slots go to the waiting jobs by priority and then by age. A job that gets one is a *holder*,
@@ -15,8 +13,6 @@ before that, so an ordinary claim need not check any limit:
 
 A job cannot gain or lose a slot while another transaction has locked its message. Such a job is
 *skipped*: its sequence number (`seq`) goes into `key.skipped_seqs`, and the key is retried later.
-
-The generators here yield SQL for the store to run, and get the resulting rows back.
 """
 
 from __future__ import annotations
@@ -50,8 +46,8 @@ def assign_slots(
         return
     if (yield IN_APP_TRANSACTION):
         # This is the application's own PostgreSQL transaction, which may stay open for a long time.
-        # Do not lock the keys for that long. Instead record a *follow-up*: a request to call this
-        # function again after the commit.
+        # Do not lock the keys for that long. Instead record a follow-up, which calls this function
+        # again after the commit.
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, key_names)
         return
     keys = yield from slot_queries.lock_limit_keys(key_names)

@@ -1,8 +1,7 @@
 """Decides a job's position in its queue, once its concurrency or rate limit lets it run.
 
-A job can have a limit, such as "at most 5 of these jobs run at a time". While the limit holds the
-job back, workers cannot receive the job. When the limit lets the job run, the job *enters* the
-queue and needs a position there. The two obvious choices are both unfair:
+While a limit holds a job back, workers cannot receive the job. When the limit lets the job run, the
+job *enters* the queue and needs a position there. The two obvious choices are both unfair:
 
 - If jobs kept their original positions, a large backlog under one limit would delay all newer jobs.
 - If a job went to the end, it would wait twice: first for its limit, and then for the whole queue.
@@ -13,8 +12,8 @@ have no limit). In this example, `A` to `D` are unlimited jobs, and `X` enters:
     before: A B C D
     after:  A B X C D
 
-Each job is stored as a message. Among messages of equal priority, workers receive the one with the
-lowest `sort_at` (a time in milliseconds) first. The lower sequence number (`seq`) breaks a tie.
+Among messages of equal priority, workers receive the one with the lowest `sort_at` (a time in
+milliseconds) first. The lower sequence number (`seq`) breaks a tie.
 
 So `X` enters by taking the `sort_at` of `C`. If `X` is older than `C`, it wins the tie.
 """
@@ -49,7 +48,6 @@ SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
 """Selects the first messages of the queue `?1` that have the priority `?2`. The third column names
 the job's limit, if the job has a limit.
 
-`head = 1` excludes messages that must wait for an earlier message of their FIFO group.
 `sort_at > 0` excludes messages that are ordered by `seq` alone, whose `sort_at` is always 0.
 """
 SELECT_AT_POSITION: Final = Sql.no_lock("""
@@ -74,10 +72,8 @@ def choose_entry_positions(
     `entering_jobs` has the current `sort_at` of each job, grouped by queue and priority.
 
     The caller moves the entering jobs, but only toward the end of the queue. For the result
-    `{100: [7, 8]}`, it moves job 7 from 40 to 100, but leaves job 8 at 120.
-
-    This generator yields SQL statements, and gets their rows back. It may itself move the messages
-    that must stay ahead of the entering jobs.
+    `{100: [7, 8]}`, it moves job 7 from 40 to 100, but leaves job 8 at 120. This function may
+    itself move the messages that must stay ahead of the entering jobs.
     """
     now: int = yield GET_TIME
     seqs_by_min_sort_at: defaultdict[int, list[int]] = defaultdict(list)

@@ -1,8 +1,6 @@
 """Takes back the slots of a concurrency or rate limit from jobs that have stopped running.
 
-A job with a limit names a *limit key*, such as a customer's id. Jobs with the same key share a
-number of *slots*, and a job needs a slot for each attempt to run. After an attempt, the slot stays
-unavailable for the limit's *period* (the column `per_ms`):
+After an attempt, a job's slot stays unavailable for the limit's *period* (the column `per_ms`):
 
 - The concurrency limit "2 at a time" has 2 slots and a period of 0.
 - The rate limit "5 per minute" has 5 slots and a period of one minute.
@@ -19,9 +17,6 @@ A slot normally goes through these stages:
 A job that is canceled while it runs must keep its slot until its worker has stopped it. The slot is
 then put *on hold*: it keeps its `seq`, but also gets a `free_at`, in case the worker dies. A receipt
 (see `receipts.py`) records the lease of that worker, so that no other worker can end the hold.
-
-The generators here yield steps for the store (the database layer) to run. A `Statement` runs SQL,
-and a `WorkDue` sets the timer that runs `free_slots`.
 """
 
 from __future__ import annotations

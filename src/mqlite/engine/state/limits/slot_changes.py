@@ -1,25 +1,10 @@
 """Gives the slots of a concurrency or rate limit to jobs, and takes them away again.
 
-A *limit key* names a group of jobs that share a limit. For example, a key with a concurrency limit
-of 3 has three *slots*, and each of its jobs needs a slot to run.
-
-Every job has a message in a queue, and `seq` is that message's sequence number. Workers claim
-(receive) only messages in the state "active". So while a job waits for a slot, its message is
-normally in the state "deferred". Giving the job a slot makes the message active.
-
-A key's jobs can be in several queues, and a slot would be wasted in a queue whose workers are all
-busy. *Standbys* prevent that. A standby is a job whose message is active although it has no slot:
-
-1. Job A has the key's only slot, but no worker of A's queue is free.
-2. Job B waits in another queue. B becomes a standby, so that the workers of that queue can see it.
-3. When one of those workers tries to claim B, mqlite can move the slot from A to B.
-
-The column `standby` is set on the messages of both A and B. It means "decide which job gets the
-slot before claiming this message".
+Workers claim (receive) only messages in the state "active". So while a job waits for a slot, its
+message is normally in the state "deferred". Giving the job a slot makes the message active.
 
 Other modules choose which jobs gain or lose a slot. This module writes those changes to the
-database, and to the `LimitKeyState` object that describes each key in memory. The generators here
-yield SQL statements, which the caller runs.
+database, and to the `LimitKeyState` object that describes each key in memory.
 """
 
 from __future__ import annotations

@@ -1,11 +1,9 @@
 """Reads who holds the slots of a concurrency or rate limit, and which jobs wait for one.
 
-A job with a limit may run only while it holds a *slot*. For example, a limit named "email" has
-three slots if it allows 3 jobs at a time, or 3 attempts per minute. The name "email" is the
-limit's *key*. Jobs in different queues can share a key. Each job goes through these stages:
+Each job goes through these stages:
 
 1. The job waits for a slot, with the `phase` "limited". Waiting jobs are served by priority, and
-   then oldest first. A job's `seq` is the sequence number of its message, and gives that order.
+   then oldest first.
 2. The job gets a slot, which is a new row in `mqlite_slots`. While the job is *unstarted*, it can
    lose the slot, for example to a job in another queue that has an idle worker (`standbys.py`).
 3. A worker *claims* (receives) the job's message, and runs the job.
@@ -13,9 +11,6 @@ limit's *key*. Jobs in different queues can share a key. Each job goes through t
    NULL. The row *expires* at the time `free_at`.
 
 The size of a limit is stored with each job, so jobs with the same key can have different limits.
-
-The generators here yield SQL to the store (the database layer), which runs the SQL and sends back
-the rows; see `engine/steps.py`.
 """
 
 from __future__ import annotations
@@ -30,7 +25,6 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Stat
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
 _WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
-"""The columns of a `WaitingJob`."""
 _OVERRIDE_COLUMNS: Final = ", ".join(
     control_sql.override_column(column, "?1")
     for column in ("concurrency", "rate", "per_ms", "paused_until")
@@ -121,9 +115,6 @@ SELECT_UNSTARTED: Final = Sql.no_lock("""
 
 When a job gets a slot, its message's delivery count is copied to the slot's `attempts`. A claim
 increments the delivery count. So the job is unstarted while the two numbers are equal.
-
-The expression `state || ''` has the same value as `state`, but stops the query planner from using
-an index on that column.
 """
 LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked("""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages

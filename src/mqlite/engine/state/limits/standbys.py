@@ -1,8 +1,5 @@
 """Moves the slots of a concurrency or rate limit to a queue whose worker is ready to use them.
 
-A limit applies to all jobs with the same *limit key*, even in different queues. These jobs share a
-number of *slots*. A job needs a slot before a worker can *claim* (receive) its message and run it.
-
 A slot is wasted on a job whose workers are all busy, so a slot can move until its job starts.
 Suppose that there is only one slot:
 
@@ -16,9 +13,6 @@ Suppose that there is only one slot:
 If A's worker always claimed first, B's job would never run. So mqlite remembers when B's worker
 came for the job and found no slot. The next slot that the job gets is then *reserved*: for a short
 time, workers that do not serve queue B cannot revoke it.
-
-The generators here yield SQL for the store to run; see `engine/steps.py`. A job's `seq` is the
-sequence number of its message.
 """
 
 from __future__ import annotations
