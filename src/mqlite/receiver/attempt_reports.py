@@ -1,8 +1,8 @@
 """Builds the report of an attempt (one handler call): its worker, timings and error.
 
 The report goes to the database with the request that settles the message, such as `Complete`, and
-becomes part of the message's history. A `Batch` has the messages and the times of the call. All
-times that are passed in are milliseconds of `Clock.elapsed`.
+becomes part of the message's history. All times that are passed in are milliseconds of
+`Clock.elapsed`.
 """
 
 from __future__ import annotations

@@ -1,11 +1,8 @@
 """The message objects that handlers receive.
 
-A received message has a *lease*, which is a temporary lock. The handler can renew the lease. It can
-also *settle* the message, for example by completing or rejecting it, which ends the lease.
-
-The *receiver*, the code that calls the handler, also renews leases and settles messages. So the
-receiver must know what the handler has done. It keeps the state of each lease in a `Claim`, and
-gives the handler a `Delivery`: a `Message` whose methods keep the claim up to date.
+Both a handler and the receiver can renew a lease and settle a message. So the receiver must know
+what the handler has done. It keeps the state of each lease in a `Claim`, and gives the handler a
+`Delivery`: a `Message` whose methods keep the claim up to date.
 
 Every method of `Message` sends its request through one object, `_runner`. `Delivery` wraps that
 object in a `_GuardedRunner`. Before each request, the wrapper checks that the lease is still held.
@@ -139,8 +136,6 @@ class _GuardedRunner:
 
 
 class _AsyncGuardedRunner:
-    """The async version of `_GuardedRunner`."""
-
     def __init__(self, claim: Claim, inner_runner: AsyncRequestRunner) -> None:
         self.clock = inner_runner.clock
         self._claim = claim

@@ -38,7 +38,6 @@ class LoginRefusalTracker:
         self._retry_ms = retry_ms
 
     def record_success(self) -> None:
-        """Records a successful heartbeat."""
         self.refused_since_ms = None
 
     def should_exit_after_failure(self, error: MqliteError, now: int) -> bool:

@@ -1,20 +1,10 @@
 """Translates between a handler's outcome and the database request that carries it out.
 
-An *outcome* says what should happen to a message after its handler has run. The request *settles*
-the message: it ends the receiver's lease, which is its exclusive hold on the message.
-
-- `Complete`: the message is done.
-- `Abandon`: the delivery failed, so retry the message.
-- `Snooze`: deliver the message again later, without counting a failure.
-- `Reject`: make the message a dead letter, which is no longer delivered.
-- `Defer`: set the message aside until a receiver requests it by its sequence number.
-- `Release`: return the message to its queue.
-
 Most outcomes have a request of the same name. In this file, `Abandon` is the outcome, and
 `settling.Abandon` is the request.
 
-`mq` may be a client of a *broker* (an mqlite server). A broker of an older version lacks some
-requests, so several functions here have a fallback.
+`mq` may be a client of a broker. A broker of an older version lacks some requests, so several
+functions here have a fallback.
 """
 
 from __future__ import annotations

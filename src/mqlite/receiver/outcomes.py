@@ -1,8 +1,7 @@
 """The outcomes with which a handler decides what happens to its message.
 
-A handler is the application's function that processes a message. By returning or raising an
-outcome, the handler can complete the message, have it delivered again, set it aside, or
-*dead-letter* it (keep it as failed, and stop delivering it).
+By returning or raising an outcome, the handler can complete the message, have it delivered again,
+set it aside, or *dead-letter* it (keep it as failed, and stop delivering it).
 
 A handler can also return an ordinary value, which `to_handler_result` converts.
 """

@@ -1,9 +1,5 @@
 """Reports what happens in a receiver, and counts its messages by outcome.
 
-A receiver takes messages from a queue, and calls the application's handler for each message. It
-holds a *lease*, a temporary lock, on the message until it *settles* the message by storing the
-outcome.
-
 Errors go to the application's `on_error` callback, or to the logger "mqlite.receiver" if there is
 no callback. Other events, such as a new dead letter, always go to that logger.
 """

@@ -6,8 +6,6 @@ schedule sends a message to the queue, and a worker then calls the function.
 By default, a schedule is named after its function. Functions in two modules can have the same name,
 so the schedule also records its module. That stops one function from silently overwriting the
 other's schedule.
-
-A `RequestGenerator` is a generator that yields database requests, and is sent the responses.
 """
 
 from __future__ import annotations

@@ -1,21 +1,4 @@
-"""The objects in which a receiver tracks its work in progress.
-
-A receiver runs the application's handlers for the messages of some queues. Its *dispatcher* leases
-the messages from the database, which locks them for a limited time. It passes the messages to an
-`Executor`, which calls the handlers. The dispatcher then *settles* each message: it sends the
-handler's outcome, such as complete or abandon, to the database. A handler may also settle its
-message itself, for example with `message.complete()`.
-
-The handlers may run in child processes. The dispatcher then runs in their parent process, which is
-called the *supervisor*.
-
-From the smallest object to the largest:
-
-- A `Claim` is one leased message.
-- A `Batch` has the claims for one handler call.
-- A `QueueLane` has the settings and counters of one queue in one process.
-- A `LaneGroup` has the lanes of one process.
-"""
+"""The objects in which a receiver tracks its work in progress."""
 
 from __future__ import annotations
 
@@ -101,7 +84,6 @@ class Claim:
     taken_from_handler = False
     """Whether the handler is forbidden to settle the message, for example after it timed out."""
     canceled = False
-    """Whether the message's job was canceled."""
     renewal_refused = False
     """Whether the database has refused to renew the lease."""
     on_lost: Callable[[Claim], object] | None = None

@@ -39,8 +39,7 @@ class ExceptionDetails(NamedTuple):
 def describe_failure(result: HandlerResult, *, with_traceback: bool) -> ExceptionDetails | None:
     """Returns the details of a handler's failure, or None if there is nothing to describe.
 
-    `result` is either an ordinary exception or an `Outcome`. An outcome is a special exception that
-    a handler returns or raises to say what should happen to the message.
+    `result` is either an ordinary exception or an `Outcome`.
 
     - For an ordinary exception, this function describes that exception.
     - The outcomes `Abandon` (retry later) and `Reject` (give up) report a failure. If the handler

@@ -1,8 +1,8 @@
-"""Tells a worker which of its queues might have messages, by polling the broker (mqlite's server).
+"""Tells a worker which of its queues might have messages, by polling the broker.
 
-The *dispatcher* is the part of a worker that receives (*claims*) messages for the handlers. The
-dispatcher should not keep sending receive requests to empty queues. So two background threads watch
-the broker with *long polls*: requests that the broker answers only after a change or a timeout.
+The dispatcher should not keep sending receive requests to empty queues. So two background threads
+watch the broker with *long polls*: requests that the broker answers only after a change or a
+timeout.
 
 - The *queue poller* finds out which queues are *ready*, which means that they have messages. It
   also finds out which queues are *missing*, which means that they do not exist.
@@ -75,15 +75,7 @@ class _PollerThread:
 
 
 class BrokerHints(QueueHints):
-    """Runs the two pollers, and passes their results to the dispatcher.
-
-    The base class provides these attributes, among others:
-
-    - `_inflight` tracks the ready queues, and the messages that the worker holds. Marking a queue
-      as ready there makes the dispatcher try to receive from the queue.
-    - `_lanes` has the dispatcher's state for each of the worker's queues, by queue name.
-    - `_missing_queues` has the names of the queues that the dispatcher has found to be missing.
-    """
+    """Runs the two pollers, and passes their results to the dispatcher."""
 
     def __init__(
         self, mq: BaseMQ, inflight: InFlight, on_fatal_error: Callable[[BaseException], None]

@@ -1,16 +1,10 @@
 """Receives messages for a worker, and passes them on to their handlers.
 
-Receiving a message *leases* it: no other worker gets the message for a limited time. Receiving is
-also called *claiming*.
-
 `Claimer` repeats these steps:
 
-1. Choose a *ready* queue (one that might have messages), and reserve its free *slots*. A slot is
-   room for one handler call, which may be running or waiting to start.
+1. Choose a *ready* queue (one that might have messages), and reserve its free *slots*.
 2. Send a receive request, and create a `Claim` to track the lease of each message it returns.
 3. Group the claims into one `Batch` for each handler call, and start those calls.
-
-The worker keeps the settings and state of each queue in an object called a *lane*.
 
 Most handlers take one message, so their batches have one claim. A batch handler takes a list, and
 filling that list can take several requests. Until then, the list is a *partial batch*.
@@ -58,7 +52,6 @@ class Claimer:
         self._remote = mq.remote
         self._now = mq.clock.elapsed
         self._inflight = inflight
-        """Counts the slots, and chooses the queue to receive from."""
         self._queue_hints = hints
         self._track_claims = track_claims
         """Passes new claims to the dispatcher, which renews their leases."""

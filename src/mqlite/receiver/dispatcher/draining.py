@@ -5,9 +5,6 @@ Handlers that are still running after the timeout are interrupted, and then kill
 possible (a thread cannot be killed). Their messages are *released*: they return to their queues, so
 that another worker can receive them. A job that must never run twice is dead-lettered instead.
 
-The *dispatcher* is the part of a worker that receives messages. It groups them into *batches*, one
-batch for each handler call. An *executor* then calls the handlers.
-
 The drain runs on the *watchdog*, the thread that detects handler timeouts and expired leases. The
 watchdog's timers keep running during the drain.
 """
@@ -45,9 +42,7 @@ class HandlerDrain:
         self.left_handlers_unfinished = False
         """Whether a handler was still running when the drain timeout expired."""
         self._inflight = inflight
-        """Tracks the messages that the dispatcher holds."""
         self._groups = inflight.groups
-        """One group for each process that runs handlers. A group has an executor and batches."""
         self._watchdog = watchdog
         self._clock = clock
         self._release_unstarted = release_unstarted

@@ -7,10 +7,6 @@ down gracefully.
 Heartbeats also carry statistics about *attempts* (calls of a handler for a message). A
 `SampleBuffer` sums up the attempts in *samples*, one for each task in each queue. The samples are
 `unsent` until a heartbeat takes them, and then `unconfirmed` until a heartbeat succeeds.
-
-The worker's *dispatcher* receives messages and starts their handlers. The dispatcher keeps a
-`Claim` for each received message. A `Batch` holds the claims for one handler call, and a *lane*
-holds the dispatcher's state for one queue.
 """
 
 from __future__ import annotations
@@ -59,10 +55,7 @@ class ReportedDispatcher(Protocol):
     """The parts of a dispatcher (`run_loop.Dispatcher`) that heartbeats read and control."""
 
     groups: Sequence[LaneGroup]
-    """One group for each process that runs handlers. A group holds the lanes that the process
-    serves, and the number of handlers that the process can run concurrently."""
     lanes: dict[str, QueueLane]
-    """The lanes, by queue name."""
     snapshots: SnapshotSender
 
     @property

@@ -1,8 +1,7 @@
 """The base class of the objects that tell a worker when to look at its queues.
 
-The *dispatcher* is the part of a worker that receives messages for the handlers. To avoid polling
-empty queues, it waits for *hints*: notices that a queue might have messages, or that a job was
-canceled.
+To avoid polling empty queues, the dispatcher waits for *hints*: notices that a queue might have
+messages, or that a job was canceled.
 
 There are two subclasses. `StoreHints` gets the hints from a database that this process has opened,
 and `BrokerHints` from a broker over HTTP. The base class tracks what both need: the queues that do
@@ -30,10 +29,8 @@ worker is waiting for."""
 
 class QueueHints(ABC):
     """A source of hints. The dispatcher calls the `on_` methods to report the result of each
-    receive request.
-
-    A `QueueLane` holds the dispatcher's state for one queue. A `Claim` is a message that the
-    dispatcher has received (*claimed*), and on which it holds a lease (a time-limited lock).
+    receive request. The base class marks queues as ready in `_inflight`, which makes the dispatcher
+    try to receive from them.
     """
 
     claim_handle: BaseMQ
@@ -45,7 +42,6 @@ class QueueHints(ABC):
         self._mq = mq
         self._inflight = inflight
         self._lanes = inflight.lanes
-        """The lane of each queue, by queue name."""
         self._wait_ms = min(lane.settings.wait_ms for lane in self._lanes.values())
         """How long to wait for a hint before the queues are checked again."""
         self._missing_queues: set[str] = set()
@@ -63,7 +59,6 @@ class QueueHints(ABC):
         self.on_queue_emptied()
 
     def on_queue_found(self, lane: QueueLane) -> None:
-        """Records that the lane's queue exists."""
         if lane.queue in self._missing_queues:
             self._missing_queues.discard(lane.queue)
             lane.reporter.write_log(logging.WARNING, "queue %r exists now", lane.queue)

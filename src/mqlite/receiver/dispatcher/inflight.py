@@ -1,14 +1,8 @@
 """Tracks the messages that a dispatcher holds, and chooses the queue to receive from next.
 
-The *dispatcher* receives messages for the application's handlers, which may run in several
-processes. This module keeps it from receiving more messages than the handlers can cope with.
+This module keeps the dispatcher from receiving more messages than the handlers can cope with.
 
-Each received message is tracked as a `Claim` until it is *settled*, that is, until its handler's
-outcome is stored. The claims for one handler call form a `Batch`. That is a single claim, unless
-the handler takes a list of messages.
-
-Each batch occupies one *slot*, and the dispatcher receives only for free slots. A `QueueLane`
-counts the slots of one queue in one process, and a `LaneGroup` has all the lanes of that process.
+Each batch occupies one *slot*, and the dispatcher receives only for free slots.
 
 A lane may run `lane.concurrency` handlers at once, and the whole process `group.max_running`. A
 lane normally has one slot for each handler. If its handlers are quick, the lane gets extra slots
@@ -69,7 +63,6 @@ class InFlight:
         on_change_while_stopped: Callable[[], object],
     ) -> None:
         self.groups = groups
-        """One group of lanes for each process that runs handlers."""
         self.lanes = groups[0].lanes
         """The first group's lanes by queue name. All groups serve the same queues."""
         self.strict_order = groups[0].strict_order
@@ -345,6 +338,5 @@ def _found_backlog(reservation: SlotReservation, batches: Sequence[Batch]) -> bo
 
 
 def _includes_redelivery(batches: Sequence[Batch]) -> bool:
-    """Whether any of the messages has been delivered before."""
     delivery_counts = [claim.message.delivery_count for batch in batches for claim in batch.claims]
     return max(delivery_counts, default=0) > 1

@@ -8,9 +8,6 @@ message then fails for good, without having run. The worker takes two precaution
 2. If a handler could crash the receiving process, the worker receives nothing more from the queue
    until the last delivery has started. A newer message could otherwise start first. This applies
    only to handlers that take single messages.
-
-`lane` holds the worker's settings and state for one queue. A `Batch` holds the messages for one
-handler call.
 """
 
 from __future__ import annotations

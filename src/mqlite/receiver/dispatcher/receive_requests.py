@@ -1,11 +1,10 @@
 """Builds and sends a worker's requests to receive messages, and decides when to retry them.
 
 A request goes either to a *broker* (an mqlite server, over HTTP) or to a *local database* (one that
-this process has opened). It *leases* the messages that it returns: no other worker gets them for a
-limited time.
+this process has opened).
 
 The caller has chosen a *ready* queue, which is one that might have messages. It has also reserved
-*slots* for the messages. A slot is room for one handler call.
+*slots* for the messages.
 """
 
 from __future__ import annotations
@@ -42,7 +41,6 @@ class PendingReceive:
     def __init__(self, reservation: SlotReservation, now: int, *, remote: bool) -> None:
         self.reservation = reservation
         self.lane = lane = reservation.lane
-        """The settings and state of the queue to receive from."""
         self.partial_batch = lane.partial_batch
         """If the handler takes a list (a batch): the unfinished list that this request adds to."""
         self.attempt_id = secrets.token_hex(16) if remote else ""
@@ -81,7 +79,6 @@ class ReceiveSender:
         self._remote = mq.remote
         self._now = mq.clock.elapsed
         self._inflight = inflight
-        """Tracks the slots and the ready queues."""
         self._queue_hints = hints
         """Marks a queue as ready when it gets messages. Also owns `claim_handle`, the separate
         client through which the receive requests are sent."""

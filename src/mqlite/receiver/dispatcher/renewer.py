@@ -1,9 +1,8 @@
 """Renews the leases of received messages, so that they stay locked while their handlers run.
 
-A *lease* is a temporary lock on a message. A `Claim` tracks one leased message: `deadline` is when
-its lease ends, and `renew_at` is when to renew the lease next. Both are in milliseconds of
-`clock.elapsed()`. The renewals run on a dedicated thread, so a handler that blocks its event loop
-or is busy computing does not lose its lease.
+A `Claim` tracks one leased message: `deadline` is when its lease ends, and `renew_at` is when to
+renew the lease next. Both are in milliseconds of `clock.elapsed()`. The renewals run on a dedicated
+thread, so a handler that blocks its event loop or is busy computing does not lose its lease.
 
 Two cases need special care:
 
@@ -48,7 +47,6 @@ _SUSPEND_CHECK_MS: Final = 1000
 """The interval between checks of whether the machine was suspended."""
 
 GetHeldClaims = Callable[[], Sequence[Claim]]
-"""Returns the claims that are currently held."""
 ReportLost = Callable[[Sequence[Claim], str], None]
 """A callback for claims whose leases are lost. Its second argument is a phrase for the log message,
 such as "was lost"."""

@@ -9,9 +9,6 @@ A message passes through the dispatcher like this:
 3. The executor reports the outcome, such as "complete", to `Dispatcher.submit_outcomes`.
 4. The `Settler` *settles* the message, which means that it stores the outcome in the database.
 
-A worker started with `--processes N` has N executors. A `LaneGroup` holds one executor, and a
-*lane* for each queue: the settings and counters with which that executor serves the queue.
-
 The dispatcher's work runs as timer callbacks on three threads, each of which has its own
 `TimerScheduler`:
 
@@ -89,7 +86,6 @@ class Dispatcher:
         self.error: BaseException | None = None
         """The first error that stopped the dispatcher."""
         self.groups = groups
-        """One group for each executor."""
         self.lanes = lanes = groups[0].lanes
         """A lane for each queue, by name. All groups serve the same queues, so the first group's
         lanes suffice. A lane's `reporter` reports errors and counts outcomes."""
@@ -103,7 +99,6 @@ class Dispatcher:
         self._inflight = inflight = InFlight(
             groups, clock, on_change_while_stopped=self.watchdog.wake_event.set
         )
-        """Tracks the batches and claims that have been received and are not settled yet."""
         self._drain = HandlerDrain(
             inflight,
             self.watchdog,

@@ -1,9 +1,5 @@
 """Settles messages: sends the outcomes of their handlers to the database or broker.
 
-A worker holds a lease on each message that it handles. A `Claim` represents one leased message, and
-carries the outcome to send. Two common outcomes are a *completion*, which marks the message as
-done, and a *release*, which returns the message to its queue.
-
 The `Settler` processes a claim in these stages:
 
 1. `schedule_settlement` queues the claim.
@@ -53,7 +49,6 @@ if TYPE_CHECKING:
 
 
 _BATCH_WINDOW_S: Final = 0.005
-"""The length of the batch window."""
 _FLUSH_SIZE: Final = 3 * MAX_RECEIVE_BATCH // 4
 """The batch window closes early once this many claims are queued. Waiting longer would slow the
 worker down, because it stops receiving while it has too many unsettled messages."""
@@ -160,8 +155,8 @@ class Settler:
         enough claims have been collected, or the worker is stopping."""
         end_s = self._batch_window_end_s
         new_claims = self._new_claims
-        # A claim's `lane` holds the worker's state for the claim's queue. If the lane has received
-        # messages that still wait for a handler, more outcomes will follow soon.
+        # If the lane has received messages that still wait for a handler, more outcomes will follow
+        # soon.
         if not end_s and new_claims and has_prefetched(new_claims[0].lane):
             end_s = now_s + _BATCH_WINDOW_S
         is_open = now_s < end_s and len(new_claims) < _FLUSH_SIZE and not self._stopped

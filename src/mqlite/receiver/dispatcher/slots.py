@@ -1,11 +1,7 @@
 """Computes how many more messages a worker may receive from a queue.
 
-The messages for one call of a handler form a `Batch`. Each batch occupies one *slot*, and the
-worker receives messages only for free slots.
-
-A *lane* (`QueueLane`) counts the slots of one queue in one process. The lanes of a process form a
-*group*. Two limits apply: a lane may run `lane.concurrency` handlers at a time, and the whole group
-may run `group.max_running`.
+Two limits apply: a lane may run `lane.concurrency` handlers at a time, and the whole group may run
+`group.max_running`.
 
 A lane normally has one slot for each handler that it may run. Fast handlers would then spend most
 of their time waiting for the next receive. So their lane gets extra slots to *prefetch*: to receive

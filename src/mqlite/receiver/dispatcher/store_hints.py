@@ -1,7 +1,7 @@
 """Gives a worker *hints*: which queues might have messages, and which jobs were canceled.
 
-A worker's *dispatcher* receives messages for the handlers. Polling empty queues would waste work,
-so the dispatcher receives from a queue only after this module has marked the queue as *ready*.
+Polling empty queues would waste work, so the dispatcher receives from a queue only after this
+module has marked the queue as *ready*.
 
 This module is for workers that open the database themselves. It has three timers, each of which
 calls a function at a scheduled time or when the timer is woken:
@@ -37,15 +37,7 @@ That saves a receive request for each empty queue."""
 
 
 class StoreHints(QueueHints):
-    """Marks queues as ready to receive from, and the worker's jobs as canceled.
-
-    The base class provides these attributes:
-
-    - `_lanes`: the dispatcher's state for each of the worker's queues, by queue name.
-    - `_missing_queues`: the names of the worker's queues that do not exist.
-    - `_inflight`: tracks the ready queues, and the messages that the worker holds (*claims*).
-    - `_wait_ms`: how long to wait for a notification before polling all queues.
-    """
+    """Marks queues as ready to receive from, and the worker's jobs as canceled."""
 
     def __init__(self, mq: BaseMQ, inflight: InFlight, scheduler: TimerScheduler) -> None:
         super().__init__(mq, inflight)

@@ -1,8 +1,7 @@
 """Collects statistics about a worker's handler calls, such as how many failed.
 
 Writing statistics for each job would be expensive. So the worker adds them up in memory, in one
-`TaskSample` for each pair of queue and task. The worker sends the samples with its *heartbeat*, the
-periodic request that tells the database that the worker is alive.
+`TaskSample` for each pair of queue and task. The worker sends the samples with its heartbeat.
 """
 
 from __future__ import annotations

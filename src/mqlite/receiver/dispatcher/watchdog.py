@@ -1,10 +1,7 @@
 """Enforces a receiver's deadlines: the ends of leases, and the timeouts of handlers.
 
-The dispatcher is the part of a receiver that fetches messages and hands them to handlers. These
-checks run on its watchdog thread. They send no database requests, so a slow database cannot delay
-them.
-
-A `Claim` is one leased message, and a `Batch` holds the claims for one handler call.
+These checks run on the dispatcher's watchdog thread. They send no database requests, so a slow
+database cannot delay them.
 """
 
 from __future__ import annotations

@@ -1,9 +1,5 @@
 """Runs one *attempt*: a single call of a queue's handler.
 
-A worker *leases* each message that it receives: the message is reserved for the worker for a
-limited time. A `Claim` is the worker's record of one leased message. A `Batch` holds the claims for
-one attempt, and usually has just one claim.
-
 `QueueHandler` builds the handler's arguments from the messages, and calls the handler inside the
 application's `around_job` hooks. The result is one `HandlerResult` for each message. A result is
 either the exception that the handler raised, or an *outcome* such as `Complete`, which says what
@@ -55,8 +51,6 @@ class QueueHandler:
         around_job_hooks: Sequence[AroundJob] = (),
     ) -> None:
         self.lane = lane
-        """The worker's state for this queue. `lane.settings` holds the queue's options, and
-        `lane.reporter` logs the queue's events."""
         self.is_async = not routed and is_async(handler)
         self.may_be_async = routed or self.is_async
         """Whether the handler is a coroutine function, or a router that might select one."""

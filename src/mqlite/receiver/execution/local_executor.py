@@ -1,10 +1,5 @@
 """Runs a worker's handlers in this process, within its concurrency limits.
 
-The worker receives messages, and passes them to `LocalExecutor` in batches. A `Batch` holds the
-messages for one handler call. Such a call is also named an *attempt*. Each message is wrapped in a
-`Claim`, which tracks how long the message stays reserved for this worker. `batch.lane` has the name
-and settings of the batch's queue.
-
 Two limits restrict how many batches run at the same time: `concurrency` for each queue, and
 `max_running` for all queues together. Once both limits allow a batch to run, the executor *admits*
 the batch. An admitted batch goes to a thread, or to the event loop if its handler is async.

@@ -7,9 +7,8 @@ The input for each message is a `HandlerResult`, which is one of two things:
 - An error that the handler raised. The resolver reports the error, and chooses an outcome. The
   usual choice is `Abandon`, which retries the message.
 
-A `Claim` is the worker's record of one received message. The resolver stores the handler's return
-value, any reply message and any error details on the claim. The worker later sends this data to the
-database.
+The resolver stores the handler's return value, any reply message and any error details on the
+message's claim. The worker later sends this data to the database.
 """
 
 from __future__ import annotations
@@ -37,11 +36,7 @@ from mqlite.types.limits import MAX_ERROR_BYTES
 
 
 class OutcomeResolver:
-    """Chooses the outcomes of one queue's messages.
-
-    `lane` is the worker's record of the queue. It has the queue's settings, and a `reporter` that
-    logs errors and passes them to the application's `on_error` callback.
-    """
+    """Chooses the outcomes of one queue's messages."""
 
     def __init__(self, lane: QueueLane) -> None:
         self._retry_delay = lane.settings.retry_delay

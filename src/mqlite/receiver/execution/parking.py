@@ -2,8 +2,6 @@
 
 To *park* a job is to end the worker's lease on it, so that the job waits in the database until it
 can continue. The handler asks for this with a `ParkOutcome`, which holds the request to send.
-
-`claim` is the worker's record of the lease.
 """
 
 from __future__ import annotations

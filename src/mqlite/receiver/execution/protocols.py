@@ -1,7 +1,6 @@
 """The callbacks through which the code that runs a worker's handlers reports back.
 
-An *attempt* is one call of a handler. A `Batch` holds the leased messages for that call, each as a
-`Claim`. Reports travel upward in two steps:
+Reports travel upward in two steps:
 
 1. A thread pool (for sync handlers) or the task runner (for async ones) calls the handler. It
    reports to the executor that owns it, through `OwningExecutor`.

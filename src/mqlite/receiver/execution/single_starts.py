@@ -1,7 +1,7 @@
 """Keeps a database crash from starting a job twice, for jobs that must start at most once.
 
-A claim is the write that leases a message to a worker. PostgreSQL commits it without waiting for
-the disk, so a server crash can undo the claim, and the job is then delivered again.
+PostgreSQL commits a claim without waiting for the disk, so a server crash can undo the claim, and
+the job is then delivered again.
 
 So before such a job starts, the worker renews the lease with a commit that does wait for the disk.
 That puts the earlier claim on disk too. If the claim was already undone, the renewal fails.

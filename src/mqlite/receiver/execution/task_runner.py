@@ -1,9 +1,8 @@
 """Runs a worker's async handlers as asyncio tasks.
 
 The runner belongs to an *executor*, which applies the worker's concurrency limits. When a handler
-may start, the executor passes the runner a `Batch`: the leased messages (`claims`) for one handler
-call. The runner creates one task for each batch. It cancels the task on request, or when all of the
-batch's leases are lost.
+may start, the executor passes the runner a `Batch`. The runner creates one task for each batch. It
+cancels the task on request, or when all of the batch's leases are lost.
 """
 
 from __future__ import annotations

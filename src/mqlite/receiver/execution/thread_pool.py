@@ -1,7 +1,7 @@
 """The threads that run a worker's plain (not async) handler functions.
 
-The executor that owns this pool applies the concurrency limits, and then passes the pool a `Batch`:
-the messages for one handler call. The pool has no size limit of its own.
+The executor that owns this pool applies the concurrency limits, and then passes the pool a `Batch`.
+The pool has no size limit of its own.
 """
 
 from __future__ import annotations

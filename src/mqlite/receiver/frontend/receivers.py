@@ -65,7 +65,6 @@ def start_dispatcher(
     sync_mq = mq.blocking() if is_async else cast("BaseMQ", mq)
     async_mq = mq if is_async else None
     executor = LocalExecutor(queue_handlers, pool_settings, sync_mq, async_mq)
-    # A lane holds the dispatcher's settings and counters for one queue.
     lanes = [queue_handler.lane for queue_handler in queue_handlers]
     lane_group = LaneGroup(lanes, pool_settings, executor)
     login_refusals = LoginRefusalTracker() if stop_if_login_refused else None

@@ -1,12 +1,8 @@
 """Defines `Workers`, the registry in which an application declares one handler for each queue.
 
-A handler is a function that processes messages. The registry wraps each handler in a `Worker`
-object. `Workers.run` starts a *dispatcher*, which receives messages from all the queues and calls
-their handlers in this process. The `mqlite worker` command normally runs the handlers in child
-processes instead.
-
-The parameter `mq` is always a *handle*: a sync or async object that gives access to a database,
-either directly or through a broker (mqlite's HTTP server).
+The registry wraps each handler in a `Worker` object. `Workers.run` starts a *dispatcher*, which
+receives messages from all the queues and calls their handlers in this process. The `mqlite worker`
+command normally runs the handlers in child processes instead.
 """
 
 from __future__ import annotations
