@@ -12,4 +12,12 @@ In the supervisor:
 
 In a child, `child` runs the handlers. The two sides exchange the frames in `protocol` over a
 socket, and share the memory in `slots`.
+
+The modules use the terms of `mqlite.receiver`, and these:
+
+- A *pool* sends new batches to its *main* child. It may also have *isolated* children, which run
+  one suspect batch at a time, and *retired* children, which only finish their last jobs.
+- An `Assignment` tracks a batch that was sent to a child, until the child reports its outcomes. The
+  pool passes those to the dispatcher.
+- A *slot* is a batch's small record in shared memory. Frames identify a batch by its `slot_index`.
 """

@@ -1,14 +1,10 @@
 """The main object of a worker's child process, which runs the application's handlers.
 
-The child's parent process is the *supervisor*. The two processes exchange *frames* (see `protocol`)
-over a socket, which `SupervisorLink` wraps. A *batch* consists of the queue messages that go to one
-call of a handler. That call is an *attempt*. Each batch passes through these steps:
+Each batch passes through these steps:
 
 1. The supervisor takes the messages from their queue, and sends them here. It gives the batch a
-   *slot*: a small record in shared memory, whose index identifies the batch.
-2. The child wraps each message in a `Claim`, and calls the handler. A claim tracks the message's
-   *lease*: this worker's time-limited right to handle the message. The claim is *lost* once the
-   worker no longer holds the lease.
+   slot.
+2. The child wraps each message in a `Claim`, and calls the handler.
 3. The child reports each message's outcome, such as "complete" or "retry".
 4. The supervisor *settles* the messages: it stores their outcomes in the database. A handler can
    also settle a message itself.
@@ -60,8 +56,7 @@ _UNKNOWN_CLAIM_TIME: Final = 0
 
 
 class Child:
-    """Passes batches from the supervisor to the *executor*, and reports their outcomes back. The
-    executor is the object that calls the handlers, in threads or asyncio tasks."""
+    """Passes batches from the supervisor to the executor, and reports their outcomes back."""
 
     def __init__(self, link: SupervisorLink, workers: Workers, connection_settings: Any) -> None:
         """`workers` is the application's registry of handlers. `connection_settings` tell the
@@ -73,8 +68,6 @@ class Child:
         self._workers = workers
         self._connection_settings = connection_settings
         self._handlers_by_queue = {handler.lane.queue: handler for handler in workers.prepare()}
-        """The `QueueHandler` of each queue, which wraps the application's handler. Its attribute
-        `lane` holds the queue's settings and counters."""
         self._batches_by_slot: dict[int, ChildBatch] = {}
         """The batches whose outcomes the child has not reported yet, by slot index."""
         self._retired = False

@@ -1,8 +1,7 @@
 """Adapts the classes that run handlers for use in a child process of a worker.
 
-A process that receives a message gets a *lease*: the sole right to process the message for a
-limited time. Normally the same process also runs the handler. But in a worker with child processes,
-the parent (the *supervisor*) holds the leases, and the children only run the handlers.
+Normally the process that leases a message also runs its handler. But in a worker with child
+processes, the parent (the *supervisor*) holds the leases, and the children only run the handlers.
 
 So the subclasses here read the state of a lease from memory that is shared with the supervisor.
 They also tell the supervisor, over a socket, what a handler does with its message.
@@ -36,13 +35,9 @@ _system_clock: Final = SystemClock()
 
 
 class ChildBatch(Batch):
-    """The leased messages for one handler call."""
-
     __slots__ = ("pending_thread_calls", "slot_index", "thread_count_at_start")
 
     slot_index: int
-    """The index of the batch's entry (its slot) in the shared memory. The two processes also use
-    this index to refer to the batch when they communicate over the socket."""
     thread_count_at_start: int
     """The number of threads in the process when the handler started."""
     pending_thread_calls: set[Future[Any]]

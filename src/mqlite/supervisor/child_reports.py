@@ -1,17 +1,11 @@
 """Reads the reports in which child processes tell their supervisor how their jobs went.
 
-A worker consists of a supervisor process and a pool of child processes. The supervisor receives
-messages from the queue, and tracks each message as a *claim*. It assigns a *batch* of one or more
-claims to a child, and records that in an `Assignment`. The child calls the application's handler
-once for each batch. Finally each message is *settled*: its outcome is stored in the database.
-
 A child reports in two ways:
 
 - It sends a *frame*, one of the structs in `protocol`, over its socket.
 - It records a simple success in memory that it shares with the supervisor.
 
-Each assigned batch has a *slot*, which is its own small area of the shared memory. Both kinds of
-report identify the batch by its `slot_index`.
+Both kinds of report identify the batch by its `slot_index`.
 
 Callers must hold the pool's lock.
 """

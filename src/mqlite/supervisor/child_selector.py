@@ -1,9 +1,7 @@
 """Lets one thread wait for its timers and for all child processes at the same time.
 
-A worker consists of a supervisor process and child processes. The children run the job handlers,
-and report each outcome over a socket or through shared memory. One thread of the supervisor runs
-the *dispatcher's loop*, which receives messages and stores their outcomes. That thread must wake up
-when a timer is due, and also when a child has sent a report.
+One thread of the supervisor runs the *dispatcher's loop*, which receives messages and stores their
+outcomes. That thread must wake up when a timer is due, and also when a child has sent a report.
 """
 
 from __future__ import annotations

@@ -1,8 +1,5 @@
 """Decides when a worker's supervisor tells a child process to exit, and when it kills the child.
 
-The supervisor is the worker's main process. It sends jobs to its children over sockets. A child
-runs each job by calling a *handler*, which is a function of the application.
-
 A child normally goes through the states STARTING, READY, RETIRED and EXITING. When the supervisor
 wants to be rid of a child, it also sets a deadline, `kill_at`. A child that is still alive at that
 deadline is KILLED.

@@ -1,12 +1,5 @@
 """The handle through which a worker's supervisor process talks to one child process.
 
-The supervisor receives messages, and its children run the application's handlers. A *batch* holds
-the leased messages (`claims`) for one handler call. The supervisor sends a batch to a child, and
-tracks it as an `Assignment` until the child reports the outcome.
-
-The two processes exchange *frames* (the structs in `protocol`) over a socket. They also share some
-memory, in which each batch has a small record, called its *slot*.
-
 Times are milliseconds of the monotonic clock.
 """
 
@@ -63,7 +56,6 @@ class Assignment:
         self.batch = batch
         self.child = child
         self.slot_index = child.shared_slots.allocate(lease_deadline(batch))
-        """The index of the batch's slot. Frames use this index as the batch's id."""
         self.sent_at_ms = now
         self.prior_failure: Exception | None = None
         """The error with which the batch has already failed in another child, or None.
@@ -98,7 +90,6 @@ class Assignment:
 
 
 def lease_deadline(batch: Batch) -> int:
-    """Returns when the last of the batch's leases ends."""
     claims = batch.claims
     return claims[0].deadline if len(claims) == 1 else max(claim.deadline for claim in claims)
 

@@ -1,8 +1,6 @@
 """Deals with the jobs of a worker's child process that has died or was killed.
 
-The supervisor is the worker's main process. It sends *batches* to its children. A batch holds the
-leased messages (`claims`) for one handler call. When a child dies, each of its batches is in one of
-these cases:
+When a child dies, each of its batches is in one of these cases:
 
 - The handler had not started. The batch waits for another child.
 - The handler had ended, and the child had sent a *report* of the outcome. But the handler left
@@ -35,7 +33,7 @@ def recover_batches(pool: ChildPool, child: ChildHandle, exit_code: int) -> None
     # confirm the settlements that were in progress, so the supervisor takes them over.
     for claim in child.claims_being_settled.values():
         claim.abort_settlement()
-    # Find out which handlers had started. An *assignment* tracks one batch that the child holds.
+    # Find out which handlers had started.
     for assignment in child.assignments.values():
         pool.record_start_if_started(assignment)
     # Sort the batches that were running into canceled, failed and interrupted ones.

@@ -4,8 +4,7 @@ A child can run several jobs at a time, and one bad job can end them all. Only t
 fail. The dead child cannot say what happened, so its parent, the supervisor, relies on its own
 records and on the memory that it shared with the child.
 
-In this module, a *job* is one call of a handler. Two objects describe each job: a `Batch` holds the
-messages of the call, and an `Assignment` records that the batch was given to the child.
+In this module, a *job* is one call of a handler.
 
 A job is blamed in two cases:
 

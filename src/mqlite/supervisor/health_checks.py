@@ -1,8 +1,5 @@
 """The checks that a worker's supervisor makes periodically on each live child process.
 
-The supervisor receives messages, and sends them to child processes that run the handlers. An
-`Assignment` is one handler call that a child was given, and `assignment.batch` has its messages.
-
 The checks look for three problems:
 
 - An *overdue* handler. A handler is asked to stop when, for example, its job times out or is
@@ -87,7 +84,6 @@ class ChildHealthChecker:
             child.shared_slots.set_lease_deadline(assignment.slot_index, lease_deadline(batch))
             has_grace_deadline = assignment.grace_deadline_ms != NEVER
             if not has_grace_deadline and is_canceled_or_expired(batch):
-                # The batch's `lane` holds the state and settings of its queue.
                 assignment.grace_deadline_ms = now + batch.lane.settings.grace_ms
 
     def _check_memory(self, child: ChildHandle, running: list[Assignment], now: int) -> None:

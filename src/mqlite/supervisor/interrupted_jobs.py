@@ -1,7 +1,6 @@
 """Recovers the jobs that were interrupted, but not blamed, when a worker's child process died.
 
-A `Batch` holds the leased messages (`claims`) for one handler call. Each interrupted batch is
-recovered in one of three ways:
+Each interrupted batch is recovered in one of three ways:
 
 1. If its job must never start twice, the attempt fails.
 2. If one of the child's jobs may have caused the crash, but it is unknown which, the batch reruns

@@ -28,7 +28,6 @@ _HOLD_MS: Final = 10_000
 """How long a record waits for a child, such as the replacement of one that has crashed."""
 _HOLD_AFTER_FAILED_START_MS: Final = 250
 _MAX_RECORDS_PER_FRAME: Final = 200
-"""A frame is one message from the supervisor to a child."""
 _MAX_HELD_RECORDS: Final = 10_000
 """If more records than this are waiting, the oldest go to the fallback handler."""
 _COPIED_ATTRIBUTES: Final = (

@@ -1,17 +1,11 @@
 """Starts a worker's child processes, checks their health, and replaces them when they exit.
 
-A worker consists of a *supervisor* process and its child processes. The supervisor's *dispatcher*
-receives jobs from the queues, and the children run the jobs. The children are grouped in *pools*,
-and each pool has one `Monitor`.
+For a job that might crash its process, the pool adds an *isolated* child, which runs one job at a
+time. To replace a child, the monitor *retires* the child: the child gets no new jobs, and exits
+after its current jobs.
 
-A pool normally runs all jobs in a single *main* child. For a job that might crash its process, the
-pool adds an *isolated* child, which runs one job at a time. To replace a child, the monitor
-*retires* the child: the child gets no new jobs, and exits after its current jobs.
-
-The supervisor talks to each child over a socket. A child is *ready* once it has loaded the
-application and sent `Hello`. Until then, `child.hello` is None. The pool sends jobs to a ready
-child in *batches*, one batch for each handler call. `child.assignments` holds the batches that the
-child has not finished yet.
+A child is *ready* once it has loaded the application and sent `Hello`. Until then, `child.hello` is
+None.
 
 Two threads of the supervisor call the monitor:
 
@@ -144,7 +138,6 @@ class Monitor:
     def update_receive_pause(self) -> None:
         """Pauses the receiving of messages while the main child cannot take work, or resumes it."""
         should_pause = self.main_child is None or not self.main_child.available
-        # `lane_group` is the dispatcher's state for this pool's queues.
         if should_pause != self._pool.lane_group.paused:
             self._pool.dispatcher.set_paused(self._pool.lane_group, should_pause)
 

@@ -1,8 +1,4 @@
-"""Builds the frame with which a worker's child process reports the end of a handler call.
-
-A *frame* is a struct that the child sends to its parent process, the supervisor. The `batch` holds
-the queue messages of the call, each as a `Claim`. Each message has an outcome, such as `Complete`.
-"""
+"""Builds the frame with which a worker's child process reports the end of a handler call."""
 
 from __future__ import annotations
 

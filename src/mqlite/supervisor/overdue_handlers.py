@@ -6,8 +6,6 @@ The child may be running other handlers too, so its parent, the supervisor, take
 
 1. It *retires* the child, which means that the child gets no new work.
 2. It schedules the kill, leaving time for the other handlers to finish.
-
-An `Assignment` is one handler call that the child was given. `assignment.batch` has its messages.
 """
 
 from __future__ import annotations

@@ -1,17 +1,7 @@
 """Decides which child process of a worker runs which messages.
 
-A worker consists of a supervisor process, which receives messages, and child processes, which run
-the application's handlers. This module runs in the supervisor.
-
-1. The `Dispatcher` receives messages, and passes them to a `ChildPool`. The messages for one
-   handler call form a `Batch`. A `Claim` tracks the worker's lease on one message.
 2. The pool normally sends all batches to one child, the *main child*. A batch that may have crashed
    or blocked a child goes to an *isolated child* instead, which runs one batch at a time.
-3. The child reports an outcome for each message, such as "complete" or "retry". The pool passes the
-   outcomes to the dispatcher, which writes them to the database.
-
-Each queue has a *lane*, which holds its settings and counters. `batch.lane` is that of the batch's
-queue.
 """
 
 from __future__ import annotations
@@ -81,7 +71,6 @@ class ChildPool:
         self.first_hello = first_hello
         """The application's queues and options, as the first child reported them at its startup."""
         self.shared = shared
-        """The state that all pools of the worker share."""
         self.lock = new_rlock()
         self.waiting_for_main: deque[Batch] = deque()
         """The batches that have yet to be sent to the main child."""
@@ -102,7 +91,6 @@ class ChildPool:
         """The queues where application code decides what happens to a failed message."""
         lanes = [self._new_lane(handler) for handler in first_hello.queues]
         self.lane_group = LaneGroup(lanes, pool_settings, self)
-        """The dispatcher's state for this pool."""
 
     def _new_lane(self, handler: protocol.HandlerDescription) -> QueueLane:
         """Builds the lane of the queue that `handler` describes."""
@@ -405,7 +393,7 @@ class ChildPool:
             waiting = self.waiting_for_isolation if isolated else self.waiting_for_main
             waiting.extendleft(reversed(batches))
 
-    # Ending attempts. An *attempt* is one run of a handler on a batch.
+    # Ending attempts.
 
     def settle_batch(self, batch: Batch, outcomes: dict[Claim, Outcome]) -> None:
         """Passes a batch's outcomes to the dispatcher, unless the attempt has already ended. A

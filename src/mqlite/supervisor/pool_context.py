@@ -1,9 +1,5 @@
 """The objects that a `ChildPool` works with.
 
-A worker's supervisor process receives messages, and has child processes run the handlers. A *pool*
-manages some of these children: it sends new work to one *main child*, and may also have older
-children that are finishing their last jobs. With `--processes 4`, the supervisor has four pools.
-
 All pools use the same `SharedByPools`, and each pool has its own `ChildControl`.
 """
 
@@ -47,7 +43,6 @@ class SharedByPools(NamedTuple):
     """Makes the supervisor use a new child's database credentials. Returns False if that child uses
     another database."""
     first_start_duration_ms: int
-    """How long the first child took to start."""
     suspect_gate: SuspectGate
     """Keeps jobs apart that may have killed a whole worker."""
 
@@ -91,8 +86,7 @@ class ChildControl(Protocol):
         """A function that triggers a check of the child processes immediately."""
 
     def send(self, child: ChildHandle, frame: ToChild) -> None:
-        """Sends a frame (one message of the supervisor's protocol) to the child, without
-        blocking."""
+        """Sends a frame to the child, without blocking."""
 
     def retire(self, child: ChildHandle, reason: str, *, keep_work: bool = False) -> None:
         """Stops sending work to a child, so that it exits after its running jobs. Unless

@@ -1,7 +1,5 @@
 """Starts, measures and kills the child processes in which a worker's supervisor runs handlers.
 
-The supervisor is the parent process, and talks to each child through a socket.
-
 No child may outlive the supervisor, and neither may the processes that the child starts. So a child
 and its descendants form a group: a process group on Unix, and a Job Object on Windows. On Linux and
 Windows, the operating system kills the group when the supervisor dies, even if the child is stuck

@@ -1,10 +1,8 @@
 """The *frames* (protocol messages) that a worker's supervisor and its child processes exchange.
 
-The supervisor receives queue messages, and a child runs the handlers for them. The two talk over a
-socket. Only children import the application, so frames hold only plain data.
+Only children import the application, so frames hold only plain data.
 
-A *batch* is the queue messages of one handler call. A frame names the batch that it is about in its
-field `slot_index`.
+A frame names the batch that it is about in its field `slot_index`.
 """
 
 from __future__ import annotations
@@ -21,8 +19,7 @@ from mqlite.requests import hooks
 from mqlite.types.messages import OutMessage
 
 SlotIndex = int
-"""Identifies a batch. The supervisor and the child share an array in memory, with one entry (a
-*slot*) for each batch that was sent to the child. This is the index of that entry."""
+"""Identifies a batch by its slot in shared memory."""
 LockToken = str
 """Identifies one leased message."""
 EncodedMessage = tuple[Any, ...]

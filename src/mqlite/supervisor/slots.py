@@ -3,9 +3,9 @@
 The supervisor must know what the child is doing even when the child cannot answer on their socket,
 for example during a long C call or after being killed. Shared memory can be read at any time.
 
-A *batch* is the messages of one handler call. Each batch that is sent to the child gets a *slot*: a
-few integers that describe its state. The memory also holds a ring buffer, in which the child
-reports simple successes. Times are milliseconds of the monotonic clock, which all processes share.
+Each batch that is sent to the child gets a *slot*: a few integers that describe its state. The
+memory also holds a ring buffer, in which the child reports simple successes. Times are milliseconds
+of the monotonic clock, which all processes share.
 """
 
 from __future__ import annotations

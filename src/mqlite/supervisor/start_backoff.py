@@ -32,7 +32,6 @@ class ChildStartBackoff:
         self._last_failure_reason = ""
 
     def record_ready(self) -> None:
-        """Records that a child is ready."""
         self._no_ready_child_since = None
         self._failed_starts = 0
 

@@ -1,5 +1,4 @@
-"""The entry points of the supervisor, the main process of `mqlite worker`. The supervisor receives
-messages, and its child processes import the application and run the handlers.
+"""The entry points of the supervisor, the main process of `mqlite worker`.
 
 `start_child` starts the first child, which reports the application's queues. `Supervisor.run` then
 receives messages from those queues, and starts further children as needed.
@@ -37,9 +36,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _START_POLL_S: Final = 0.2
-"""How often to check on a child that is starting."""
 _EXIT_POLL_S: Final = _START_POLL_S / 10
-"""How often to check on a child that is exiting."""
 _EXIT_TIMEOUT_S: Final = 10
 """How long `stop_unused_child` waits for a child to exit before it kills the child."""
 _GC_THRESHOLD: Final = 50_000
@@ -133,8 +130,7 @@ class Supervisor:
         self._options = options
         self._process_count = process_count
         self._dispatchers: list[Dispatcher] = []
-        """The dispatcher of each call of `run`. A dispatcher receives messages, and stores the
-        outcomes of their handlers."""
+        """The dispatcher of each call of `run`."""
         self._messages_to_isolate: OrderedMessageSet = {}
         """The messages that run in a process of their own; see `SharedByPools`."""
 

@@ -1,8 +1,4 @@
-"""A child process's connection to the worker's supervisor.
-
-The supervisor receives messages and renews their leases, and the child runs the handlers. The two
-exchange the frames in `protocol` over a socket that the child has inherited.
-"""
+"""A child process's connection to the worker's supervisor."""
 
 from __future__ import annotations
 
