@@ -1,8 +1,7 @@
 """Chooses a command's broker or database from its options and the environment, and connects to it.
 
-A broker is an mqlite server. A command either calls a broker, or opens the database in its own
-process. In both cases the command gets a *handle*, an `MQ` object with the same methods. A handle
-that opens the database itself is called *embedded*.
+A command either calls a broker, or opens the database in its own process. A handle that opens the
+database itself is called *embedded*.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The `mqlite jobs` commands, which enqueue, inspect and control jobs.
 
-A *workflow* is a set of jobs that depend on each other. A workflow runs in *stages*: a job is in a
-later stage than the jobs that it depends on. `Job.step` holds the number of the stage.
+A workflow runs in *stages*: a job is in a later stage than the jobs that it depends on. `Job.step`
+holds the number of the stage.
 
 `SavedSteps` is unrelated to stages. It holds the intermediate results that a single job has saved,
 so that the job can resume where it stopped.
@@ -226,7 +226,6 @@ def _search_jobs(
 
 
 def _format_job(job: Job, awaited_signal: str = "") -> str:
-    """Formats a job as one line."""
     fields = {"queue": job.queue, "subject": job.subject, "awaits-signal": awaited_signal}
     fields |= {**_status_fields(job), "paused": job.paused, "error": job.error}
     line = f"{job.state:<9} {format_value(job.id)}{format_fields(fields)}"

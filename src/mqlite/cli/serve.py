@@ -213,7 +213,6 @@ def parse_monitor_tokens(env_value: str | None, auth: Auth) -> list[str]:
 
 
 def _split_tokens(text: str) -> list[str]:
-    """Splits a comma-separated list of tokens."""
     return [token for token in map(strip_quotes_and_whitespace, text.split(",")) if token]
 
 

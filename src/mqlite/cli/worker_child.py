@@ -1,7 +1,6 @@
 """The entry point of a child process of `mqlite worker`.
 
-The child loads the application, opens its database or broker, and runs the jobs that the parent
-process, the supervisor, assigns to it. The two exchange messages over a `SupervisorLink`.
+It loads the application, and exchanges messages with the supervisor over a `SupervisorLink`.
 """
 
 from __future__ import annotations

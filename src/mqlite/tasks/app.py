@@ -1,8 +1,4 @@
-"""Defines `App`, which holds a program's tasks and the connection to its database or broker.
-
-A task is a function that is declared with `@app.task`. Enqueueing a call of it creates a job, which
-a worker then runs. The connection is an `MQ` or `AsyncMQ` object, also called a *handle*.
-"""
+"""Defines `App`, which holds a program's tasks and the connection to its database or broker."""
 
 from __future__ import annotations
 
@@ -297,7 +293,6 @@ class App:
             self._startup_requests, max_running=self._concurrency, strict_order=self._strict_order
         )
         workers.hooks = self._hooks
-        # A route is one task's message handler, together with its timeout and retry rules.
         routes = self._registry.routes.values()
         has_async_task = any(is_async(route.handler) for route in routes)
         # To prefetch is to take jobs from the queue before the worker is free to run them. If the
@@ -339,7 +334,6 @@ class App:
             import_module(module)
 
     def _create_queues_and_schedules(self) -> RequestGenerator[None]:
-        """Yields the requests that create the app's queues and schedules."""
         yield from queue_setup.create_missing_queues(self.queues)
         yield from queue_setup.set_lock_duration(self.queues, self._lock_duration_ms)
         tasks = self.tasks.values()

@@ -1,8 +1,6 @@
 """Holds an `App`'s handles to its database or broker, and makes the app's requests through them.
 
-A *handle* is the object that `mqlite.open` returns for a database, or that `mqlite.connect` returns
-for a *broker* (an mqlite HTTP server). The app opens one sync handle at first use, and creates its
-async handles from the sync handle.
+The app opens one sync handle at first use, and creates its async handles from the sync handle.
 
 A user can enqueue or signal a job inside the user's own transaction, by passing a database
 connection or an ORM session as the option `on=`. The methods here call that value `transaction`.

@@ -1,15 +1,4 @@
-"""Defines `TaskContext`, through which a running task reads its job, stores progress and waits.
-
-A task can *wait* for a time, for a signal, or for child jobs. Its job is then *parked*: the job
-gives up its worker, and later runs the task's function again from the top. One attempt can
-therefore consist of several *runs*.
-
-Steps and checkpoints let a later run skip finished work. A *step* is a named function call whose
-result is stored. A *checkpoint* is a named value that the task can overwrite. The outcome of each
-wait is stored too, so that a later run does not wait again.
-
-The sync and async methods share their logic as generators that yield database requests.
-"""
+"""Defines `TaskContext`, through which a running task reads its job, stores progress and waits."""
 
 from __future__ import annotations
 
@@ -462,7 +451,6 @@ class TaskContext:
 
 
 _NO_JOB_CONTEXT: Final = TaskContext()
-"""The context outside of any job."""
 _current_task_context: Final[ContextVar[TaskContext]] = ContextVar("mqlite_task")
 _running_contexts: Final[dict[TaskContext, None]] = {}
 """The contexts of the tasks that this process is running, oldest first."""

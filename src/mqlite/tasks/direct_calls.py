@@ -1,8 +1,7 @@
 """Handles a *direct call*: a running task calls another task as a function, without enqueuing it.
 
-Steps and checkpoints are values that a task stores in its job under a name, so that a later run can
-skip finished work. The called task must not store them in the caller's job. Otherwise a second call
-would find the values of the first call, and skip its work.
+The called task must not store its steps and checkpoints in the caller's job. Otherwise a second
+call would find the values of the first call, and skip its work.
 """
 
 from __future__ import annotations

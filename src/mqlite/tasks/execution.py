@@ -4,8 +4,7 @@ The handler calls the function, and applies the task's retry rules. It decides w
 with the job by returning or raising an *outcome*: `Abandon` retries the job, and `Reject` fails it
 for good.
 
-A task can pause, for example to sleep for a day, without occupying a worker. This is called
-*parking*:
+A job is parked like this:
 
 1. The task calls a waiting function, such as a sleep. That function saves a `ParkOutcome` in the
    task's context, and raises `Parked` to leave the task's function.

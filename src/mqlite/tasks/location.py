@@ -1,8 +1,5 @@
 """Decides which database or broker an `App` uses, and opens handles to it.
 
-An app either opens a database itself, or connects to a *broker*: an mqlite server. In both cases it
-gets a *handle*, the `MQ` object that `mqlite.open` or `mqlite.connect` returns.
-
 The user gives the app a *location*: a path, a URL, a handle, or a function that opens a handle.
 Without a location, the app uses the environment variable MQLITE_ENDPOINT (a broker) or else
 MQLITE_DB (a database).

@@ -1,7 +1,6 @@
 """Declares the keyword arguments with which users configure tasks.
 
-A *task* is a function that is registered with an `App`. A *job* is one call of that function, which
-is enqueued so that a worker runs it. Users pass options in three places:
+Users pass options in three places:
 
 - `App(...)` takes `AppOptions`, the defaults for all of the app's tasks.
 - `@app.task(...)` takes `TaskOptions`, for one task.

@@ -1,18 +1,13 @@
 """Finds out which of a job's stored records made an attempt fail.
 
-A task is the function that a job runs. It can wait for something, such as a child job or a signal
-(a value that the application sends to the job). The job stores the result of each wait as a
-*record*. When the job runs again, the task starts from the beginning. Each wait then returns its
-stored result, so that the task takes the same branch as before.
+When a job runs again, the task starts from the beginning. Each wait then returns its stored result,
+so that the task takes the same branch as before.
 
 Three kinds of result raise an error in the task: a timeout, a failed child job, and a signal whose
 value has the wrong type. Suppose that a wait times out, and the task does not catch the error.
 Every retry would read the stored timeout, and fail again. So the worker marks the record that
 caused the failure, which allows a manual retry or a new signal to replace that record. A record
 whose error the task has handled must not be marked. This module distinguishes the two cases.
-
-A task can also run *steps*: function calls whose results the job stores. The class `JobStep`
-represents the stored result of either a step or a wait.
 """
 
 from __future__ import annotations

@@ -56,7 +56,6 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
 
 def _heartbeat_worker_id(message: Any) -> str:
     """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
-    # A worker handles each message in a batch. `lane` is the worker's state for the batch's queue.
     batch = message.claim.batch
     return batch.lane.worker_stamp.id if batch else ""
 

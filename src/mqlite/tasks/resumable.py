@@ -1,21 +1,4 @@
-"""Tracks one run of a resumable job: which steps it skips, and where it stops.
-
-A job is one call of a task, which is a function of the application. A resumable job can stop, and
-later continue without repeating finished work. Each *run* calls the task from the top, and the task
-skips finished work by looking up named *records* in the database. A record holds one of these:
-
-- The result of a *step*, a function call that should not be repeated.
-- A *checkpoint*, a value that the task saves and may overwrite.
-- The state of a *wait*. A task can sleep, wait for a *signal* (a named value sent to the job from
-  outside), or *gather* child jobs (wait for them to end).
-- A signal that the job has received.
-
-During a wait, the job is *parked*: the exception `Parked` ends the run, which frees the worker. A
-new run starts when the wait is over.
-
-Methods that need the database are generators. They yield a request, and their caller executes it
-and sends back the result. Sync and async tasks can therefore share these methods.
-"""
+"""Tracks one run of a resumable job: which steps it skips, and where it stops."""
 
 from __future__ import annotations
 
@@ -172,8 +155,7 @@ class JobRun:
             "seq_number": message.seq_number,
             "lock_token": message.lock_token,
         }
-        """The request fields that identify the job's message. The `lock_token` proves that this
-        worker holds the *lease*, the exclusive right to run the job."""
+        """The request fields that identify the job's message."""
         self.began_at = monotonic()
         self.warn = partial(warn_once, [message])
         self.step_errors = step_errors = StepErrorLog(self.warn)

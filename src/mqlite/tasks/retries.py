@@ -1,8 +1,7 @@
 """Decides whether and when to retry a job that has failed.
 
-A *task* is a function that workers run, and a *job* is one queued call of that function. Each try
-at running the job is an *attempt*. The decision about a failed attempt is an *outcome*: `Abandon`
-retries the job after a delay, and `Reject` fails the job permanently.
+The decision about a failed attempt is an *outcome*: `Abandon` retries the job after a delay, and
+`Reject` fails the job permanently.
 """
 
 from __future__ import annotations

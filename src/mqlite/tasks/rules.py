@@ -1,7 +1,5 @@
 """Validates the options of a task, and builds its jobs and its schedule from them.
 
-A *task* is a function that workers run in the background. A *job* is one call of a task.
-
 A job is built in two stages. First, `TaskRules.build_job_template` applies the options. Then
 `JobTemplate.build_job` adds the fields that depend on the call's arguments.
 

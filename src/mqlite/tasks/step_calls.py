@@ -1,9 +1,4 @@
-"""Checks the functions of a task's steps, and decodes their stored results.
-
-A task runs a *step* by calling `step(name, fn, *args)`, or `astep` in async code. mqlite calls `fn`
-and stores the result as JSON. If the job runs again, for example after a failure, the step returns
-the stored result instead of calling `fn` a second time.
-"""
+"""Checks the functions of a task's steps, and decodes their stored results."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Stores a task's steps in the task's own database transaction.
 
-A task can run more than once, for example after a failure. A *step* is a function call whose result
-is stored, so that later runs can skip the call. The task can pass its open transaction to
-`current_task().using(on=...)`. A step's result then commits together with the task's own writes.
+The task can pass its open transaction to `current_task().using(on=...)`. A step's result then
+commits together with the task's own writes.
 
 In this module, `connection` is whatever the task passed as `on=`. That can be a driver's
 connection, an ORM's session, an mqlite transaction, or an mqlite *handle*: an object such as `MQ`

@@ -53,6 +53,5 @@ def warn_of_unserved_new_queues(names: Collection[str]) -> RequestGenerator[None
 
 
 def _served_queues() -> RequestGenerator[set[str]]:
-    """Returns the names of the queues that have a running worker."""
     workers = yield activity.list_workers()
     return {queue for worker in workers if worker.state == "running" for queue in worker.queues}

@@ -37,8 +37,7 @@ class UnknownTasks:
         self._logged_reasons: set[str] = set()
 
     def route(self, reason: str) -> Route:
-        """Returns the `Route` for an unknown task. A route says how a worker handles a task's
-        messages, and this route only postpones or rejects them."""
+        """Returns the `Route` for an unknown task, which only postpones or rejects its jobs."""
         return Route(
             handler=lambda message: self.postpone_or_reject(message, reason),
             around_job_context=TaskScope,

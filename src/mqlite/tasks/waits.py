@@ -1,5 +1,4 @@
-"""Implements the three ways in which a task can wait: for a time, for a signal (a named value that
-is sent to the job), and for child jobs.
+"""Implements the three ways in which a task can wait: for a time, for a signal, and for child jobs.
 
 A wait can be long, so the task does not occupy a worker meanwhile. Instead, the task's function is
 called several times. Each call is a *run*:
@@ -16,8 +15,6 @@ kind and a name. `run.records` caches the job's records.
 A timeout or a failed child is stored in the record too, so every later run raises the same error.
 Such errors are raised through `run.errors.raise_and_remember`. If one of them fails the job, the
 worker then knows which wait was the cause, and a manual retry of the job can restart that wait.
-
-The functions are generators that yield database requests, so sync and async tasks can share them.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Describes an application's database or broker as plain data.
 
 The main process of `mqlite worker`, the *supervisor*, avoids importing the application. But the
-supervisor needs its own *handle* (an `MQ` object) on the application's database or broker. So each
-child process, which does import the application, describes the application's handle in a
-`StoreAddress`. The child sends that address to the supervisor, which opens a handle from it.
+supervisor needs its own handle on the application's database or broker. So each child process,
+which does import the application, describes the application's handle in a `StoreAddress`. The child
+sends that address to the supervisor, which opens a handle from it.
 """
 
 from __future__ import annotations

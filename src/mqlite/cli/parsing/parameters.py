@@ -39,7 +39,6 @@ def option(*names: str, **settings: Any) -> ParameterDecorator:
 
 
 def flag(*names: str, help: str) -> ParameterDecorator:
-    """Declares a boolean option."""
     return _declare(lambda: Flag(*names, help=help))
 
 

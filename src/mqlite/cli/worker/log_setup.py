@@ -76,6 +76,5 @@ def _create_stderr_handler(arguments: WorkerArguments) -> logging.Handler:
 
 
 def _list_mqlite_loggers() -> list[logging.Logger]:
-    """Returns all existing loggers of mqlite."""
     names = [name for name in [*logging.root.manager.loggerDict] if name.split(".")[0] == "mqlite"]
     return [*map(logging.getLogger, names)]

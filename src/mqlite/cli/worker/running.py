@@ -1,9 +1,8 @@
 """Runs an application's message handlers, either in child processes or in this process.
 
-With child processes, this process is their *supervisor*: it receives messages and hands them to the
-children. The supervisor normally does not import the application. Instead it starts one child
-first, and reads that child's `hello` message, which lists the application's queues and says how to
-connect to its database or broker.
+The supervisor normally does not import the application. Instead it starts one child first, and
+reads that child's `hello` message, which lists the application's queues and says how to connect to
+its database or broker.
 """
 
 from __future__ import annotations
