@@ -1,8 +1,7 @@
 """The message objects that `receive` returns.
 
-A receiver holds each message under a *lease*, a temporary lock. To *settle* the message is to end
-that lease, for example with `complete` or `abandon`. Each message remembers its *handle*, the `MQ`
-or `AsyncMQ` object that received it. The message's methods send their requests through that handle.
+Each message remembers its *handle*, the `MQ` or `AsyncMQ` object that received it. The message's
+methods send their requests through that handle.
 """
 
 from __future__ import annotations

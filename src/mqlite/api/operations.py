@@ -1,8 +1,7 @@
 """The base classes of handles, with a sync and an async method for each operation.
 
-A handle is the `mq` object that `mqlite.open` or `mqlite.connect` returns. Each function in
-`mqlite.requests` builds a request. `make_sync_method` and `make_async_method` turn such a function
-into a method that builds the request and runs it.
+Each function in `mqlite.requests` builds a request. `make_sync_method` and `make_async_method` turn
+such a function into a method that builds the request and runs it.
 
 The methods that create receivers and workers are in the subclasses in `mqlite.queue`. Here they
 would cause a circular import, because `mqlite.receiver` imports this module.
@@ -183,7 +182,6 @@ class BaseHandle(ABC):
 
     @cached_property
     def _running_receivers(self) -> WeakSet[_RunningReceiver]:
-        """The receivers that are running on this handle."""
         return WeakSet()
 
     def _notify_receivers_of_close(self) -> None:

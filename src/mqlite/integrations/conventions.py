@@ -50,7 +50,6 @@ class SpanDescription(NamedTuple):
     """The data for one span of a trace: which operation was performed, and on which messages."""
 
     type: Literal["send", "receive", "process", "settle"]
-    """To settle a message is to end its lease, for example by completing or rejecting it."""
     name: str
     destination: str
     """The queue or topic; empty if there are several."""
@@ -105,7 +104,6 @@ def describe_request(request: Request[Any]) -> SpanDescription | None:
 
 
 def describe_handler_call(call: HandlerCall) -> SpanDescription:
-    """Describes a call of a message handler."""
     return SpanDescription("process", "process", call.queue, call.messages)
 
 

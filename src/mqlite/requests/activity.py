@@ -1,10 +1,4 @@
-"""Requests for operators: workers, attempts, failure groups and statistics by task.
-
-Each class describes a request, and `Request[X]` means that its result is an `X`. The functions
-below validate their arguments and build the requests. Users call these functions as methods of `MQ`
-and `AsyncMQ`, so each docstring describes the method. A function that may need several requests is
-a generator: it yields each request, and gets the result back.
-"""
+"""Requests for operators: workers, attempts, failure groups and statistics by task."""
 
 from __future__ import annotations
 

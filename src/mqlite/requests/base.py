@@ -85,8 +85,6 @@ class _TracedRunner:
 
 
 class _AsyncTracedRunner:
-    """The async version of `_TracedRunner`."""
-
     def __init__(self, mq: AsyncRequestRunner) -> None:
         self.clock = mq.clock
         self._mq = mq

@@ -3,9 +3,6 @@
 A filter can match very many messages, and one long transaction would block other writers. So a bulk
 action is split into *steps*. Each step is one `BulkStep` request, which processes a bounded number
 of messages.
-
-The functions here are generators. They yield each request, and their caller executes it and sends
-back the response.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""Requests that redrive (requeue) or purge (delete) dead letters: messages that were given up on.
-
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`.
-"""
+"""Requests that redrive (requeue) or purge (delete) dead letters: messages that were given up on."""
 
 from __future__ import annotations
 

@@ -1,8 +1,7 @@
 """Lets a tracing integration, such as OpenTelemetry, wrap every request and handler call.
 
-A *request* is a call to mqlite, such as sending a message. A *handler* is the application's
-function that processes received messages. The integration installs a `Hook`, which applies to the
-whole process. While no hook is installed, this module adds almost no overhead.
+The integration installs a `Hook`, which applies to the whole process. While no hook is installed,
+this module adds almost no overhead.
 """
 
 from __future__ import annotations

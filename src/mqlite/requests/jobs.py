@@ -1,11 +1,4 @@
-"""Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs and chains.
-
-A job is a message that also has a state and a result. If job B is enqueued `after` job A, then B
-runs only once A has ended. A is a *predecessor* of B, and B is a *dependent* of A.
-
-A public function that returns or yields a request becomes a method of `MQ` and `AsyncMQ`. The
-method runs the request and returns the result (see `requests/base.py`).
-"""
+"""Requests that enqueue, query, cancel and retry jobs, and helpers that build jobs and chains."""
 
 from __future__ import annotations
 

@@ -1,9 +1,4 @@
-"""Requests that create, list and revoke the access keys with which clients authenticate.
-
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
-If it yields `READ_CLOCK` instead, it is sent the current time in epoch milliseconds.
-"""
+"""Requests that create, list and revoke the access keys with which clients authenticate."""
 
 from __future__ import annotations
 

@@ -1,8 +1,5 @@
 """Requests that publish messages to topics, and that query or cancel a published message by its id.
 A *delivery* is the copy of a published message in one subscription.
-
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
 """
 
 from __future__ import annotations

@@ -1,10 +1,7 @@
 """Requests that create, update, pause, delete and list queues.
 
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
-
 A queue's *generation* changes when it is deleted and created again, so that a retried delete cannot
-remove the new queue. A *backing queue* holds the messages of a subscription.
+remove the new queue.
 """
 
 from __future__ import annotations

@@ -1,13 +1,4 @@
-"""Requests that receive messages, or only inspect them.
-
-To *claim* a message is to receive it. In peek-lock mode, a claim locks the message for a limited
-time, and that lock is called a *lease*. In receive-and-delete mode, a claim deletes the message.
-
-The classes here describe the requests and their results. The functions validate a user's arguments
-and build a request. Users call these functions as methods of `MQ` and `AsyncMQ`, which also run the
-request. A function that needs to see the result is a generator: it yields the request, and is sent
-the result.
-"""
+"""Requests that receive messages, or only inspect them."""
 
 from __future__ import annotations
 

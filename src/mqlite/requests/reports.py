@@ -1,12 +1,4 @@
-"""Requests for a queue's status, metrics and statistics.
-
-Each class is a request, and `Request[T]` means that its result has the type `T`. The functions
-validate their arguments and build the requests. Each function becomes a method of `MQ` and
-`AsyncMQ` that sends the request and returns the result. The docstrings describe those methods.
-
-A function that may need several requests is a generator. It yields each request, and receives the
-result as the value of the `yield`.
-"""
+"""Requests for a queue's status, metrics and statistics."""
 
 from __future__ import annotations
 

@@ -6,10 +6,9 @@ A job can pause in three ways, each of which is called a *wait*:
 - It can wait for a *signal*, which is a named value that the application sends to the job.
 - It can start child jobs, and wait until they have ended. This is called a *gather*.
 
-A worker holds a *lease* (a time-limited lock) on the message of the job that it runs. When the job
-pauses, the worker gives up the lease and is free for other jobs. When the wait is over, the job's
-code runs again from the start. So that no work is repeated, mqlite stores the job's intermediate
-results and its waits as named *records*.
+When the job pauses, the worker gives up its lease and is free for other jobs. When the wait is
+over, the job's code runs again from the start. So that no work is repeated, mqlite stores the job's
+intermediate results and its waits as named *records*.
 
 Workers send the requests that contain a lock token. Applications call the functions at
 the end of this module, as methods of the clients `MQ` and `AsyncMQ`.

@@ -2,10 +2,6 @@
 
 A *schedule* sends a message to a queue or topic at the times that a cron expression gives. Each
 such occasion is a *run*. In this module, `queue` is the name of that queue or topic.
-
-The functions validate their arguments and build the requests. Applications call the functions as
-methods of `MQ` and `AsyncMQ`, which execute the requests. A function that needs a request's result
-is a generator: it yields the request, and receives the result as the value of `yield`.
 """
 
 from __future__ import annotations

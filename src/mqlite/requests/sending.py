@@ -1,9 +1,4 @@
-"""Requests that send or schedule messages, and that cancel scheduled ones or deliver them early.
-
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
-If it yields `READ_CLOCK` instead, it is sent the current time in epoch milliseconds.
-"""
+"""Requests that send or schedule messages, and that cancel scheduled ones or deliver them early."""
 
 from __future__ import annotations
 

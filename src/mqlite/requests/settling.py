@@ -1,13 +1,4 @@
-"""Requests that settle leased messages or renew their leases.
-
-A receiver holds a message under a *lease*, which the message's `seq_number` and a `lock_token`
-identify. To *settle* the message is to end the lease: complete, abandon, release, reject or defer
-it.
-
-Each public function here becomes a method of mqlite's handles and clients (see `requests/base.py`).
-The function returns a request, which the local database engine or a broker (mqlite's HTTP server)
-then runs. A generator function yields requests instead, and receives the result of each.
-"""
+"""Requests that settle leased messages or renew their leases."""
 
 from __future__ import annotations
 

@@ -1,8 +1,5 @@
 """Requests that manage topics and subscriptions, and that test filters.
 
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
-
 A subscription's messages are in its *backing queue*, which has the subscription's name.
 """
 

@@ -1,8 +1,4 @@
-"""Requests for the key-value store, in which a key can hold both a value and a list of items.
-
-The functions validate their arguments and build the requests. `requests/base.py` makes them methods
-of `MQ` and `AsyncMQ`. A generator function yields each request, and is sent that request's result.
-"""
+"""Requests for the key-value store, in which a key can hold both a value and a list of items."""
 
 from __future__ import annotations
 

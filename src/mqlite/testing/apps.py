@@ -250,7 +250,6 @@ class InlineConnection(AppConnection):
         return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
 
     def _make_runners(self) -> list[InlineRunner]:
-        """Creates a runner for each of the app's queues."""
         mq = self.embedded
         workers = self._app._build_workers()  # a registry with a handler for each queue
         # The test may have declared more tasks, and so more queues, since it opened the app.

@@ -62,8 +62,7 @@ def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:
 
 
 def _list_workflow_jobs(mq: Embedded, job_id: str, state: JobState) -> Generator[Job]:
-    """Yields the jobs of a workflow that are in `state`. The workflow consists of the job `job_id`
-    and all jobs that are connected to it by dependencies."""
+    """Yields the jobs of a workflow that are in `state`."""
     before_seq = 0
     while page := mq.list_jobs(
         workflow=job_id, state=state, before_seq=before_seq, limit=MAX_JOBS_PER_PAGE

@@ -1,9 +1,7 @@
 """Runs a queue's handler on the test's own thread, without a worker.
 
-`InlineRunner` does a worker's work, one batch at a time. A batch is the messages for one handler
-call, usually just one. The runner receives the batch and calls the handler. Then it *settles* each
-message: it stores the outcome, such as completed or rejected. A `Claim` is one received message
-with its lease.
+`InlineRunner` does a worker's work, one batch at a time. The runner receives the batch and calls
+the handler. Then it settles each message.
 """
 
 from __future__ import annotations
@@ -34,7 +32,6 @@ class InlineRunner:
     def __init__(
         self, mq: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
     ) -> None:
-        # The handler's `lane` holds the settings and state of its queue.
         self.queue = queue_handler.lane.queue
         self._mq = mq
         self._handler = queue_handler

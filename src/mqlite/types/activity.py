@@ -1,7 +1,6 @@
 """Public types for operators: workers, attempts, failure groups and statistics by task.
 
-A message's task is its `subject`. An attempt is one run of a handler on a message. Times are epoch
-milliseconds, and durations are milliseconds.
+A message's task is its `subject`. An attempt is one run of a handler on a message.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 A *resumable* job stores records of its progress as it runs, so that it can continue after a crash
 or a long pause. Each record is a `JobStep`. Other code can send the job a *signal*, which is a
-named value that the job can wait for. Times are epoch milliseconds.
+named value that the job can wait for.
 """
 
 from __future__ import annotations

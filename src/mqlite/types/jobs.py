@@ -1,7 +1,7 @@
 """Public types for jobs.
 
 A job is a tracked message: it has a state and a result, and may wait for other jobs or for a
-concurrency or rate limit. Times and durations are in milliseconds.
+concurrency or rate limit.
 """
 
 from __future__ import annotations

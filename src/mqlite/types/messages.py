@@ -1,12 +1,4 @@
-"""Messages, and the results of sending, receiving and settling them.
-
-A receiver normally holds a *lease* on each message that it receives: a lock that ends after some
-time. The receiver *settles* the message by reporting an outcome, such as completed or rejected. A
-message that was rejected, or that has failed too often, is set aside as a *dead letter*.
-
-A message is either *sent* to one queue, or *published* to a topic. The topic copies the message to
-its subscriptions.
-"""
+"""Messages, and the results of sending, receiving and settling them."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
 """Public types for schedules and their runs. A schedule sends a message at the times of a cron
-expression. Times are epoch milliseconds, and durations are milliseconds."""
+expression.
+"""
 
 from __future__ import annotations
 

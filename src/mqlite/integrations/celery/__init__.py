@@ -1,6 +1,9 @@
 """A Celery broker and result backend. Needs `mqlite[celery]`.
 
 Entry points load this module when a `mqlite+...` URL is used. Importing it does the same earlier.
+
+kombu is Celery's messaging library, and a *transport* is its driver for one kind of broker. A
+connection has several *channels*, on which kombu calls AMQP methods to send and receive messages.
 """
 
 from __future__ import annotations

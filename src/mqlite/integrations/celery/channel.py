@@ -1,7 +1,6 @@
 """Lets Celery use mqlite as if it were an AMQP broker.
 
-Celery reaches its broker through the library kombu, which calls AMQP methods on a *channel*. The
-channel here declares queues and publishes messages. It also declares *bindings*: rules that route
+The channel declares queues and publishes messages. It also declares *bindings*: rules that route
 messages from an *exchange* (a named destination) to a queue. It leaves consuming and acknowledging
 to `ChannelConsumers`.
 

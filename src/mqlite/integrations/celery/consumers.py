@@ -1,10 +1,10 @@
 """Delivers messages from mqlite's queues to Celery.
 
-Celery receives messages through its messaging library, kombu. It opens a *channel*, and adds a
-*consumer* for each queue: a callback for that queue's messages. A message goes through three steps:
+Celery opens a *channel*, and adds a *consumer* for each queue: a callback for that queue's
+messages. A message goes through three steps:
 
 1. A `Fetcher` thread receives the message from the database into a buffer, and wakes Celery's
-   thread. The message is now *leased*, so no other worker can receive it.
+   thread.
 2. Celery's thread calls `deliver_next`, which passes the message to the consumer. The message gets
    a *delivery tag*, a number by which Celery refers to it.
 3. The channel *settles* the message: it acknowledges the message, rejects it, or returns it to its

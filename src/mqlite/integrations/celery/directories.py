@@ -1,8 +1,8 @@
 """Resolves a relative SQLite path against the directory in which the Celery app was created.
 
 Celery parses its URLs again for each new connection and thread, and by then the current directory
-may have changed. A transport (Celery's driver for a broker) does not know which app it serves. So
-this module patches the class `Celery`, to resolve the path while the app is still known.
+may have changed. A transport does not know which app it serves. So this module patches the class
+`Celery`, to resolve the path while the app is still known.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def default_directory() -> str:
     """Returns the directory for a URL that the patch has not resolved.
 
     Such a URL comes from an app that was created before the patch was applied, or from a program
-    that uses kombu (Celery's messaging library) without Celery.
+    that uses kombu without Celery.
     """
     has_unpatched_app = any("_mqlite_directory" not in vars(app) for app in [*_get_active_apps()])
     return celery_plugin.start_directory if has_unpatched_app else current_directory()

@@ -1,4 +1,4 @@
-"""Converts between mqlite's messages and those of kombu, Celery's messaging library.
+"""Converts between mqlite's messages and those of kombu.
 
 kombu's content encoding, headers and properties are stored as a JSON array in one message property,
 whose name is `ENVELOPE_PROPERTY`.

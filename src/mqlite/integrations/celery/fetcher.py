@@ -1,8 +1,5 @@
 """The background thread that claims messages for the consumers of one Celery channel.
 
-To *claim* a message is to receive it from its queue, under a lease. Celery later *settles* the
-message, that is, acknowledges or rejects it.
-
 The channel's `PrefetchWindow` tracks the messages from claim to settlement, and buffers them until
 Celery takes them. The window's *capacity* is the number of further messages that the fetcher may
 claim. Each settlement frees capacity.

@@ -1,8 +1,6 @@
 """Renews the leases of the messages that a Celery process holds, and settles them in batches.
 
-A lease keeps other workers from receiving a message. It lapses unless it is renewed, so the
-messages of a dead worker return to their queues. To settle a message is to end its lease with a
-verdict, such as "complete".
+A lease lapses unless it is renewed, so the messages of a dead worker return to their queues.
 """
 
 from __future__ import annotations
@@ -54,8 +52,7 @@ class _HeldMessage:
 class LeaseKeeper:
     """Renews and settles leases on one background thread, which retries during a database outage.
 
-    All channels of kombu, Celery's messaging library, share this thread. The thread keeps running
-    after a channel has closed.
+    All channels share this thread. The thread keeps running after a channel has closed.
     """
 
     def __init__(self, database: SharedDatabase) -> None:

@@ -1,8 +1,7 @@
 """Creates, purges and deletes the mqlite queues that Celery declares.
 
 Temporary queues, such as those for a worker's remote-control commands, must not outlive their
-process. A consumer therefore keeps refreshing a *heartbeat* for each: a database entry with an
-expiry time. A queue whose heartbeat has expired is deleted.
+process. So a queue whose heartbeat has expired is deleted; see `heartbeats.py`.
 """
 
 from __future__ import annotations

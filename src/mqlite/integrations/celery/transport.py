@@ -1,8 +1,5 @@
 """The kombu transport, which represents one Celery connection to mqlite.
 
-kombu is Celery's messaging library, and a *transport* is its driver for one kind of message broker.
-A connection has several *channels*, through which Celery sends and receives messages.
-
 Each channel receives in a background thread. When messages arrive, the channel rings the
 connection's `Doorbell`, a signal that wakes Celery's thread or event loop. Celery then calls this
 transport, which *delivers* the messages: it passes them to Celery's callbacks.

@@ -228,7 +228,6 @@ class MqliteBackend(BaseTaskBackend):
         return self._routes_by_path[path]
 
     def _build_route(self, rules: TaskRules) -> Route:
-        """Returns the `Route` for a task with these rules."""
         retry = rules.retry_policy
         return build_task_route(
             rules,

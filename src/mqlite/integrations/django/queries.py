@@ -57,12 +57,7 @@ def read_queues(alias: str, schema: str) -> list[QueueInfo]:
 
 
 def _run_read(alias: str, schema: str, read: Operation[T]) -> T:
-    """Runs a read operation on Django's connection, and returns the result.
-
-    An operation is a generator function with the decorator `@operation`. It yields SQL statements,
-    and is sent the rows of each statement. One operation calls another with
-    `yield from other(...).create_steps()`.
-    """
+    """Runs a read operation on Django's connection, and returns the result."""
     with connection_for_reading(alias) as connection:
         django_transaction = factory.join_transaction(connection, SystemClock(), schema)
         assert not isinstance(django_transaction, AsyncJoinedTransaction)

@@ -1,8 +1,8 @@
 """Lets Django's tasks use two features of mqlite: child jobs and signals.
 
-A *job* is one call of a task. A running job can start other jobs, its *children*, and wait for
-their results. A job can also wait for a *signal*: a named value, such as an approval, that the
-application sends to the job. These signals are unrelated to `django.dispatch`.
+A running job can start other jobs, its *children*, and wait for their results. A job can also wait
+for a *signal*: a named value, such as an approval, that the application sends to the job. These
+signals are unrelated to `django.dispatch`.
 
 Django's task classes have no methods for these features, so this module provides functions.
 """
