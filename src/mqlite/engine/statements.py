@@ -13,9 +13,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, Literal
+from typing import Any, Final, Literal
 
 import msgspec
+
+SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
+"""The SQL condition that `seq` is in a parameter, which is a JSON list."""
 
 LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"

@@ -14,11 +14,10 @@ from mqlite.engine import columns
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import redriving
 from mqlite.engine.state.jobs import canceled_dependents, job_ending
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 from mqlite.errors import InvalidArgument
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _LINKED_PHASE: Final = "(SELECT a.phase FROM mqlite_jobs AS a WHERE a.job_id = d.after_id)"
 LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
     SELECT job_id, seq, queue_id,
@@ -44,10 +43,10 @@ SELECT_CANCELED_WITH_PARENT: Final = Sql.no_lock(f"""
        AND child.error = '{canceled_dependents.PARENT_CANCELED_ERROR}'
 """)
 KEEP_AS_DEPENDENTS: Final = Sql.write(
-    f"UPDATE mqlite_finished SET queue_id = 0 WHERE {_SEQ_IN_LIST}"
+    f"UPDATE mqlite_finished SET queue_id = 0 WHERE {SEQ_IN_LIST}"
 )
 END_INTERRUPTION: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET lease_until = 0 WHERE {_SEQ_IN_LIST} AND lease_until + 0 > 0 RETURNING queue_name"
+    f"UPDATE mqlite_jobs SET lease_until = 0 WHERE {SEQ_IN_LIST} AND lease_until + 0 > 0 RETURNING queue_name"
 )
 INSERT_DEAD_LETTERS: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
@@ -55,7 +54,7 @@ INSERT_DEAD_LETTERS: Final = Sql.write(f"""
         {columns.SENDER_COLUMN_LIST})
     SELECT seq, ?, 'dead_lettered', 1, 0, 0, ?, 0, 0,
            (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = kept.seq), {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_finished AS kept WHERE {_SEQ_IN_LIST}
+      FROM mqlite_finished AS kept WHERE {SEQ_IN_LIST}
 """)
 
 

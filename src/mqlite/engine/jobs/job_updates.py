@@ -16,7 +16,7 @@ from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import delayed, job_transitions
 from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.state.limits import admission
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -31,7 +31,6 @@ from mqlite.types.jobs import MAX_JOBS_PER_PAGE, UPDATED_PROPERTY, Job
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.messages import OutMessage
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _MAX_TIME_MS: Final = 2**47
 
 LOCK_MESSAGE: Final = Sql.for_update(
@@ -57,16 +56,16 @@ SELECT_RECORDS: Final = Sql.no_lock(
     "SELECT id, kind, name FROM mqlite_checkpoints WHERE job_id = ? AND id + 0 > 0"
 )
 LOCK_STATES: Final = Sql.for_update(
-    f"SELECT seq, state, queue_id FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT seq, state, queue_id FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
 )
 SET_MESSAGE_PRIORITY: Final = Sql.write(
-    f"UPDATE mqlite_messages SET priority = ? WHERE {_SEQ_IN_LIST}"
+    f"UPDATE mqlite_messages SET priority = ? WHERE {SEQ_IN_LIST}"
 )
 SET_JOB_PRIORITY: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET priority = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key"
+    f"UPDATE mqlite_jobs SET priority = ? WHERE {SEQ_IN_LIST} RETURNING seq, limit_key"
 )
 SET_SLOT_PRIORITY: Final = Sql.write(
-    f"UPDATE mqlite_slots SET priority = ? WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
+    f"UPDATE mqlite_slots SET priority = ? WHERE {SEQ_IN_LIST} AND seq IS NOT NULL"
 )
 
 

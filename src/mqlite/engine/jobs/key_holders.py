@@ -36,14 +36,13 @@ from mqlite.engine.jobs.unique_keys import (
     lock_keys_statement,
 )
 from mqlite.engine.state.jobs import waits
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import (
     OperationSteps,
     Statement,
 )
 from mqlite.types.jobs import OutJob
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _IS_READY: Final = "waiting_for = 0"
 """The SQL condition that a job is *ready*: it has no predecessor left to wait for."""
 _IS_CURRENT: Final = """(
@@ -72,7 +71,7 @@ SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
 """Selects the newest job of the queue `?1` that was debounced with the key `?2`."""
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
-     WHERE {_SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
+     WHERE {SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
 """)
 """Takes a list of sequence numbers, and locks the messages of the jobs that have never started.
 

@@ -15,19 +15,18 @@ from typing import Final
 
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.text_truncation import MAX_BYTES_ON_FULL_DISK
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.errors import Unavailable
 
 _MAX_SHORT_RESULT_BYTES: Final = 256
 """The size limit of a short result. SQLite searches the JSON parameter once for every job, so large
 results would make the statement slow."""
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 STORE_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
 SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
-     WHERE {_SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
+     WHERE {SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
 """)
 """Selects how many bytes of message bodies are deleted when the given messages are completed.
 Messages do not count if their queue keeps completed messages."""

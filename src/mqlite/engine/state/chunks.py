@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import Operation, OperationSteps, Statement, TransactionPlan
 from mqlite.errors import Unavailable
 
@@ -24,7 +24,6 @@ MAX_RELATED_ROWS: Final = 4_000
 are recorded failures, dependencies between jobs, and checkpoints."""
 _SHRINK_FACTOR: Final = 4
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _JOBS_WITH_PREDECESSORS: Final = (
     "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id"
 )
@@ -38,13 +37,13 @@ _JOBS_WITH_CHECKPOINTS: Final = (
 
 def _too_many_bytes_sql(size: str, tables: str) -> str:
     return (
-        f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {_SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}"
+        f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}"
     )
 
 
 def _too_many_rows_sql(tables: str) -> str:
     return (
-        f"(SELECT 1 FROM {tables} WHERE {_SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
+        f"(SELECT 1 FROM {tables} WHERE {SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
         " IS NOT NULL"
     )
 

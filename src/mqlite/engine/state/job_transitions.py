@@ -9,10 +9,8 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import control_sql
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
-
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 
 # An unfinished job moves between "open", "blocked" and "limited".
 
@@ -22,17 +20,17 @@ SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
                         WHEN limit_key <> '' AND NOT ({_IS_PAUSED}) THEN 'limited' ELSE 'open' END
-     WHERE {_SEQ_IN_LIST} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END
+     WHERE {SEQ_IN_LIST} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END
 """)
 """Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
 can run. `limit_key` names the job's limit, and is empty if it has none. The last column names the
 job's task if that is paused; such a job does not compete for a slot."""
-SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {_SEQ_IN_LIST}")
+SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {SEQ_IN_LIST}")
 """Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
 `missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is
 then reserved."""
 STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET phase = 'open' WHERE {_SEQ_IN_LIST}
+    UPDATE mqlite_jobs SET phase = 'open' WHERE {SEQ_IN_LIST}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
               (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq)
@@ -119,7 +117,7 @@ _END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
 END_JOBS: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
-     WHERE {_SEQ_IN_LIST} AND forget_at = 0
+     WHERE {SEQ_IN_LIST} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
               keep_arguments
     """,
@@ -146,7 +144,7 @@ RESTORE_JOBS: Final = Sql.write(f"""
            waiting_for = (
                 SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
-     WHERE {_SEQ_IN_LIST}
+     WHERE {SEQ_IN_LIST}
 """)
 """Makes canceled dependents unfinished again. A job gets the phase 'blocked' (waiting for its
 predecessors), or 'open' if its message must first wait for its due time.

@@ -22,13 +22,12 @@ from typing import Final
 
 from mqlite.engine import columns, content
 from mqlite.engine.state.jobs import job_ending
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
 PARENT_CANCELED_ERROR: Final = "its parent was canceled"
 _MAX_ORPHANS_PER_TRANSACTION: Final = 500
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _IS_PREDECESSOR_LINK: Final = "d.place >= 0"
 """An SQL condition for a row `d` of `mqlite_dependencies`. It is true if the row links a dependent
 (`job_id`) to a predecessor (`after_id`). The table also stores links between parent and child jobs,
@@ -52,7 +51,7 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE j.{_SEQ_IN_LIST} AND {_IS_PREDECESSOR_LINK} AND a.phase || '' IN ('failed', 'canceled')
+     WHERE j.{SEQ_IN_LIST} AND {_IS_PREDECESSOR_LINK} AND a.phase || '' IN ('failed', 'canceled')
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
@@ -64,7 +63,7 @@ KEEP_MESSAGES: Final = Sql.write(f"""
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         ttl_ms, {columns.SENDER_COLUMN_LIST})
     SELECT seq, ?, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_messages WHERE {_SEQ_IN_LIST}
+      FROM mqlite_messages WHERE {SEQ_IN_LIST}
 """)
 """Copies messages to `mqlite_finished`. Parameters: the queue id, the time and the sequence numbers.
 
@@ -73,7 +72,7 @@ would not look in a new table, and so would delete a copy's separately stored la
 """
 SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq FROM mqlite_jobs AS j
-     WHERE j.{_SEQ_IN_LIST} AND j.awaited > 0 AND j.keep_arguments = ?
+     WHERE j.{SEQ_IN_LIST} AND j.awaited > 0 AND j.keep_arguments = ?
        AND (j.forget_at + 0 = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
        AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
        AND (SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.job_id
@@ -81,7 +80,7 @@ SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
                AND (a.phase || '' NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
 """)
 DELETE_KEPT_MESSAGES: Final = Sql.write(
-    f"DELETE FROM mqlite_finished WHERE {_SEQ_IN_LIST} AND queue_id + 0 <= 0 RETURNING payload_id"
+    f"DELETE FROM mqlite_finished WHERE {SEQ_IN_LIST} AND queue_id + 0 <= 0 RETURNING payload_id"
 )
 SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import OperationSteps, Row, Statement
 
 DependentKinds = tuple[int, int]
@@ -30,7 +30,6 @@ ORDINARY_DEPENDENTS: Final[DependentKinds] = (0, 0)
 FAILURE_HANDLERS: Final[DependentKinds] = (1, 1)
 ALL_DEPENDENTS: Final[DependentKinds] = (0, 1)
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 SELECT_DEPENDENTS: Final = Sql.no_lock("""
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
@@ -39,7 +38,7 @@ SELECT_DEPENDENTS: Final = Sql.no_lock("""
 """Selects the waiting dependents of the given jobs. Each row has the `seq` of a dependent, and
 the id of the given job that it depends on."""
 SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
-    SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND (
+    SELECT seq FROM mqlite_jobs WHERE {SEQ_IN_LIST} AND (
         SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
          WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
 """)
@@ -62,7 +61,7 @@ SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
 """Selects a pair (predecessor's id, dependent's id) for each dependency of a waiting job in the
 given workflows. Dependents that are failure handlers are left out."""
 LOCK_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
 )
 _FROM_PREDECESSORS: Final = """
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -77,7 +76,7 @@ SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
            CASE WHEN if_failed = 0 THEN (
                 SELECT a.phase || ' ' || a.job_id {_FROM_PREDECESSORS} AND a.phase || '' IN ('failed', 'canceled')
                  ORDER BY d.place LIMIT 1) END
-      FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0
+      FROM mqlite_jobs WHERE {SEQ_IN_LIST} AND waiting_for > 0
 """)
 """Compares waiting jobs with the current state of their predecessors. The columns are:
 
@@ -88,10 +87,10 @@ SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
    It is always NULL for a failure handler, which such a predecessor does not keep from running.
 """
 SELECT_WAITING: Final = Sql.no_lock(
-    f"SELECT seq FROM mqlite_jobs WHERE {_SEQ_IN_LIST} AND waiting_for > 0"
+    f"SELECT seq FROM mqlite_jobs WHERE {SEQ_IN_LIST} AND waiting_for > 0"
 )
 SUBTRACT_FROM_WAITING_FOR: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {_SEQ_IN_LIST}
+    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {SEQ_IN_LIST}
     RETURNING seq, waiting_for, phase, if_failed
 """)
 

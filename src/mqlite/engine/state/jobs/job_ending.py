@@ -20,7 +20,7 @@ import msgspec
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.state import failure_history, job_transitions
 from mqlite.engine.state.jobs import hidden_records, job_phases, waits
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
@@ -41,13 +41,11 @@ these two values. The column is 1 if the job wants a copy, and otherwise 0. So -
 Ending = Literal["completed", "failed", "canceled"]
 FINAL_PHASES: Final = get_args(Ending)
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-
 
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
 SET_ERROR: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET error = ? WHERE {_SEQ_IN_LIST}", stores_error_text=True
+    f"UPDATE mqlite_jobs SET error = ? WHERE {SEQ_IN_LIST}", stores_error_text=True
 )
 EXTEND_RETENTION: Final = Sql.write(
     "UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?"

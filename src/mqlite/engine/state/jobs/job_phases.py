@@ -33,15 +33,14 @@ from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
 from mqlite.engine.state import job_transitions
 from mqlite.engine.state.jobs import job_dependents, waits
 from mqlite.engine.state.limits import admission, job_limits, slot_changes
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
 """SQL for the phase of a message's job, or NULL if the message has no job or has outlived it."""
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active' WHERE {_SEQ_IN_LIST} AND state = 'deferred'
+    UPDATE mqlite_messages SET state = 'active' WHERE {SEQ_IN_LIST} AND state = 'deferred'
     RETURNING queue_id, head
 """)
 """Makes deferred messages active."""
@@ -50,13 +49,13 @@ RECORD_HELD: Final = Sql.write(
 )
 RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
-    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {_SEQ_IN_LIST} RETURNING seq, limit_key
+    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {SEQ_IN_LIST} RETURNING seq, limit_key
     """,
     stores_error_text=True,
 )
 """Clears the progress of jobs whose attempt has failed, and stores the error."""
 CLEAR_PROGRESS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {_SEQ_IN_LIST} RETURNING limit_key"
+    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {SEQ_IN_LIST} RETURNING limit_key"
 )
 CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
@@ -65,7 +64,7 @@ RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
-     WHERE {_SEQ_IN_LIST} RETURNING expires_at
+     WHERE {SEQ_IN_LIST} RETURNING expires_at
 """)
 """Treats messages as if they were enqueued now, so that a job does not expire because of the time
 that it spent blocked. The statement resets each message's age, its position in the queue

@@ -23,12 +23,11 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 
 # The alias `c` is a row of `mqlite_checkpoints`.
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 _IS_UNFINISHED: Final = "forget_at + 0 = 0"
 
@@ -68,13 +67,13 @@ SELECT_UNFINISHED: Final = Sql.no_lock(
     f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND {_IS_UNFINISHED}"
 )
 LOCK_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, expires_at, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {_SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT queue_id, expires_at, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
 )
 SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
     SELECT job.seq FROM mqlite_jobs AS job
      CROSS JOIN mqlite_messages AS message ON message.seq = job.seq
      CROSS JOIN mqlite_checkpoints AS c ON c.id = job.parked_in
-     WHERE job.{_SEQ_IN_LIST}
+     WHERE job.{SEQ_IN_LIST}
        AND (job.phase = 'blocked' OR (message.state || '' = 'scheduled' AND message.visible_at = c.due_at))
        AND {WAIT_IS_OVER_SQL}
 """)
@@ -88,7 +87,7 @@ The query checks for one of these instead:
   because a job that waits for a retry has a scheduled message too.
 """
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {_SEQ_IN_LIST}"
+    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {SEQ_IN_LIST}"
 )
 """The first step of resuming: gives messages the state "deferred", which a blocked job's message
 has, and makes them due. `job_phases.unblock_jobs` can then treat the jobs like any blocked job.
@@ -98,7 +97,7 @@ Messages are delivered in the order of their `sort_at` time, which may still be 
 Resetting it keeps a job that resumes early from being placed behind newer messages.
 """
 CLEAR_TTL: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {_SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
+    UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
 """)
 """Clears the time to live of jobs that have stored a checkpoint, so that they do not expire when
 their work is partly done."""

@@ -13,10 +13,9 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_propagation
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 _IS_IN_LISTED_WORKFLOW: Final = (
     "workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0"
 )
@@ -35,10 +34,10 @@ SELECT_DEPENDENCIES: Final = Sql.no_lock("""
 """)
 """Selects one row for each predecessor of the given jobs."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
-    f"SELECT seq, workflow FROM mqlite_jobs WHERE {_SEQ_IN_LIST}"
+    f"SELECT seq, workflow FROM mqlite_jobs WHERE {SEQ_IN_LIST}"
 )
 MARK_HAS_DEPENDENTS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET followed = 1 WHERE {_SEQ_IN_LIST} AND followed = 0"
+    f"UPDATE mqlite_jobs SET followed = 1 WHERE {SEQ_IN_LIST} AND followed = 0"
 )
 LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"

@@ -27,7 +27,7 @@ from mqlite.engine.state.limits.slot_queries import (
     UnstartedJob,
     WaitingJob,
 )
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
@@ -45,16 +45,15 @@ A reservation prevents step 3: a worker that does not serve "reports" cannot mov
 waiting job of higher priority can still take it.
 """
 
-_SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
 ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {_SEQ_IN_LIST}
+    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {SEQ_IN_LIST}
 """)
 """Makes messages active. Messages of equal priority are delivered in the order of their `sort_at`
 time, so raising that time moves a message toward the end of the queue. Parameters: the `standby`
 flag, the lowest allowed `sort_at`, and the sequence numbers."""
-SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {_SEQ_IN_LIST}")
+SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {SEQ_IN_LIST}")
 DEFER: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {_SEQ_IN_LIST}"
+    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {SEQ_IN_LIST}"
 )
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
@@ -67,9 +66,7 @@ INSERT_SLOT: Final = Sql.write("""
 - `kept_until` is the end of the slot's reservation, or 0 for none. It is negated, and at most -1, if
   the slot was given under the key's current override.
 """
-DELETE_SLOTS: Final = Sql.write(
-    f"DELETE FROM mqlite_slots WHERE {_SEQ_IN_LIST} AND seq IS NOT NULL"
-)
+DELETE_SLOTS: Final = Sql.write(f"DELETE FROM mqlite_slots WHERE {SEQ_IN_LIST} AND seq IS NOT NULL")
 
 
 class _LockedMessage(NamedTuple):
