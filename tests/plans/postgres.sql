@@ -1666,9 +1666,8 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
 
 -- job_insertion.INSERT_JOB (write, may_wait_for_row_lock, uses_jobs_table)
     INSERT INTO mqlite_jobs (
-        seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
-        rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms, if_failed,
-        expire_running, debounce_key, call_id, keep_arguments)
+        seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id,
+        followed, if_failed, expire_running, debounce_key, keep_arguments)
     VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20, $21, $22);
 
 -- job_insertion.SUSPEND_EXPIRY (write, may_wait_for_row_lock)
@@ -3419,9 +3418,7 @@ UPDATE mqlite_jobs SET workflow = $1 WHERE workflow = ANY (ARRAY(SELECT jsonb_ar
        WHERE set_config('lock_timeout', '50', true) = '50ms' AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = $2::text)
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
         job AS (
-            INSERT INTO mqlite_jobs (
-                seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key,
-                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
+            INSERT INTO mqlite_jobs (seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
             SELECT seq, job_id, queue_id, $6::text, $3::text, priority, '',
                    '', 0, 0, 0, seq, 0, 0, enqueued_at, $4::bigint, $5::bigint
               FROM message WHERE job_id <> '')
@@ -3438,9 +3435,7 @@ UPDATE mqlite_jobs SET workflow = $1 WHERE workflow = ANY (ARRAY(SELECT jsonb_ar
             SELECT $7::bigint, $8::text, $9::bigint, $10::bigint, $11::bigint, $12::bigint, $13::bigint, nullif($14::text, ''), $15::bigint, $16::text, $17::text, $18::text, $19::text, $20::text, $21::bigint, id, '', '', $2::text, 1 FROM payload
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
         job AS (
-            INSERT INTO mqlite_jobs (
-                seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key,
-                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
+            INSERT INTO mqlite_jobs (seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
             SELECT seq, job_id, queue_id, $6::text, $3::text, priority, '',
                    '', 0, 0, 0, seq, 0, 0, enqueued_at, $4::bigint, $5::bigint
               FROM message WHERE job_id <> '')

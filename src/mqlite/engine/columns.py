@@ -43,6 +43,12 @@ SENDER_PLACEHOLDERS: Final = ", ".join(
     _NULLABLE_PLACEHOLDERS.get(name, "?") for name in _SENDER_COLUMNS
 )
 
+NEW_JOB_COLUMN_LIST: Final = (
+    "seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, "
+    "rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id"
+)
+"""The columns that every insert into `mqlite_jobs` sets."""
+
 
 def sender_column_values(message: OutMessage | MessageData, content: ContentColumns) -> Row:
     """Returns the parameters for the placeholders in `SENDER_PLACEHOLDERS`."""

@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from mqlite.engine import content
+from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.jobs import job_predecessors
 from mqlite.engine.jobs.debouncing import debounce_delay_ms
@@ -23,11 +23,10 @@ from mqlite.types.jobs import DEFAULT_RETAIN_MS, Limit, OutJob
 MAX_SUBJECT_CHARS: Final = 255
 """How much of the message's subject is copied to the job's row."""
 
-INSERT_JOB: Final = Sql.write("""
+INSERT_JOB: Final = Sql.write(f"""
     INSERT INTO mqlite_jobs (
-        seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
-        rate, per_ms, workflow, step, waiting_for, followed, enqueued_at, retain_ms, if_failed,
-        expire_running, debounce_key, call_id, keep_arguments)
+        {columns.NEW_JOB_COLUMN_LIST},
+        followed, if_failed, expire_running, debounce_key, keep_arguments)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """)
 SUSPEND_EXPIRY: Final = Sql.write("""
@@ -134,13 +133,13 @@ def _job_rows(
                 position.workflow,
                 position.depth,  # the column `step`
                 position.blocker_count,  # `waiting_for`
-                int(job.id in predecessor_ids),  # `followed`: whether another job runs after it
                 now,  # `enqueued_at`
                 job.retain_ms or DEFAULT_RETAIN_MS,
+                call_id,
+                int(job.id in predecessor_ids),  # `followed`: whether another job runs after it
                 int(job.if_failed),
                 int(job.expire_running),
                 key_without_job_id(job.unique) if job.debounce_ms else "",  # `debounce_key`
-                call_id,
                 int(job.keep_arguments),
             )
         )

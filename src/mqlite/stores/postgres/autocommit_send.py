@@ -76,9 +76,7 @@ _PLACEHOLDERS: Final = {
 """The placeholder of each parameter, such as `$2::text` for "job_id"."""
 
 _INSERT_JOB: Final = f"""
-            INSERT INTO mqlite_jobs (
-                seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key,
-                concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
+            INSERT INTO mqlite_jobs ({columns.NEW_JOB_COLUMN_LIST})
             SELECT seq, job_id, queue_id, {_PLACEHOLDERS["queue_name"]}, {_PLACEHOLDERS["job_subject"]}, priority, '',
                    '', 0, 0, 0, seq, 0, 0, enqueued_at, {_PLACEHOLDERS["job_retain_ms"]}, {_PLACEHOLDERS["job_call_id"]}
               FROM message WHERE job_id <> ''"""

@@ -96,10 +96,8 @@ _STORE_RESULT: Final = """
         UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.line IS NULL OR (
             SELECT m.head FROM mqlite_messages AS m WHERE m.seq = last_insert_rowid());"""
 
-_INSERT_JOB_IF_ANY: Final = """
-        INSERT INTO mqlite_jobs (
-            seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency,
-            rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
+_INSERT_JOB_IF_ANY: Final = f"""
+        INSERT INTO mqlite_jobs ({columns.NEW_JOB_COLUMN_LIST})
         SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
                0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms, NEW.job_call_id
           FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;"""
