@@ -22,7 +22,7 @@ import msgspec
 from mqlite.errors import InvalidArgument
 from mqlite.observation.reporting import DIAGNOSTIC_ATTRIBUTE
 from mqlite.runtime.quoting import safe_json
-from mqlite.stores.sqlite.location import parse_location
+from mqlite.stores.sqlite.location import COMPANION_SUFFIXES, parse_location
 from mqlite.stores.urls import is_server_url
 
 MAX_BYTES: Final = 4 * 1024 * 1024
@@ -32,17 +32,6 @@ _RECORD_PREFIX: Final = b'{"event":'
 """Every record starts with these bytes."""
 
 _PATH_ADVICE: Final = "give a new or empty file, or an earlier diagnostic log"
-_DATABASE_SUFFIXES: Final = (
-    "",
-    "-wal",
-    "-shm",
-    "-journal",
-    "-reserve",
-    ".lock",
-    ".owner",
-    "-state",
-)
-"""Appended to a SQLite database's path, these give the paths of the files that belong to it."""
 
 _LOGGER: Final = logging.getLogger("mqlite.diagnostics")
 
@@ -194,7 +183,7 @@ def _files(path: Path) -> list[Path]:
 def _is_database_file(file: Path, database: Path) -> bool:
     """Whether the file is one of the database's files, or has a name that the database may use
     later."""
-    database_files = [Path(f"{database}{each}") for each in _DATABASE_SUFFIXES]
+    database_files = [Path(f"{database}{each}") for each in ("", *COMPANION_SUFFIXES)]
     names = {os.path.normcase(each) for each in database_files}
     name = os.path.normcase(os.path.realpath(file))
     # Each process that opens the database has a numbered lock file and socket.

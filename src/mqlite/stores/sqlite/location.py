@@ -34,6 +34,10 @@ _SERVER_ADDRESS_PATTERN: Final = re.compile(
 password."""
 _REFUSED_URI_OPTIONS: Final[tuple[str, ...]] = ("immutable", "vfs", "nolock")
 
+STORAGE_SUFFIXES: Final = ("-wal", "-shm", "-journal", "-reserve")
+COMPANION_SUFFIXES: Final = (*STORAGE_SUFFIXES, ".lock", ".owner", "-state")
+"""Appended to a database's path, these give the paths of the files that belong to it."""
+
 
 @dataclass(frozen=True)
 class SqliteLocation:

@@ -22,7 +22,7 @@ from mqlite.stores.sqlite.admin.integrity_check import (
     require_mqlite_database,
 )
 from mqlite.stores.sqlite.file.preflight import check_file
-from mqlite.stores.sqlite.location import SqliteLocation
+from mqlite.stores.sqlite.location import STORAGE_SUFFIXES, SqliteLocation
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 
 _LOG_SUFFIXES: Final = ("-wal", "-journal")
@@ -81,7 +81,7 @@ def _checked_target_path(location: SqliteLocation) -> Path:
         raise InvalidArgument("a snapshot is a file: give a path")
     if "\\" in path.name or not path.name.isprintable():
         raise InvalidArgument(f"{path.name!r} has characters that a checksum file cannot name")
-    if path.name.endswith(("-wal", "-shm", "-journal", "-reserve")):
+    if path.name.endswith(STORAGE_SUFFIXES):
         raise InvalidArgument(f"{path} is named like a part of another database")
     for new_file in (path, _checksum_path_of(path)):
         if os.path.lexists(new_file):  # this also finds a dangling symlink
