@@ -28,6 +28,12 @@ _PARENT_LOGGER: Final = logging.getLogger("mqlite")
 _OWN_FILTERS: Final = [sanitize, expand_job_attributes]
 
 
+def error_type_name(error: BaseException) -> str:
+    """Returns an exception's class name, as a traceback shows it."""
+    module, name = type(error).__module__, type(error).__qualname__
+    return name if module in ("builtins", "__main__") else f"{module}.{name}"
+
+
 def _sole_default_log_handler() -> LineHandler | None:
     """Returns mqlite's own log handler; None if it is not installed, or logging is customized.
 

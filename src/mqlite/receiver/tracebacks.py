@@ -14,6 +14,7 @@ from types import FrameType
 from typing import Final, NamedTuple
 
 from mqlite.receiver.outcomes import Abandon, HandlerResult, InvalidPayload, Outcome, Reject
+from mqlite.receiver.reports import error_type_name
 from mqlite.types.activity import MAX_TRACEBACK_BYTES
 
 _HEAD_BYTES: Final = MAX_TRACEBACK_BYTES // 4
@@ -89,11 +90,9 @@ def _cause_of(error: BaseException) -> BaseException:
 
 
 def _type_name(error: BaseException) -> str:
-    kind = type(error)
-    module = "mqlite" if kind.__module__ in _REEXPORTED_MODULES else kind.__module__
-    return (
-        kind.__qualname__ if module in ("builtins", "__main__") else f"{module}.{kind.__qualname__}"
-    )
+    if type(error).__module__ in _REEXPORTED_MODULES:
+        return f"mqlite.{type(error).__qualname__}"
+    return error_type_name(error)
 
 
 def _top_level_package(frame: FrameType) -> str:

@@ -15,7 +15,7 @@ from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, WorkerCrashed
 from mqlite.receiver.outcomes import Abandon, Reject
-from mqlite.receiver.reports import log
+from mqlite.receiver.reports import error_type_name, log
 from mqlite.requests import checks
 from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
@@ -44,14 +44,11 @@ def attempt_number_of(message: BaseMessage) -> int:
 
 def error_type_and_text(error: BaseException) -> tuple[str, str]:
     """Returns an exception's class name, as a traceback shows it, and its text."""
-    error_class = type(error)
-    module = error_class.__module__
-    prefix = "" if module in ("builtins", "__main__") else f"{module}."
     try:
         text = str(error)[:MAX_ERROR_BYTES]
     except Exception:
         text = "<str() failed>"
-    return prefix + error_class.__qualname__, text.encode(errors="replace").decode()
+    return error_type_name(error), text.encode(errors="replace").decode()
 
 
 class RetryPolicy:
