@@ -41,7 +41,7 @@ class WorkflowPosition(NamedTuple):
     """Where a job stands in its workflow."""
 
     phase: str
-    """A new job is "open"."""
+    """The job's phase, which is "open" for a new job."""
     workflow: int
     """The number that all jobs of the workflow share. A job on its own uses its sequence number."""
     depth: int

@@ -1,7 +1,7 @@
 """Redrives or purges a queue's dead letters.
 
-Both first call `determine_scope`, which decides which dead letters to handle. Messages sent later
-are left alone.
+A redrive and a purge both first call `determine_scope`, which decides which dead letters to handle.
+Messages sent later are left alone.
 
 Each transaction handles one small chunk, so that other writers never wait long and the work can be
 canceled between chunks. `preview` counts the affected dead letters without changing them.
