@@ -760,7 +760,7 @@ HOT: Final[dict[str, list[str]]] = {
     "task_pauses.INSERT_PAUSE": [],
     "task_pauses.DELETE_PAUSE": ["key (task=?)"],
     "task_pauses.SELECT_PAUSES": ["key (task>?)", "key (task=?)", ROWID],
-    "task_pauses.SELECT_NEXT_HELD_TASK": ["key (task>?)", "key (task=?)"],
+    "held_jobs.SELECT_NEXT_HELD_TASK": ["key (task>?)", "key (task=?)"],
     "job_updates.LOCK_MESSAGE": [ROWID, "mqlite_jobs_id (job_id=?)"],
     "job_updates.SELECT_KEYS_AND_WAIT": [ROWID],
     "job_updates.SELECT_CONTENT": [ROWID],

@@ -1380,6 +1380,10 @@ SELECT held_seq FROM mqlite_held_jobs WHERE task = $1 AND held_seq > $2 ORDER BY
     SELECT seq, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL FROM mqlite_jobs AS j
      WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT nullif($2::bigint, -1);
 
+-- held_jobs.SELECT_NEXT_HELD_TASK (no_lock)
+    SELECT task, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = h.task) IS NOT NULL FROM mqlite_held_jobs AS h
+     WHERE task > $1 ORDER BY task LIMIT 1;
+
 -- held_jobs.SELECT_STATES (no_lock, uses_jobs_table)
     SELECT j.seq, j.limit_key, j.phase, m.state
       FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
@@ -3154,10 +3158,6 @@ DELETE FROM mqlite_paused_tasks WHERE task = $1;
 
 -- task_pauses.INSERT_PAUSE (write, may_wait_for_row_lock)
 INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES ($1, $2, $3) ON CONFLICT (task) DO NOTHING;
-
--- task_pauses.SELECT_NEXT_HELD_TASK (no_lock)
-    SELECT task, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = h.task) IS NOT NULL FROM mqlite_held_jobs AS h
-     WHERE task > $1 ORDER BY task LIMIT 1;
 
 -- task_pauses.SELECT_PAUSES (no_lock)
     SELECT task, changed_at, changed_by, (

@@ -14,6 +14,7 @@ import pytest
 
 import mqlite
 import postgres
+from mqlite.requests.activity import HasWork
 from mqlite.requests.receiving import Receive
 from patience import eventually, start
 
@@ -235,6 +236,20 @@ def test_a_pause_and_its_end_reach_uncommitted_jobs(mq, own) -> None:
     own.commit()
     later(mq)
     assert texts(mq) == ["before", "during"]
+
+
+def test_a_job_that_a_resume_has_missed_counts_as_work(mq, own) -> None:
+    has_work = HasWork(queues=["q"])
+    for task in "paused", "resumed":
+        mq.pause_task(task)
+        mq.join(own).enqueue("q", task, subject=task)
+    mq.resume_task("resumed")
+    own.commit()
+    assert mq.do(has_work)
+    later(mq)
+    [message] = mq.receive("q", max_messages=9)
+    message.complete()
+    assert not mq.do(has_work)
 
 
 def test_a_job_is_canceled_while_its_dependent_is_uncommitted(mq, own) -> None:

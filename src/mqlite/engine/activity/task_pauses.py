@@ -9,7 +9,6 @@ from mqlite.engine.activity import workers
 from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.names import check_name
-from mqlite.engine.state import control_sql
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -33,10 +32,6 @@ SELECT_PAUSES: Final = Sql.no_lock("""
         SELECT count(*) FROM mqlite_held_jobs AS h WHERE h.task = pause.task
            AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = h.held_seq) = 'deferred')
       FROM mqlite_paused_tasks AS pause WHERE task > '' ORDER BY task
-""")
-SELECT_NEXT_HELD_TASK: Final = Sql.no_lock(f"""
-    SELECT task, {control_sql.task_is_paused("h.task")} FROM mqlite_held_jobs AS h
-     WHERE task > ? ORDER BY task LIMIT 1
 """)
 
 
@@ -94,18 +89,8 @@ def _release_after(task: str, position: int) -> TransactionPlan[None]:
 def release_leftovers() -> TransactionPlan[None]:
     """Releases the jobs that a resume has missed: it was interrupted, or they were part of a
     transaction that was still open."""
-    for task in (yield _find_resumed_tasks()):
+    for task in (yield held_jobs.find_resumed_tasks()):
         yield from _release_after(task, (yield held_jobs.release_held(task, 0)))
-
-
-@operation(read_only=True)
-def _find_resumed_tasks() -> OperationSteps[list[str]]:
-    resumed, task = [], ""
-    while rows := (yield Statement(SELECT_NEXT_HELD_TASK, (task,))):
-        [(task, is_paused)] = rows
-        if not is_paused:
-            resumed.append(task)
-    return resumed
 
 
 @operation(read_only=True)

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import control_sql
+from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
@@ -85,5 +86,8 @@ def has_work(names: Sequence[str]) -> OperationSteps[bool]:
     """Whether anything is running, due or limited in those of the queues that are not paused.
     Raises InvalidArgument."""
     check_queue_names(names)
+    # Maintenance soon releases these jobs. They are read first, so that a release cannot hide them.
+    if (yield from held_jobs.find_resumed_tasks().create_steps()):
+        return True
     now: int = yield GET_TIME
     return bool((yield Statement(SELECT_QUEUE_WITH_WORK, (json.dumps(names), now, now, now, now))))

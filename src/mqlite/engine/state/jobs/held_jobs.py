@@ -36,6 +36,10 @@ SELECT_NEXT_FOR_SLOTS: Final = Sql.no_lock(f"""
 SELECT_HELD: Final = Sql.no_lock(
     "SELECT held_seq FROM mqlite_held_jobs WHERE task = ? AND held_seq > ? ORDER BY held_seq LIMIT ?"
 )
+SELECT_NEXT_HELD_TASK: Final = Sql.no_lock(f"""
+    SELECT task, {control_sql.task_is_paused("h.task")} FROM mqlite_held_jobs AS h
+     WHERE task > ? ORDER BY task LIMIT 1
+""")
 DELETE_HELD: Final = Sql.write("DELETE FROM mqlite_held_jobs WHERE task = ? AND held_seq = ?")
 
 
@@ -72,6 +76,17 @@ def release_held(task: str, after_seq: int) -> OperationSteps[int]:
         [job for job in jobs if (job.phase, job.message_state) == ("open", "deferred")]
     )
     return seqs[-1] if len(seqs) == CHUNK_ROWS else 0
+
+
+@operation(read_only=True)
+def find_resumed_tasks() -> OperationSteps[list[str]]:
+    """Returns the tasks that are no longer paused, but still have held jobs."""
+    resumed, task = [], ""
+    while rows := (yield Statement(SELECT_NEXT_HELD_TASK, (task,))):
+        [(task, is_paused)] = rows
+        if not is_paused:
+            resumed.append(task)
+    return resumed
 
 
 def _lock(seqs: Sequence[int]) -> OperationSteps[tuple[list[_JobState], set[int]]]:
