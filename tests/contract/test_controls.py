@@ -163,3 +163,7 @@ def test_an_old_worker_is_named(mq):
         mq.pause_task("t")
     with pytest.warns(UserWarning, match="overridden limits: 'old';"):
         mq.set_limit("api", rate=1)
+    job = mq.enqueue("q", '{"args": [1]}')
+    with pytest.raises(mqlite.InvalidArgument, match="positional arguments: 'old';"):
+        mq.update_job(job, kwargs={"number": 2})
+    assert mq.receive("q")[0].text == '{"args": [1]}'

@@ -27,6 +27,12 @@ DIGESTS = {
     "0014_follow_ups.sql": "f047e45c33e599f84c918f7223906d79bd2dcfe6605b5bd4fdc6d8de06762c8f",
     "0015_job_repair.sql": "9a819a81b62c92bf440f670b22fcec1d0420be50e339a5ab707803b916f66dc5",
     "0016_checkpoints.sql": "1b5ef2f91b3b7de320fc23dacc705a25a9a2c14790450265bbfc61ba2826d5f7",
+    "0017_task_index.sql": "43b68e0e06caf2ca9835f89276045f1c4d2526538fcc360a13ffe11f97873527",
+    "0018_controls.sql": "f4d3fd88a4bcac12e6ff69759e1eb0b7ff9b6a2d7d176f507ba206ea7a65d528",
+    "0019_job_properties.sql": "79c18e959177b600fca39c3497a128d023ae04d096af97e599a115e0f4836284",
+    "0020_schedule_indexes.sql": "247474cf7cefb301c8b48e3b9e58e5cc157f1ab3d423854aafb5c5f2591c738a",
+    "0021_job_notes.sql": "24a868eac3dbbde9e6ac2e8dbe694da7c73d9c6902ba63be6ae16a5133fe1b4b",
+    "0022_job_counts.sql": "d4886f415cd2f2ee7035ace87be267415d5c4ed0360cf996a78e565be08f3a17",
 }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -80,6 +80,7 @@ def update_job(
     delay_ms: int | None,
     max_bytes: int,
     operator: str,
+    describe_old_workers: Callable[[str], OperationSteps[str]],
 ) -> OperationSteps[Job]:
     """Raises InvalidArgument, NotFound, MessageTooLarge."""
     check_name(job_id, "id")
@@ -107,7 +108,11 @@ def update_job(
         raise InvalidArgument(f"at cannot be set: job {job_id!r} {reason}")
 
     if kwargs or unset:
-        yield from _replace_arguments(job, kwargs, unset, max_bytes)
+        needs_new_worker = yield from _replace_arguments(job, kwargs, unset, max_bytes)
+        if needs_new_worker and (
+            old := (yield from describe_old_workers("updated positional arguments"))
+        ):
+            raise InvalidArgument(f"job {job_id!r} cannot be updated: {old}")
     if due_at is not None:
         yield from debouncing.postpone({seq: due_at})
         if due_at == now:
@@ -135,7 +140,8 @@ def _due_time(at_ms: int | None, delay_ms: int | None, now: int) -> int | None:
 
 def _replace_arguments(
     job: Job, kwargs: Mapping[str, msgspec.Raw], unset: Sequence[str], max_bytes: int
-) -> OperationSteps[None]:
+) -> OperationSteps[bool]:
+    """Returns whether the worker may have to replace an argument that is stored by position."""
     [(data, stored_properties, content_type, payload_id)] = yield Statement(
         SELECT_CONTENT, (job.seq_number,)
     )
@@ -174,6 +180,7 @@ def _replace_arguments(
     yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
     yield from content.delete_unreferenced_payloads([payload_id])
     yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
+    return UPDATED_PROPERTY in properties
 
 
 def check_priority(priority: int) -> None:
