@@ -91,6 +91,10 @@ async def wait():
 def reject():
     raise mqlite.Reject("no")
 
+@app.task(name="interrupt")
+def interrupt():
+    raise KeyboardInterrupt
+
 app.task(name="hang", timeout="300ms")(lambda: time.sleep(600))
 app.task(name="crash")(lambda: os._exit(3))
 app.task(name="exit")(lambda: sys.exit(3))
@@ -108,9 +112,9 @@ def start(site, source, *flags):
     return site.start(*flags, app="shop:app")
 
 
-def call(site, task, queue="default"):
+def call(site, task, queue="default", id=None):
     properties = {"sentry-trace": f"{TRACE_ID}-{'cd' * 8}-1"}
-    return site.mq.enqueue(queue, "{}", subject=task, id=task, properties=properties).id
+    return site.mq.enqueue(queue, "{}", subject=task, id=id or task, properties=properties).id
 
 
 def test_serial_tasks_run_on_the_main_thread_and_can_be_stopped(site):
@@ -132,17 +136,37 @@ def test_each_failed_job_is_one_event_and_one_failed_span(site, in_process):
     expected |= {"async": "CancelledError", "raise": "ZeroDivisionError"}
     expected |= {"large": "Reject", "reject": "Reject"}
     if not in_process:
-        expected |= {"crash": "WorkerCrashed", "exit": "SystemExit"}
+        expected |= {
+            "interrupt": "KeyboardInterrupt",
+            "crash": "WorkerCrashed",
+            "exit": "SystemExit",
+        }
     worker = start(site, TRACKED, "--drain-timeout", "100ms", *["--in-process"] * in_process)
     for task in expected:
         assert site.finished(call(site, task)).state == "failed"
-    site.until("began", call(site, "long"))
+    eventually(lambda: len(lines(site.folder / "events")) >= len(expected))
+    eventually(lambda: len(site.names("span")) >= len(expected))
     site.stop(worker)
-    assert "Interrupted" in site.finished("long").error
-    expected["long"] = "Reject"
     events = sorted(map(json.loads, lines(site.folder / "events")))
     assert events == sorted([*each, TRACE_ID] for each in expected.items())
     assert sorted(site.names("span")) == sorted(expected)
+
+
+@pytest.mark.parametrize("in_process", [False, True])
+def test_a_job_that_the_shutdown_fails_is_one_event_and_one_failed_span(site, in_process):
+    # The shutdown kills a child after a second, even if a busy machine has not let it report yet.
+    # So a round may lose its report, but must never repeat it.
+    for times in range(1, 6):
+        worker = start(site, TRACKED, "--drain-timeout", "100ms", *["--in-process"] * in_process)
+        job = call(site, "long", id=f"long-{times}")
+        site.until("began", "long", times)
+        site.stop(worker)
+        assert "Interrupted" in site.finished(job).error
+        events = [each for each in map(json.loads, lines(site.folder / "events")) if job in each]
+        spans = site.names("span").count(job)
+        if in_process or len(events) + spans >= 2:
+            break
+    assert (events, spans) == ([[job, "Reject", TRACE_ID]], 1)
 
 
 @everywhere

@@ -88,3 +88,7 @@ def test_a_connection_string_is_no_file_name(tmp_path, monkeypatch, text):
     with pytest.raises(mqlite.InvalidArgument, match="address of a server") as caught:
         mqlite.open(text)
     assert ("hidden" in str(caught.value), [*tmp_path.iterdir()]) == (False, [])
+
+
+def test_a_password_may_have_a_space_without_a_driver():
+    assert parameters("postgresql://u:p%40 s%2F%3F@h/d")["password"] == LOGIN["password"]

@@ -124,7 +124,7 @@ def _trace_handler(call: HandlerCall, integration: MqliteIntegration) -> Generat
             )
             yield
             fails_a_job = any(
-                message.job_id and isinstance(outcome, Reject)
+                message.job_id and (isinstance(outcome, Reject) or not isinstance(outcome, Outcome))
                 for message, outcome in zip(call.messages, call.outcomes, strict=True)
             )
             for error in conventions.handler_exceptions(call):

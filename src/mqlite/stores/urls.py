@@ -120,6 +120,8 @@ def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
     address, query = parts.groups()
     if driver:
         address = address.replace(" ", "%20")
+    else:  # SQLAlchemy leaves the spaces of a password unescaped, and libpq refuses them.
+        address = _LOGIN.sub(lambda login: login[0].replace(" ", "%20"), address)
     parameters = []
     hosts = []
     for pair in filter(None, query.split("&")):
