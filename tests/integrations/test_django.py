@@ -209,3 +209,16 @@ def test_a_project_tests_its_tasks_without_further_settings(tmp_path, database, 
     said = python(tmp_path, "manage.py", method, "test", cases, f"--parallel={processes}").stderr
     assert ("Ran 12 tests" in said, "\nOK\n" in said, "maintenance" in said) == (True, True, False)
     assert {each.name for each in tmp_path.iterdir()} <= {"manage.py", "settings.py", "__pycache__"}
+
+
+def test_a_test_without_database_access_does_not_open_the_real_database(tmp_path):
+    write_settings(tmp_path, {"default": SQLITE | {"NAME": "real.db"}})
+    (tmp_path / "plain_cases.py").write_text("""
+from django.test import SimpleTestCase
+from integrations.django_cases import note
+class Plain(SimpleTestCase):
+    def test_open(self):
+        self.assertRaisesRegex(AssertionError, "not allowed", note.get_backend().open)
+""")
+    assert "\nOK\n" in manage(tmp_path, "test", "plain_cases").stderr
+    assert not list(tmp_path.glob("real.db*"))

@@ -175,6 +175,8 @@ class MqliteBackend(BaseTaskBackend):
 
     def _open_handle(self) -> mqlite.Embedded:
         alias, schema = self.config.database, self.config.schema
+        if alias in connections:
+            database.check_test_access(connections[alias])
         if alias in connections and database.is_in_test_case(connections[alias]):
             from mqlite.integrations.django.test_case_store import open_on_connection
 

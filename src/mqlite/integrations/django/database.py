@@ -207,3 +207,13 @@ def add_atomic_hint_on_error(alias: str) -> Generator[None]:
         if connections[alias].in_atomic_block:
             error.add_note("Call open() outside of atomic().")
         raise
+
+
+def check_test_access(connection: Any) -> None:
+    """Raises the test runner's error if the current test may not use the database. Such a test may
+    have no test database, so mqlite's own connection would reach the real one."""
+    # Both runners block access by replacing a method with one that raises.
+    for method in (connection.connect, connection.ensure_connection):
+        blocked_by_django = type(method).__name__ == "_DatabaseFailure"
+        if blocked_by_django or getattr(method, "__module__", "") == "pytest_django.plugin":
+            method()
