@@ -110,7 +110,7 @@ def update_job(
     if kwargs or unset:
         needs_new_worker = yield from _replace_arguments(job, kwargs, unset, max_bytes)
         if needs_new_worker and (
-            old := (yield from describe_old_workers("updated positional arguments"))
+            old := (yield from describe_old_workers("updated positional arguments").create_steps())
         ):
             raise InvalidArgument(f"job {job_id!r} cannot be updated: {old}")
     if due_at is not None:
