@@ -179,6 +179,12 @@ def test_use_after_the_end_is_refused(
         use(tx)
 
 
+def send_and_execute(mq: mqlite.Embedded, sql: str) -> None:
+    with mq.transaction() as tx:
+        tx.send("q", b"never")
+        tx.execute(sql)
+
+
 def end_by_sql(mq: mqlite.Embedded, end: str) -> None:
     with mq.transaction() as tx:
         tx.execute("SELECT 1").execute(end)
@@ -315,7 +321,7 @@ def test_calls_on_the_queue_are_refused_inside_an_async_transaction(
 )
 def test_only_the_block_ends_the_transaction(mq: mqlite.Embedded, sql: str) -> None:
     with pytest.raises(mqlite.InvalidArgument, match="its block"):
-        end_by_sql(mq, sql)
+        send_and_execute(mq, sql)
     assert mq.stats("q").total == 0
 
 

@@ -20,6 +20,7 @@ WRONG: dict[str, list[Any]] = {
     "string": [7, True, None, ["x"], {"x": 1}, "\ud800"],
     "integer": ["7", 2.0**60, 7.5, True, None, [7], 2**63, -(2**63)],
     "boolean": ["true", 1, None],
+    "object": ["x", 5, ["x"], None],
     "array": ["x", '["x"]', 5, {"0": "x"}, None],
 }
 EVERY = [(tool.name, argument) for tool in TOOLS for argument in tool.arguments]

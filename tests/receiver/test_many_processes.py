@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 import mqlite
@@ -13,7 +15,8 @@ from mqlite.receiver.state import Batch, LaneGroup, QueueLane
 def claim_sizes(processes, task_ms):
     """Simulates 1,000 claims from a backlog, each of which takes 3 ms."""
     clock, pool, settings = mqlite.ManualClock(), PoolSettings(), validate_receiver_options("q", {})
-    groups = [LaneGroup([QueueLane(settings, pool)], pool, None) for _ in range(processes)]
+    executor = SimpleNamespace(runs_in_dispatcher_process=False)
+    groups = [LaneGroup([QueueLane(settings, pool)], pool, executor) for _ in range(processes)]
     inflight = InFlight(groups, clock, lambda: None)
     inflight.on_receive_possible = lambda: None
     sizes = []

@@ -171,6 +171,8 @@ for n in range(3):
     service.double.using(id=f"held {n}").enqueue(n)
     limit = mqlite.limit("api", concurrency=9)
     service.app.mq.enqueue("default", b"{}", id=f"limited {n}", subject="pid", limit=limit)
+# The test's libSQL server never expires a transaction that an exiting process leaves open.
+service.app.close()
 """
 
 

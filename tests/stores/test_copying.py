@@ -62,7 +62,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
     """Something in every table, messages in every state and kind of line; answers two that are locked
     and one that is done."""
     with mqlite.open(database, clock=clock) as mq:
-        samples = [TaskSample(queue="plain", task="é", succeeded=1)]
+        samples = [TaskSample(queue="plain", task="é", succeeded=1, snoozed=1)]
         mq.do(Heartbeat(worker=WorkerReport(id="w", host="é"), batch=1, samples=samples))
         mq.set_value("key", b"\x00value", ttl="1d")
         mq.append_item("list", "item")
@@ -73,6 +73,13 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_queue("failing")
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("failing", "x" * 5000) for _ in range(2))))
         mq.receive("failing")[0].reject()
+        mq.pause_task("held")
+        mq.set_limit("overridden", concurrency=2)
+        paused = mq.enqueue("failing", subject="held", properties={"tenant": "é"})
+        mq.update_job(paused, priority=1)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("mqlite.engine.activity.finished_counts.MIN_STORED_JOBS", 0)
+            mq.task_stats(fresh=True)
         mq.create_queue("preferred")
         mq.signal_job(mq.enqueue("preferred", limit=limit), "approved", {"by": "é"})
         # The claim leaves the slot to the other queue, which takes a follow-up.

@@ -20,6 +20,7 @@ from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
+    Operation,
     OperationSteps,
     Statement,
     operation,
@@ -80,7 +81,7 @@ def update_job(
     delay_ms: int | None,
     max_bytes: int,
     operator: str,
-    describe_old_workers: Callable[[str], OperationSteps[str]],
+    describe_old_workers: Callable[[str], Operation[str]],
 ) -> OperationSteps[Job]:
     """Raises InvalidArgument, NotFound, MessageTooLarge."""
     check_name(job_id, "id")
