@@ -45,7 +45,13 @@ def series() -> dict[str, dict[str, set[str]]]:
     """By the name of a sample, the values its labels can have."""
     found: dict[str, dict[str, set[str]]] = {}
     readings = task_metrics.TaskReadings(
-        [TaskSample(queue="q", task="t")], {}, [], {}, {"q": False}
+        [TaskSample(queue="q", task="t")],
+        {},
+        [],
+        {},
+        {"q": False},
+        paused_tasks=[],
+        overrides=[],
     )
     of_tasks = "".join(
         f"{line}\n" for lines in task_metrics.format_metric_families(readings) for line in lines
