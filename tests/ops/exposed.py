@@ -50,8 +50,8 @@ def series() -> dict[str, dict[str, set[str]]]:
         [],
         {},
         {"q": False},
-        paused_tasks=[],
-        overrides=[],
+        paused_tasks={},
+        overrides={},
     )
     of_tasks = "".join(
         f"{line}\n" for lines in task_metrics.format_metric_families(readings) for line in lines
