@@ -4,6 +4,7 @@ import json
 import sys
 from types import SimpleNamespace
 
+import mqlite
 from mqlite import App, limit
 
 
@@ -20,6 +21,7 @@ def test_a_schedule_gets_and_keeps_the_job_of_a_task(ok, cli, tmp_path, monkeypa
         return schedule
 
     named = ("r7", "--app", "reports:app", "--cron")
+    mqlite.open(tmp_path / "jobs.db").close()
     assert "queue=slow" in ok(
         "schedules", "create", *named, "@daily", "--task", "report", '{"args": [7]}'
     )

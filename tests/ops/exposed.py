@@ -11,6 +11,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from mqlite import errors
 from mqlite.broker import task_metrics
 from mqlite.broker.metrics import render_metrics
+from mqlite.engine.activity.limit_overrides import OverrideCounts
 from mqlite.observation import schema, vocabulary
 from mqlite.types.activity import TaskSample
 from mqlite.types.messages import MESSAGE_STATES
@@ -50,8 +51,8 @@ def series() -> dict[str, dict[str, set[str]]]:
         [],
         {},
         {"q": False},
-        paused_tasks={},
-        overrides={},
+        paused_tasks=[],
+        overrides=OverrideCounts(changed_keys=0, paused_keys=0, paused_jobs_by_queue={}),
     )
     of_tasks = "".join(
         f"{line}\n" for lines in task_metrics.format_metric_families(readings) for line in lines
