@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import Any, Literal
 
 import psutil
+from psycopg.errors import LockNotAvailable
 
 import cluster
 import external
@@ -83,6 +84,16 @@ def _started() -> cluster.Cluster:
 def fresh_schema() -> str:
     """The URL of a schema that nobody has used."""
     return f"{server()}&schema=test_{os.getpid()}_{next(_schemas)}"
+
+
+def drop_schema(url: str) -> None:
+    """Hundreds of schemas would slow down every later query of the server's catalog."""
+    location = parse_location(url)
+    with connect(location) as connection, suppress(LockNotAvailable):
+        connection.execute(
+            f"SET LOCAL lock_timeout = 100; DROP SCHEMA IF EXISTS {location.schema} CASCADE",
+            prepare=False,
+        )
 
 
 def rows(url: str, sql: str, *parameters: Any) -> list[Row]:

@@ -60,6 +60,7 @@ class World:
         self.database = str(path)
         if way == "postgres":
             self.database = postgres.fresh_schema()
+            self._server.callback(postgres.drop_schema, self.database)
         elif way == "libsql":
             self.database = self._server.enter_context(libsql.turso_server(path)).url
         self.clock = ManualClock()

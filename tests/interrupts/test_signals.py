@@ -21,11 +21,13 @@ pytestmark = pytest.mark.skipif(
 
 TESTS: Final = Path(__file__).parent.parent
 USES: Final = """
-import sys, mqlite
+import itertools, sys, mqlite
 with mqlite.open(sys.argv[1]) as mq:
     mq.create_queue("q")
-    print("ready", flush=True)
-    while True:
+    for run in itertools.count():
+        # The first run imports modules, and Python discards a Ctrl-C in an import lock's callback.
+        if run == 1:
+            print("ready", flush=True)
         mq.send("q", "x")
         with mq.transaction() as tx:
             tx.send("q", "x")
@@ -55,6 +57,9 @@ def test_a_program_ends_by_ctrl_c_once_or_twice(tmp_path: Path) -> None:
             for _ in range(1 + run % 2):
                 time.sleep(chance.uniform(0, 0.01))  # at some moment of its work
                 program.send_signal(signal.SIGINT)
-            _, said = program.communicate(timeout=PATIENCE_S)
+            try:
+                _, said = program.communicate(timeout=PATIENCE_S)
+            finally:
+                program.kill()
         # Not the traceback: a second Ctrl-C may interrupt Python while it prints that.
         assert program.returncode == -signal.SIGINT, said
