@@ -60,7 +60,7 @@ class Events(sentry_sdk.Transport):
 class Spans(export.SpanExporter):
     def export(self, spans):
         for span in spans:
-            if span.name == "process default" and not span.status.is_ok:
+            if span.name.startswith("process ") and not span.status.is_ok:
                 note("span", span.attributes["messaging.mqlite.job.id"])
 
 app = mqlite.App(concurrency=1, retries=0)
@@ -99,6 +99,9 @@ app.task(name="hang", timeout="300ms")(lambda: time.sleep(600))
 app.task(name="crash")(lambda: os._exit(3))
 app.task(name="exit")(lambda: sys.exit(3))
 app.task(name="large")(lambda: "x" * 70_000)
+app.task(name="snooze", queue="other")(lambda: mqlite.Snooze(0))
+app.task(name="retry", queue="other", retries=5)(lambda: mqlite.Retry("1ms"))
+app.task(name="error", queue="other", retries=5, backoff="1ms")(lambda: 1 / 0)
 app.task(name="raise")(lambda: 1 / 0)
 app.task(name="long")(lambda: note("began", "long") or time.sleep(600))
 """
@@ -150,6 +153,20 @@ def test_each_failed_job_is_one_event_and_one_failed_span(site, in_process):
     events = sorted(map(json.loads, lines(site.folder / "events")))
     assert events == sorted([*each, TRACE_ID] for each in expected.items())
     assert sorted(site.names("span")) == sorted(expected)
+
+
+@pytest.mark.parametrize("flags", [[], ["--in-process"], ["--max-jobs-per-child", "1"]], ids=str)
+def test_a_job_that_a_delivery_limit_ends_is_one_event(site, flags):
+    worker = start(site, TRACKED, *flags)
+    site.mq.create_queue("other", max_delivery_count=1)
+    expected = {"error": "ZeroDivisionError", "retry": "Reject", "snooze": "Reject"}
+    for task in expected:
+        assert site.finished(call(site, task, "other")).state == "failed"
+    eventually(lambda: len(lines(site.folder / "events")) >= len(expected))
+    site.stop(worker)
+    events = sorted(map(json.loads, lines(site.folder / "events")))
+    assert events == [[*each, TRACE_ID] for each in expected.items()]
+    assert "snooze" in site.names("span")
 
 
 @pytest.mark.parametrize("in_process", [False, True])

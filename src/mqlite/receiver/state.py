@@ -96,6 +96,8 @@ class Claim:
     reply: OutMessage | None = None
     """The reply to send to the message's `reply_to` queue."""
     exception_details: ExceptionDetails | None = None
+    is_traced_as_retry = False
+    """Whether tracing hooks saw this job ask for another run, which its queue may still refuse."""
     attempt_report: AttemptReport | None = None
     """The timings and error of the handler call, for the message's history."""
 
@@ -516,6 +518,9 @@ class Executor(Protocol):
 
     def find_stack(self, batch: Batch, claim: Claim) -> ExceptionDetails | None:
         """Returns where the handler is, or None if a child process will report that later."""
+
+    def trace_delivery_limit(self, claim: Claim) -> None:
+        """Shows the tracing hooks that the queue failed a job which had asked for another run."""
 
     def announce_shutdown(self) -> None:
         """Lets handlers see that the worker is shutting down."""

@@ -27,7 +27,7 @@ from mqlite.clock import SystemClock
 from mqlite.receiver import reconciler
 from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS
 from mqlite.receiver.execution.outcome_resolver import describe_exception
-from mqlite.receiver.execution.tracing import trace_failure, trace_unfinished
+from mqlite.receiver.execution.tracing import delivery_limit_error, trace_failure, trace_unfinished
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.outcomes import Outcome, reject_as_interrupted
@@ -194,6 +194,9 @@ class Child:
                 _run_in_new_thread(partial(self._decide_outcome, batch, error, location))
             case protocol.CallOnError():
                 self._call_on_error(frame)
+            case protocol.TraceDeliveryLimit(queue_name, description, message):
+                claims = [self._read_only_claim(queue_name, message)]
+                trace_failure(claims, delivery_limit_error(description))
             case protocol.LogRecords():
                 self._relayed_logs.put(frame)
             case protocol.CancelHandlerTasks():
@@ -240,10 +243,15 @@ class Child:
         lane = self._handlers_by_queue[frame.queue].lane
         message = None
         if frame.message is not None:
-            [claim] = self._executor.make_claims(lane, [decode_message(frame.message)])
-            claim.mark_lost()  # `on_error` can read the message, but not complete or reject it
-            message = claim.message
+            message = self._read_only_claim(frame.queue, frame.message).message
         _run_in_new_thread(partial(lane.reporter.call_on_error, decode_error(frame.error), message))
+
+    def _read_only_claim(self, queue_name: str, message: protocol.EncodedMessage) -> Claim:
+        """Returns a claim whose message a callback can read, but not complete or reject."""
+        lane = self._handlers_by_queue[queue_name].lane
+        [claim] = self._executor.make_claims(lane, [decode_message(message)])
+        claim.mark_lost()
+        return claim
 
     def _interrupt_after_timeout(self, batch: ChildBatch) -> None:
         """Interrupts a handler, and tells the supervisor where it hangs."""

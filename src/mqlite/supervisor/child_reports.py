@@ -210,6 +210,7 @@ def apply_attempt_report(
         claim.result = None if reported.result is None else msgspec.Raw(reported.result)
         claim.reply = reported.reply
         claim.exception_details = reported.raised
+        claim.is_traced_as_retry = reported.is_traced_as_retry
         outcomes[claim] = decode_outcome(reported.outcome)
     pool.settle_batch(batch, outcomes)
 

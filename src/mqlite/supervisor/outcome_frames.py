@@ -55,6 +55,7 @@ def _to_message_outcome(claim: Claim, outcome: Outcome) -> protocol.MessageOutco
         _result_bytes(claim),
         claim.reply,
         claim.exception_details,
+        claim.is_traced_as_retry,
     )
 
 

@@ -81,6 +81,7 @@ class ChildPool:
         batch's *slot*: an entry in shared memory, where the child records the handler's start."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
         """The batches whose child has died, and whose outcomes another child must decide."""
+        self._unsent_traces: deque[protocol.TraceDeliveryLimit] = deque()
         self._now = mq.clock.elapsed
         pool_settings = first_hello.pool
         self._max_running = pool_settings.max_running or _UNLIMITED
@@ -202,6 +203,14 @@ class ChildPool:
                 frame = protocol.FindStack(assignment.slot_index, claim.lease[1])
                 self.monitor.send(assignment.child, frame)
 
+    def trace_delivery_limit(self, claim: Claim) -> None:
+        """Leaves the tracing to the main child, or to its replacement, which have the hooks."""
+        message = encode_message(claim.message)
+        frame = protocol.TraceDeliveryLimit(claim.queue, claim.outcome.why, message)
+        with self.lock:
+            self._unsent_traces.append(frame)
+            self.assign_waiting_batches()
+
     def announce_shutdown(self) -> None:
         with self.lock:
             for child in self.monitor.children:
@@ -252,6 +261,8 @@ class ChildPool:
         ]
         if main_child is not None:
             self._request_failure_decisions(main_child)
+            while self._unsent_traces:
+                self.monitor.send(main_child, self._unsent_traces.popleft())
         if not (self.waiting_for_main or self.waiting_for_isolation):
             return
         if other_busy_children or self.waiting_for_isolation:

@@ -109,6 +109,14 @@ class CallOnError(_Frame, tag="Report"):
     message: EncodedMessage | None
 
 
+class TraceDeliveryLimit(_Frame):
+    """Show the tracing hooks that this job has failed at its queue's delivery limit."""
+
+    queue: str
+    description: str
+    message: EncodedMessage
+
+
 class CancelHandlerTasks(_Frame, tag="CutOff"):
     """The shutdown can wait no longer: cancel the asyncio tasks of all handlers."""
 
@@ -147,6 +155,7 @@ ToChild = (
     | TimeOut
     | FindStack
     | CallOnError
+    | TraceDeliveryLimit
     | CancelHandlerTasks
     | LogRecords
     | Exit
@@ -231,6 +240,7 @@ class MessageOutcome(msgspec.Struct, array_like=True):
     result: bytes | None
     reply: OutMessage | None
     raised: ExceptionDetails | None
+    is_traced_as_retry: bool = False
 
 
 class AttemptEnded(_Frame, tag="DoneFrame"):

@@ -281,6 +281,8 @@ class Settler:
         failure."""
         reason = claim.outcome.why
         claim.lane.reporter.report_dead_letter(claim.message, reason)
+        if claim.is_traced_as_retry:
+            claim.lane.group.executor.trace_delivery_limit(claim)
         claim.reply = build_error_reply(claim.message, reason[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])

@@ -6,7 +6,15 @@ from collections.abc import Sequence
 from typing import Any
 
 from mqlite.receiver.execution.payloads import CallPreparer, HandlerArgs, ResultMapper
-from mqlite.receiver.outcomes import RELEASE, Complete, HandlerResult, Outcome
+from mqlite.receiver.outcomes import (
+    RELEASE,
+    Abandon,
+    Complete,
+    HandlerResult,
+    Outcome,
+    Reject,
+    Snooze,
+)
 from mqlite.receiver.state import Batch, Claim
 from mqlite.requests import hooks
 
@@ -36,8 +44,15 @@ def _result_to_trace(batch: Batch, claim: Claim, result: HandlerResult) -> Handl
     if batch.timeout_error is not None and isinstance(result, Outcome):
         return batch.timeout_error
     if claim.is_dead_lettered and isinstance(result, Complete):
-        return claim.outcome  # The handler has rejected the message, and then returned.
+        # The handler has settled the message, and then returned.
+        outcome = claim.outcome
+        return outcome if isinstance(outcome, Reject) else delivery_limit_error(outcome.why)
+    claim.is_traced_as_retry = bool(claim.message.job_id) and isinstance(result, Abandon | Snooze)
     return result
+
+
+def delivery_limit_error(description: str) -> Reject:
+    return Reject("MaxDeliveryCountExceeded", description)
 
 
 def trace_failure(claims: Sequence[Claim], error: BaseException) -> None:
