@@ -77,5 +77,6 @@ SHORT = {
     "taskiq, Redis": _DRAIN,
     POSTGRES: MEASURES,
     PGQUEUER: MEASURES,
+    "oban": MEASURES,
 }
-"""What the goals need. Celery and RQ drain several times slower than these three on Redis."""
+"""What the goals and the README need. Celery and RQ drain several times slower than these three on Redis."""

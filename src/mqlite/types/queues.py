@@ -121,7 +121,8 @@ def describe_task_cutoffs(
         flags.append("--ttl 0")
     if not effects:
         return None
-    rule = f"task {task} has {attempts} attempts" if task else "tasks set their own retries"
+    noun = "attempt" if attempts == 1 else "attempts"
+    rule = f"task {task} has {attempts} {noun}" if task else "tasks set their own retries"
     return (
         f"{rule}, but queue {name!r} {', and '.join(effects)}; to leave that to"
         f" the tasks, run: mqlite create-queue {shlex.quote(name)} {' '.join(flags)}"

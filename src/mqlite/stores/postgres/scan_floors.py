@@ -11,7 +11,7 @@ the position in the index at which claims start to scan. For one priority:
     dead dead dead dead dead ready ready ready
     <--- below the floor --> ^ floor
 
-1. After a slow claim, a *probe* query counts the dead entries, and finds the first ready message of
+1. After slow claims, a *probe* query counts the dead entries, and finds the first ready message of
    each priority.
 2. If there are many dead entries, each priority gets a floor at or before its first ready message.
 3. Further probes move the floors. Once the dead entries are gone, the floors are dropped.
@@ -54,7 +54,8 @@ _SCANS_THAT_CLAIM_NOTHING: Final = (claim_sql.SELECT_BATCH_BYTES, claim_sql.SELE
 """These statements only inspect the ready messages. They use the floors, but return no messages."""
 
 SLOW_CLAIM_SECONDS: Final = 0.001
-"""A claim that takes this long triggers a probe."""
+_SLOW_CLAIMS_BEFORE_PROBE: Final = 4
+"""Dead entries slow down every claim. A few slow ones in a row may only mean a new connection."""
 _MANY_DEAD_ENTRIES: Final = 2000
 """Floors are used once a probe counts this many dead entries. At this point, the dead entries about
 double the duration of a claim."""
@@ -184,16 +185,17 @@ class ScanFloors:
         claim finds nothing although messages are expected, they may be below a floor."""
         self._last_claimed: dict[int, Position] = {}
         """The position of the last claimed message, by priority."""
-        self._last_claim_was_slow = False
+        self._slow_claims_in_a_row = 0
         self._probed_at = float("-inf")
         self._probe_duration_s = 0.0
 
     def is_probe_due(self, *, after_empty_claim: bool = False) -> bool:
-        """Whether to probe now. Without floors, only a slow claim causes a probe. With floors,
+        """Whether to probe now. Without floors, only slow claims cause a probe. With floors,
         probes are regular, and come sooner after a claim that found nothing."""
         since_probe_s = monotonic() - self._probed_at
         if self.ranges is None:
-            return self._last_claim_was_slow and since_probe_s >= _IDLE_PAUSE_S
+            is_slow = self._slow_claims_in_a_row >= _SLOW_CLAIMS_BEFORE_PROBE
+            return is_slow and since_probe_s >= _IDLE_PAUSE_S
         if after_empty_claim:
             pause_s = _PROBE_PAUSE_FACTOR_IF_EMPTY * self._probe_duration_s
             return self.expected_message_count > 0 or since_probe_s >= pause_s
@@ -203,7 +205,7 @@ class ScanFloors:
         """Runs a probe. Sets the floors if there are many dead entries, and otherwise drops the
         floors."""
         started = self._probed_at = monotonic()
-        self._last_claim_was_slow = False
+        self._slow_claims_in_a_row = 0
         self.expected_message_count = 0
         [(visited_before, first_messages, visited_after)] = run_probe_query()
         dead_entry_count = visited_after - visited_before
@@ -232,7 +234,8 @@ class ScanFloors:
 
     def record_claim(self, claimed_rows: Sequence[Row], duration_s: float) -> None:
         """Remembers whether a claim was slow, and the position of its last message."""
-        self._last_claim_was_slow = duration_s >= SLOW_CLAIM_SECONDS
+        is_slow = duration_s >= SLOW_CLAIM_SECONDS
+        self._slow_claims_in_a_row = self._slow_claims_in_a_row + 1 if is_slow else 0
         if claimed_rows:
             if len(self._last_claimed) >= _MAX_PRIORITIES:
                 self._last_claimed = {}

@@ -32,8 +32,9 @@ _MIN_REQUEST_INTERVAL_S: Final = 5.0
 
 
 class _ContendedQueue:
-    losses = 0
-    """How often this process has looked for a message since it last got one."""
+    losses = 1
+    """How often this process has looked for a message since it last got one. A receiver's first
+    claim, before it waits, counts too."""
     waiting_notifications = 0
     poll_at = inf
     announcements_requested_at = -inf
