@@ -38,8 +38,10 @@ from mqlite.stores.effects import decode, encode
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.sqlite import SqliteStore
+from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.processes.shared_memory import CHECKPOINT_COUNT
 from mqlite.stores.sqlite.wal_reset_bug import has_wal_reset_bug
+from mqlite.stores.sqlite.write.lock_wait import LockWait
 from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, foreign, put
 
@@ -500,3 +502,16 @@ def test_a_long_pass_does_not_hold_up_what_falls_due(path: Path) -> None:
         assert long.wait(PATIENCE_S)
         store.due_times.record_due_time("lock", store.clock.now())
         assert served.wait(PATIENCE_S)
+
+
+@pytest.mark.parametrize("full", [False, True])
+def test_vacuum_waits_for_another_writer(store, path, monkeypatch, full) -> None:
+    store.run(put(*(b"x" * 4096 for _ in range(500))))
+    clear(store)
+    # A checkpoint would wait for the other writer first.
+    monkeypatch.setattr(Checkpointer, "checkpoint", lambda *_, **__: True)
+    with closing(sqlite3.connect(path, isolation_level=None, check_same_thread=False)) as other:
+        other.execute("BEGIN IMMEDIATE")
+        monkeypatch.setattr(LockWait, "pause", lambda _: other.rollback())
+        store.vacuum(full=full)
+    assert store.status().free_pages <= 16

@@ -266,6 +266,7 @@ class SqliteComponents:
         )
         self.free_pages = FreePages(
             self.connection,
+            committer=self.committer,
             checkpointer=checkpointer,
             reserve=self.reserve,
             hold_writer_connection=self.writer.exclusive_connection,

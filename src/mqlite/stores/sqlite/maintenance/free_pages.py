@@ -22,6 +22,7 @@ from mqlite.stores.sqlite.connection import read_pragma
 from mqlite.stores.sqlite.failures import is_disk_full, raise_if_database_failure
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
+from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _RECLAIM_THRESHOLD_PAGES: Final = 256
@@ -35,6 +36,7 @@ class FreePages:
         self,
         connection: sqlite3.Connection,
         *,
+        committer: Committer,
         checkpointer: Checkpointer,
         reserve: DiskReserve,
         hold_writer_connection: Callable[[float], AbstractContextManager[None]],
@@ -43,6 +45,7 @@ class FreePages:
         self._hold_writer_connection = hold_writer_connection
         """Returns a context manager that gives this thread sole use of the connection. The argument
         is the deadline for acquiring the connection."""
+        self._committer = committer
         self._checkpointer = checkpointer
         self._reserve = reserve
 
@@ -77,8 +80,8 @@ class FreePages:
             try:
                 # Reclaiming free pages requires this setting. On an existing file, the setting
                 # takes effect with the next VACUUM.
-                self._connection.execute("PRAGMA auto_vacuum = INCREMENTAL")
-                self._connection.execute("VACUUM")
+                self._run_script("PRAGMA auto_vacuum = INCREMENTAL")
+                self._run_script("VACUUM")
             except sqlite3.Error as error:
                 raise_if_database_failure(error)
                 raise
@@ -95,9 +98,8 @@ class FreePages:
         with self._hold_connection():
             while True:
                 try:
-                    # Use `executescript`, because on Python 3.11 `execute` would free only one
-                    # page.
-                    self._connection.executescript(f"PRAGMA incremental_vacuum({chunk_pages})")
+                    # On Python 3.11, an ordinary `execute` would free only one page.
+                    self._run_script(f"PRAGMA incremental_vacuum({chunk_pages})")
                     break
                 except sqlite3.Error as error:
                     if not is_disk_full(error) or chunk_pages == 1:
@@ -111,6 +113,9 @@ class FreePages:
         with self._hold_connection():
             free_pages = read_pragma(self._connection, "freelist_count")
             return int(free_pages * read_pragma(self._connection, "page_size"))
+
+    def _run_script(self, script: str) -> None:
+        self._committer.run_script(script, monotonic() + DEFAULT_LOCK_TIMEOUT_S)
 
     def _hold_connection(self) -> AbstractContextManager[None]:
         return self._hold_writer_connection(monotonic() + DEFAULT_LOCK_TIMEOUT_S)

@@ -325,6 +325,22 @@ class Committer:
                 raise_if_database_failure(error)
             raise
 
+    def run_script(self, script: str, deadline: float) -> None:
+        """Runs SQL that takes the write lock by itself, such as VACUUM. Raises sqlite3.Error, and
+        Unavailable at the deadline."""
+
+        def attempt() -> Any:
+            try:
+                self._connection.executescript(script)
+            except sqlite3.OperationalError as error:
+                if not is_busy(error):
+                    raise
+                return BUSY
+            return None
+
+        if attempt() is BUSY:
+            self._retry_while_busy(attempt, deadline, is_wanted=lambda: True)
+
     def run_in_open_transaction(self, operation: Operation[T]) -> T:
         """Runs an operation in a transaction that it may share with others. If the operation fails,
         only its own writes are undone.
