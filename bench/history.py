@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import socket
 import statistics
 import subprocess
 import sys
@@ -47,9 +48,14 @@ def fill(location: str, connection: Any, jobs: int, expiring_in_s: float) -> Non
     with mqlite.open(location) as mq:
         mq.create_queue("default", max_delivery_count=1_000_000)
         mq.enqueue("default", "needle", subject="rare", properties={"tenant": "rare"})
-        mq.enqueue("default", "x" * 150, subject="common")
-        for _ in range(2):
-            mq.receive("default")[0].complete(result=0.001)
+        mq.enqueue("default", "x" * 148, subject="common")
+        # The copies must be as large as the jobs that replace them.
+        worker = f"{socket.gethostname()}:{os.getpid()}:abcdef"
+        report = mqlite.AttemptReport(
+            worker=worker, waited_ms=3, ran_ms=0, number=1, max_attempts=10
+        )
+        for message in mq.receive("default", max_messages=2):
+            mq.complete("default", *message.lease, result=0.01 / 3, attempt=report)
     now = int(1000 * time.time())
     start, step = now + int(1000 * expiring_in_s), 1000 // RATE
     past = f"{now - jobs * step} + n * {step}"

@@ -112,8 +112,8 @@ class Child:
         self._executor.link = self._link
 
     def _start_serving(self, request_exit: Callable[[], object]) -> None:
-        """Tells the supervisor that this child is ready, and starts the threads that handle its
-        frames."""
+        """Reports to the supervisor that this child is ready, and starts the threads that handle
+        its frames."""
         self._workers.attach(self)
         # The reconciler writes the application's cron schedules to the database. A child that joins
         # a running worker suspends it while loading the application, so as not to overwrite the

@@ -1,7 +1,7 @@
-"""Tells a worker which of its queues might have messages, by polling the broker.
+"""Polls the broker to find out which of a worker's queues might have messages.
 
 The dispatcher should not keep sending receive requests to empty queues. So two background threads
-watch the broker with *long polls*: requests that the broker answers only after a change or a
+watch the broker with *long polls*: requests that get a response only after a change or a
 timeout.
 
 - The *queue poller* finds out which queues are *ready*, which means that they have messages. It
