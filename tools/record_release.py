@@ -53,6 +53,8 @@ def main() -> None:
 
 def write(server: str) -> None:
     """Runs under the release's interpreter, in an empty folder."""
+    # Stored tracebacks must not contain the path of this checkout.
+    exec(compile(Path(filling.__file__).read_bytes(), "filling.py", "exec"), vars(filling))
     databases = {"sqlite": "mq.db"}
     if find_spec("mqlite.stores.postgres"):
         databases["postgres"] = f"{server}&schema=mqlite"
