@@ -142,7 +142,7 @@ class HranaServer:
             return 400, b"Could not deserialize JSON request body"  # the baton stays unused
         writes = bool(statements) and statements[0]["sql"] == "BEGIN IMMEDIATE"
         if writes:
-            self._time_out_transactions()
+            self.time_out_transactions()
         baton = body.get("baton")
         if baton is None:
             session: Session | None = self._connect()
@@ -152,7 +152,7 @@ class HranaServer:
                 error = {"message": "The stream has expired due to inactivity"}
                 return 400, json.dumps(error | {"code": "STREAM_EXPIRED"}).encode()
         assert session is not None
-        began = self._began.pop(session, time.monotonic() if writes else math.inf)
+        began = self._began.pop(session, math.inf)
         if self.read_only and any(each["sql"].lstrip().startswith(_CHANGES) for each in statements):
             session.close()
             return 403, _READ_ONLY
@@ -171,6 +171,8 @@ class HranaServer:
                     results.append({"type": "error", "error": _TOO_LARGE})
                 else:
                     results.append({"type": "ok", "response": {"type": "batch", "result": result}})
+        if writes:  # The wait for the write lock is not part of the transaction.
+            began = min(began, time.monotonic())
         following = None
         if session is not None:
             following = secrets.token_hex(8)
@@ -178,7 +180,7 @@ class HranaServer:
         found = {"baton": following, "base_url": self.base_url, "results": results}
         return 200, json.dumps(found).encode()
 
-    def _time_out_transactions(self) -> None:
+    def time_out_transactions(self) -> None:
         for baton, session in self._streams.copy().items():
             old = self._began.get(session, math.inf) <= time.monotonic() - self.transaction_s
             if old and self._streams.pop(baton, None):

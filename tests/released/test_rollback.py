@@ -7,6 +7,7 @@ import shutil
 import socket
 import subprocess
 import sys
+import threading
 from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
@@ -108,6 +109,14 @@ def is_listening(port):
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def end_abandoned_transactions(server, stopped):
+    """A process that ends during a write leaves its transaction open. The server must roll that
+    back before the waiting writers give up."""
+    server.transaction_s = 2.5
+    while not stopped.wait(0.1):
+        server.time_out_transactions()
+
+
 @pytest.fixture(params=["file", "postgres", "libsql", "http"])
 def fleet(request, tmp_path, previous_release):
     with ExitStack() as cleanup:
@@ -115,7 +124,10 @@ def fleet(request, tmp_path, previous_release):
         if request.param == "postgres":
             database = postgres.fresh_schema()
         elif request.param == "libsql":
-            database = cleanup.enter_context(libsql.sqlite_server(tmp_path / "server.db")).url
+            server = cleanup.enter_context(libsql.sqlite_server(tmp_path / "server.db"))
+            database, stopped = server.url, threading.Event()
+            threading.Thread(target=end_abandoned_transactions, args=(server, stopped)).start()
+            cleanup.callback(stopped.set)
         yield Fleet(tmp_path, database, previous_release, cleanup, request.param == "http")
 
 

@@ -92,8 +92,11 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_rest(make_site, 
     for _ in range(5):
         site.task("gated").delay(str(tmp_path / "gate"))
     until(lambda: len(lines(tmp_path / "gate")) == 2)
+    # Celery discards a task, without acknowledging it, if the main process has not seen it start.
+    inspect = site.app.control.inspect(["one@test"], timeout=2)
+    until(lambda: len((inspect.active() or {}).get("one@test", ())) == 2)
     worker.terminate()
-    until(lambda: not [name for name in site.queues() if "pidbox" in name])
+    until(lambda: not [name for name in site.queues() if "one@test.celery.pidbox" in name])
     (tmp_path / "gate.open").touch()
     assert worker.wait(PATIENCE_S) == 0
     left = site.mq.peek("celery")
