@@ -110,8 +110,8 @@ def is_listening(port):
 
 
 def end_abandoned_transactions(server, stopped):
-    """A process that ends during a write leaves its transaction open. The server must roll that
-    back before the waiting writers give up."""
+    """A stopping worker of 0.3.0 kills a starting child, even during a write. The server must roll
+    that transaction back before the waiting writers give up."""
     server.transaction_s = 2.5
     while not stopped.wait(0.1):
         server.time_out_transactions()

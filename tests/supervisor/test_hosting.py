@@ -105,6 +105,19 @@ app.task(name="error", queue="other", retries=5, backoff="1ms")(lambda: 1 / 0)
 app.task(name="raise")(lambda: 1 / 0)
 app.task(name="long")(lambda: note("began", "long") or time.sleep(600))
 """
+SLOW_START = """
+app = mqlite.App()
+app.task(name="quick")(lambda: None)
+
+@app.on_child_start
+def connect():
+    note("starting", "child")
+    time.sleep(1)
+
+@app.on_child_stop
+def disconnect():
+    note("stopped", "child")
+"""
 TRACE_ID = "ab" * 16
 
 
@@ -118,6 +131,14 @@ def start(site, source, *flags):
 def call(site, task, queue="default", id=None):
     properties = {"sentry-trace": f"{TRACE_ID}-{'cd' * 8}-1"}
     return site.mq.enqueue(queue, "{}", subject=task, id=id or task, properties=properties).id
+
+
+def test_a_stopping_worker_lets_a_child_finish_its_start(site):
+    worker = start(site, SLOW_START, "--max-jobs-per-child", "1")
+    site.finished(call(site, "quick"))
+    replacement = site.until("starting", "child", times=2)
+    assert site.stop(worker) == 0
+    assert replacement in site.pids("stopped", "child")
 
 
 def test_serial_tasks_run_on_the_main_thread_and_can_be_stopped(site):

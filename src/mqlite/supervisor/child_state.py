@@ -24,6 +24,9 @@ before its exit status is available, and this delay lets the supervisor learn th
 EXIT_GRACE_MS: Final = 10_000
 """How long a child may take to exit. In this time it runs the application's cleanup code, and waits
 for any threads that jobs left running."""
+_STARTING_GRACE_MS: Final = 5000
+"""How long a child that is still starting may take to exit. It may be writing, and a libSQL server
+keeps the write lock of a killed process for seconds."""
 
 
 class ChildState(StrEnum):
@@ -197,8 +200,7 @@ class ChildLifecycle:
         if self.state is _RETIRED and self.connected and not has_pending_work:
             self._transition("exit")
             action = "exit"
-            # A child that is still starting does not read the order to exit, so kill it at once.
-            grace_ms = 0 if self.ready_at is None else EXIT_GRACE_MS
+            grace_ms = _STARTING_GRACE_MS if self.ready_at is None else EXIT_GRACE_MS
             self.schedule_kill(now + grace_ms, "it did not exit in time")
         if now >= self.kill_at and self.state in (_RETIRED, _EXITING):
             self._transition("kill")

@@ -83,14 +83,16 @@ def test_a_restricted_role_works_once_the_owner_has_migrated(
 
 
 def test_the_status_names_the_session_that_keeps_dead_rows_alive() -> None:
-    with mqlite.open(postgres.fresh_schema()) as mq, psycopg.connect(postgres.server()) as report:
+    url = postgres.fresh_schema()
+    with mqlite.open(url) as mq, psycopg.connect(postgres.server()) as report:
+        postgres.rows(url, "ALTER TABLE mqlite_messages SET (autovacuum_enabled = false)")
         report.execute("SET application_name = 'monthly report'")
         report.execute("DECLARE rows CURSOR FOR SELECT generate_series(1, 10)")
         mq.create_queue("q")
-        assert mq.status().warnings == []
         for _ in range(21):  # each message leaves two dead rows
             mq.send_batch("q", [b"x"] * 250)
             mq.complete_batch("q", mq.receive("q", max_messages=250))
+        assert mq.status().warnings == []
         mq.vacuum()
         eventually(lambda: mq.status().warnings)  # before PostgreSQL 15, statistics come late
         [warning] = mq.status().warnings
