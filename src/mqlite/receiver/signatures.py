@@ -130,8 +130,9 @@ def effective_signature(handler: Any, *, lenient: bool = False) -> Signature:
     return _wrapper_signature(handler, inner_signature, lenient=lenient)
 
 
-def has_unreadable_wrapper(handler: Any) -> bool:
-    """Returns whether a decorator might supply arguments that `effective_signature` still lists."""
+def may_shift_arguments(handler: Any) -> bool:
+    """Returns whether a decorator might move a caller's positional arguments to other parameters
+    than those that `effective_signature` lists."""
     inner = _unwrap_once(handler)
     if not is_wrapped(handler) or _has_own_signature_attribute(handler, inner):
         return False
@@ -143,9 +144,11 @@ def has_unreadable_wrapper(handler: Any) -> bool:
 
         forwarding = analyze_wrapper(handler)
         code = (python_function_of(handler) or _accepts_any_arguments).__code__
-        if code.co_flags & inspect.CO_VARARGS and not (forwarding and forwarding.is_exhaustive):
+        if code.co_flags & inspect.CO_VARARGS and not (
+            forwarding and forwarding.has_known_positions
+        ):
             return True
-    return has_unreadable_wrapper(inner)
+    return may_shift_arguments(inner)
 
 
 def _has_own_signature_attribute(handler: Any, inner: Any) -> bool:

@@ -45,6 +45,9 @@ class Forwarding(NamedTuple):
     or passes them in some but not all of its calls."""
     is_exhaustive: bool = False
     """False if the wrapper might supply arguments other than those listed here."""
+    has_known_positions: bool = False
+    """Whether `positional` is all that precedes the caller's `*args`. The wrapper might still supply
+    further arguments after them, or by keyword."""
     returns_result: bool = False
     """Whether the wrapper returns the wrapped function's result, such as a coroutine, unchanged."""
 
@@ -105,15 +108,17 @@ def analyze_wrapper(wrapper: Any) -> Forwarding | None:
     kwargs_changes = _find_kwargs_changes(definition)
     # An indirect call, such as `to_thread(wrapped, *args)`, returns another function's result.
     direct_calls = [call for call in calls if ast.unparse(call.node.func) in wrapped_names]
+    is_exhaustive = not kwargs_changes.may_set_other_keys and _unpacks_only_own_arguments(
+        definition, fullest_call
+    )
+    positions = {_position_of_own_args(definition, call) for call in calls}
     return Forwarding(
         positional=tuple(map(_variable_name, before_star)),
         keywords=tuple((name, value) for name, value in keywords.items() if name in always_passed),
         removed_keywords=kwargs_changes.removed_keys,
         optional_keywords=(*kwargs_changes.set_keys, *sometimes_passed),
-        is_exhaustive=(
-            not kwargs_changes.may_set_other_keys
-            and _unpacks_only_own_arguments(definition, fullest_call)
-        ),
+        is_exhaustive=is_exhaustive,
+        has_known_positions=is_exhaustive or (len(positions) == 1 and None not in positions),
         returns_result=any(_is_returned(definition, call.node) for call in direct_calls),
     )
 
@@ -195,6 +200,17 @@ def _unpacks_only_own_arguments(definition: _Definition, call: _WrappedCall) -> 
     if _has_star(call.positional[:-1]):
         return False
     return star_args is None or not _is_assigned(definition, star_args.arg)
+
+
+def _position_of_own_args(definition: _Definition, call: _WrappedCall) -> int | None:
+    """Returns how many arguments precede the wrapper's unchanged `*args`; None if that is unknown."""
+    star_args = definition.args.vararg
+    if star_args is None or _is_assigned(definition, star_args.arg):
+        return None
+    for position, node in enumerate(call.positional):
+        if isinstance(node, ast.Starred):
+            return position if _variable_name(node.value) == star_args.arg else None
+    return None
 
 
 def _variable_name(node: ast.expr) -> str:

@@ -22,7 +22,7 @@ from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,
     SUPPLIED_BY_DECORATOR,
     effective_signature,
-    has_unreadable_wrapper,
+    may_shift_arguments,
 )
 from mqlite.requests import jobs
 from mqlite.serialization.encoders import canonical_json
@@ -54,7 +54,7 @@ class TaskKeys:
         # `lenient` makes a parameter optional if a decorator might supply its argument.
         self._signature = effective_signature(function, lenient=True)
         self._unverified_signature = (
-            effective_signature(function) if has_unreadable_wrapper(function) else None
+            effective_signature(function) if may_shift_arguments(function) else None
         )
         """The parameters with their own defaults, if a decorator might shift their positions."""
         self._template_fields: dict[str, list[str]] = {}
