@@ -259,3 +259,21 @@ def test_the_database_rules_out_no_match_in_arguments(mq, monkeypatch):
             pages.append(mq.find_jobs(arguments=sought, limit=3, before_seq=before_seq))
         expected = [each for each in jobs if job_arguments.arguments_contain(each, sought)]
         assert [each for page in pages for each in page.jobs] == expected, sought
+
+
+def test_an_action_on_deferred_reports_the_blocked_and_limited_jobs_that_it_leaves(mq):
+    mq.send("q", "deferred", properties=A)
+    mq.receive("q")[0].defer()
+    limit = mqlite.limit("key", concurrency=1)
+    first, *_ = [mq.enqueue("q", "x", limit=limit, properties=each) for each in (A, A, A, B)]
+    mq.enqueue("q", "blocked", after=[first], properties=A)
+    with pytest.warns(UserWarning, match="and 3 of those match.*--state blocked --state limited"):
+        assert mq.cancel_matching(queue="q", state="deferred", properties=A) == 1
+    with pytest.warns(UserWarning, match="and 1 of those match"):
+        mq.delete_matching(state="deferred", expr='body_text == "blocked"', dry_run=True)
+    with pytest.warns(UserWarning, match="leaves out limited jobs, and 3 of"):
+        assert mq.update_matching(priority=0, state=["deferred", "blocked"]) == 1
+    # Any further warning would fail the test.
+    assert mq.cancel_matching(queue="other", state="deferred") == 0
+    assert mq.cancel_matching(state="deferred", jobs_only=True) == 0
+    assert mq.cancel_matching(state=["deferred", "blocked", "limited"]) == 4

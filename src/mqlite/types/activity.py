@@ -277,7 +277,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     `still_canceled`, at most 1,000 of each.
 
     `spared` has the ids of up to 1,000 matching jobs that were left alone, because an unselected job
-    needs them. `warning` is set if the filter cannot be evaluated for some jobs.
+    needs them. `warning` is set if the filter cannot be evaluated for some jobs, or if the state
+    `deferred` leaves out blocked or limited jobs.
     """
 
     examined: int = 0

@@ -130,7 +130,11 @@ def apply_to_next_page(
     else:
         if selection.criteria.expr:
             yield BlockingCall(partial(filters.compile_or_raise, selection.criteria.expr))
-        cursor, warning = yield _start(selection)
+        cursor, unchecked = yield _start(selection)
+        held = yield from bulk_selection.describe_unselected_held_jobs(
+            selection, cursor.highest_seq
+        )
+        warning = "; ".join(filter(None, (unchecked, held)))
     tally, examined = _ProgressTally(), 0
     if dry_run:
         cursor.pending, cursor.needed = [], []

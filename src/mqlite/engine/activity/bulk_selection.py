@@ -18,13 +18,14 @@ from mqlite.engine.activity.job_graph import JobGraph
 from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.messages.views import browse
-from mqlite.engine.state import chunks
+from mqlite.engine.state import chunks, job_states
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, TransactionPlan, operation
 from mqlite.errors import NotFound
 from mqlite.types.messages import PeekedMessages
 
 _MESSAGES_PER_READ: Final = 1_000
+_MAX_EXAMINED_HELD_JOBS: Final = 100_000
 
 SELECT_LIMITED: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE limit_key = ? AND phase = 'limited'"
@@ -67,6 +68,34 @@ def choose_next(
         [each for each in matches if each.seq not in spared],
         [each for each in matches if each.seq in spared],
         examined + len(related),
+    )
+
+
+def describe_unselected_held_jobs(
+    selection: JobSelection, highest_seq: int
+) -> TransactionPlan[str]:
+    """Returns a warning if the state "deferred" leaves out blocked or limited jobs. Their messages
+    are deferred, so a selection of messages may well have meant them."""
+    states = job_states.HELD - selection.states
+    if not (selection.with_plain_messages and "deferred" in selection.states and states):
+        return ""
+    held = replace(selection, states=states, with_plain_messages=False)
+    cursor, count, examined = BulkCursor(highest_seq), 0, 0
+    while cursor.position < highest_seq and examined < _MAX_EXAMINED_HELD_JOBS:
+        page, _, end, page_examined = yield _read_page(held, cursor, _MESSAGES_PER_READ)
+        matches, cursor.position = yield from _check_messages(held, page, end, may_stop_early=True)
+        count += len(matches)
+        examined += page_examined
+        if cursor.position < end:  # The check is too slow to finish within one request.
+            break
+    is_exact = cursor.position >= highest_seq
+    if is_exact and not count:
+        return ""
+    names = sorted(states)
+    return (
+        f"the state deferred leaves out {' and '.join(names)} jobs, and {count}"
+        f"{'' if is_exact else ' or more'} of those match; to select them too, pass"
+        f" state={['deferred', *names]} or add --state {' --state '.join(names)}"
     )
 
 
