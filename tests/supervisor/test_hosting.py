@@ -104,6 +104,11 @@ app.task(name="retry", queue="other", retries=5)(lambda: mqlite.Retry("1ms"))
 app.task(name="error", queue="other", retries=5, backoff="1ms")(lambda: 1 / 0)
 app.task(name="raise")(lambda: 1 / 0)
 app.task(name="long")(lambda: note("began", "long") or time.sleep(600))
+
+@app.task(name="frozen")
+def frozen():
+    note("began", "frozen")
+    os.kill(os.getpid(), signal.SIGSTOP)
 """
 SLOW_START = """
 app = mqlite.App()
@@ -190,21 +195,27 @@ def test_a_job_that_a_delivery_limit_ends_is_one_event(site, flags):
     assert "snooze" in site.names("span")
 
 
-@pytest.mark.parametrize("in_process", [False, True])
-def test_a_job_that_the_shutdown_fails_is_one_event_and_one_failed_span(site, in_process):
-    # The shutdown kills a child after a second, even if a busy machine has not let it report yet.
-    # So a round may lose its report, but must never repeat it.
-    for times in range(1, 6):
-        worker = start(site, TRACKED, "--drain-timeout", "100ms", *["--in-process"] * in_process)
-        job = call(site, "long", id=f"long-{times}")
-        site.until("began", "long", times)
-        site.stop(worker)
-        assert "Interrupted" in site.finished(job).error
-        events = [each for each in map(json.loads, lines(site.folder / "events")) if job in each]
-        spans = site.names("span").count(job)
-        if in_process or len(events) + spans >= 2:
-            break
-    assert (events, spans) == ([[job, "Reject", TRACE_ID]], 1)
+@pytest.mark.parametrize(
+    ("task", "in_process"), [("long", False), ("frozen", False), ("long", True)]
+)
+def test_a_job_that_the_shutdown_fails_is_one_event_and_one_failed_span(site, task, in_process):
+    worker = start(site, TRACKED, "--drain-timeout", "100ms", *["--in-process"] * in_process)
+    site.until("began", call(site, task))
+    site.stop(worker)
+    assert "Interrupted" in site.finished(task).error
+    assert [*map(json.loads, lines(site.folder / "events"))] == [[task, "Reject", TRACE_ID]]
+    assert site.names("span") == [task]
+
+
+@pytest.mark.parametrize("change", ["app.task(name='new', queue='new')(print)", "1 / 0"])
+def test_a_shutdown_after_a_deploy_reports_its_failed_job_or_says_that_it_cannot(site, change):
+    worker = start(site, TRACKED, "--drain-timeout", "100ms")
+    site.until("began", call(site, "long"))
+    (site.folder / "shop.py").write_text(PRELUDE + TRACKED + change)
+    site.stop(worker)
+    is_broken = change == "1 / 0"
+    assert len(lines(site.folder / "events")) == (0 if is_broken else 1)
+    assert ("no process could report a failure" in site.log) == is_broken
 
 
 @everywhere

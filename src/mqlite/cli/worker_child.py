@@ -20,6 +20,7 @@ from mqlite.cli.application.importing import describe_error
 from mqlite.cli.application.store_address import StoreAddress
 from mqlite.cli.streams import CommandError
 from mqlite.cli.worker.arguments import WorkerArguments
+from mqlite.cli.worker.import_sessions import end_read_transactions
 from mqlite.cli.worker.loading import load_application, open_application_mq
 from mqlite.cli.worker.log_setup import set_up_logging
 from mqlite.errors import MqliteError, Unavailable
@@ -90,7 +91,7 @@ def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     with mq:
         # Create or update what the application has declared, such as its schedules.
         run_requests(mq, workers.establish(mq))
-        child.serve(mq)
+        child.serve(mq, prepare_main_thread=end_read_transactions)
 
 
 async def _serve_async(child: Child, workers: Workers, mq: AsyncMQ) -> None:

@@ -519,8 +519,8 @@ class Executor(Protocol):
     def find_stack(self, batch: Batch, claim: Claim) -> ExceptionDetails | None:
         """Returns where the handler is, or None if a child process will report that later."""
 
-    def trace_delivery_limit(self, claim: Claim) -> None:
-        """Shows the tracing hooks that the queue failed a job which had asked for another run."""
+    def trace_failure(self, claims: Sequence[Claim], error: BaseException) -> None:
+        """Shows the tracing hooks a failure that the handler has not raised."""
 
     def announce_shutdown(self) -> None:
         """Lets handlers see that the worker is shutting down."""

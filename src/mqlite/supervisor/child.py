@@ -27,10 +27,10 @@ from mqlite.clock import SystemClock
 from mqlite.receiver import reconciler
 from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS
 from mqlite.receiver.execution.outcome_resolver import describe_exception
-from mqlite.receiver.execution.tracing import delivery_limit_error, trace_failure, trace_unfinished
+from mqlite.receiver.execution.tracing import trace_failure
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.outcomes import Outcome, reject_as_interrupted
+from mqlite.receiver.outcomes import Outcome, Reject
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim
 from mqlite.receiver.tracebacks import describe_failure, location_of
@@ -75,15 +75,16 @@ class Child:
         self._last_measured_memory_bytes = 0
         self._relayed_logs: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
-    def serve(self, mq: Any) -> None:
+    def serve(self, mq: Any, prepare_main_thread: Callable[[], None]) -> None:
         """Runs sync handlers until the supervisor says to exit. `mq` is the handle of the open
-        database."""
+        database. If handlers run on this thread, `prepare_main_thread` follows the start hooks."""
         exit_requested = threading.Event()
         with self._workers.hooks.lifespan(), catch_stop_signals(self._on_stop_signal):
             self._create_executor(mq, async_mq=None)
             # Only on the main thread can a handler call `signal.signal`, or use a thread-bound
             # object from a start hook. The supervisor enforces timeouts, so this thread may hang.
             if main_thread := self._executor.borrow_thread_if_serial():
+                prepare_main_thread()
                 self._start_serving(request_exit=self._executor.stop)
                 main_thread.run(SIGNAL_POLL_S)
                 return
@@ -130,7 +131,13 @@ class Child:
         ]
         new_daemon_thread(self._write_relayed_logs, "mqlite supervisor log").start()
         self._link.send(
-            protocol.Hello(os.getpid(), descriptions, self._workers.pool, self._connection_settings)
+            protocol.Hello(
+                os.getpid(),
+                descriptions,
+                self._workers.pool,
+                self._connection_settings,
+                has_tracing_hooks=bool(hooks.installed_hooks),
+            )
         )
         new_daemon_thread(partial(self._listen, request_exit), "mqlite supervisor link").start()
 
@@ -194,15 +201,15 @@ class Child:
                 _run_in_new_thread(partial(self._decide_outcome, batch, error, location))
             case protocol.CallOnError():
                 self._call_on_error(frame)
-            case protocol.TraceDeliveryLimit(queue_name, description, message):
-                claims = [self._read_only_claim(queue_name, message)]
-                trace_failure(claims, delivery_limit_error(description))
+            case protocol.TraceFailure(queue_name, text, message, reason, is_rejection):
+                failure = Reject(reason, text) if is_rejection else decode_error((reason, text))
+                trace_failure([self._read_only_claim(queue_name, message)], failure)
             case protocol.LogRecords():
                 self._relayed_logs.put(frame)
             case protocol.CancelHandlerTasks():
                 self._executor.interrupt_for_shutdown([*batches.values()])
                 if hooks.installed_hooks:
-                    _run_in_new_thread(self._trace_interrupted_jobs)
+                    _run_in_new_thread(_flush_traces_before_kill)
 
     def _decide_outcome(self, batch: Batch, error: protocol.EncodedError, location: str) -> None:
         if hooks.installed_hooks:
@@ -212,15 +219,6 @@ class Child:
             trace_failure(batch.claims, traced_error)
             _flush_traces()  # The job's retry may crash this child too.
         self._executor.finish_attempt(batch, [decode_error(error)] * len(batch.claims))
-
-    def _trace_interrupted_jobs(self) -> None:
-        """Traces the jobs that the shutdown is about to fail, because no child will be left to do
-        so afterwards. They first get a quarter of the time until the kill to finish."""
-        time.sleep(HARD_STOP_MS / 1000 / 4)
-        for batch in [*self._batches_by_slot.values()]:
-            if batch.at_most_once and batch.began_at is not None and not batch.claims[0].canceled:
-                trace_unfinished(batch, reject_as_interrupted())
-        hooks.flush()
 
     def _add_batch(
         self, queue_name: str, slot_index: int, messages: list[protocol.EncodedMessage]
@@ -404,6 +402,12 @@ def _flush_traces() -> None:
     thread = new_daemon_thread(hooks.flush, "mqlite trace flush")
     thread.start()
     thread.join(_FLUSH_TIMEOUT_S)
+
+
+def _flush_traces_before_kill() -> None:
+    """The canceled handlers first get a quarter of the time until the kill to end their spans."""
+    time.sleep(HARD_STOP_MS / 1000 / 4)
+    hooks.flush()
 
 
 def _run_in_new_thread(call: Callable[[], object]) -> None:

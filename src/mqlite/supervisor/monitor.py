@@ -265,9 +265,11 @@ class Monitor:
         pool = self._pool
         isolated = [child for child in self.children if child.isolated and not child.retired]
         idle_isolated = [child for child in isolated if not child.assignments]
-        # Only a child can apply the application's retry rules to a failed job. So a main child is
-        # needed even during a shutdown, as long as a failed job waits for that decision.
-        needs_main_child = pool.undecided_failures or not pool.dispatcher.stopping
+        # Only a child can apply the application's retry rules to a failed job, or trace it. So a
+        # main child is needed even during a shutdown, as long as a failed job waits for either.
+        needs_main_child = (
+            pool.undecided_failures or pool.unsent_traces or not pool.dispatcher.stopping
+        )
         try:
             if self.main_child is None and needs_main_child:
                 self.main_child = self._add_child(ChildHandle(self._options, now))
@@ -305,8 +307,10 @@ class Monitor:
             if not uses_same_database:
                 difference = "uses another database"
         if difference:
+            self._pool.send_traces(child)
             child.retire()
-            self._pool.dispatcher.stop_with_error(ChildConfigurationChanged(difference))
+            if not self._pool.dispatcher.stopping:
+                self._pool.dispatcher.stop_with_error(ChildConfigurationChanged(difference))
 
     def _on_start_failure(self, failure: protocol.Failed, now: int) -> None:
         """Delays the next start, and returns the jobs that no child can run to their queues."""
@@ -318,6 +322,8 @@ class Monitor:
         # It may be long until a child is ready, so let the held log records go to stderr sooner.
         self._log_relay.shorten_hold(now)
         pool = self._pool
+        if pool.dispatcher.stopping:
+            pool.send_traces(child=None)
         stranded_batches = [*pool.waiting_for_isolation]
         if self.main_child is None:
             stranded_batches += pool.waiting_for_main

@@ -81,7 +81,10 @@ class ChildPool:
         batch's *slot*: an entry in shared memory, where the child records the handler's start."""
         self.undecided_failures: dict[Batch, _UndecidedFailure] = {}
         """The batches whose child has died, and whose outcomes another child must decide."""
-        self._unsent_traces: deque[protocol.TraceDeliveryLimit] = deque()
+        self.unsent_traces: deque[protocol.TraceFailure] = deque()
+        """The failures that wait for a child, because only children have the tracing hooks."""
+        self._trace_deadline_ms = 0
+        """Until when a shutdown waits for that child."""
         self._now = mq.clock.elapsed
         pool_settings = first_hello.pool
         self._max_running = pool_settings.max_running or _UNLIMITED
@@ -203,13 +206,22 @@ class ChildPool:
                 frame = protocol.FindStack(assignment.slot_index, claim.lease[1])
                 self.monitor.send(assignment.child, frame)
 
-    def trace_delivery_limit(self, claim: Claim) -> None:
-        """Leaves the tracing to the main child, or to its replacement, which have the hooks."""
-        message = encode_message(claim.message)
-        frame = protocol.TraceDeliveryLimit(claim.queue, claim.outcome.why, message)
-        with self.lock:
-            self._unsent_traces.append(frame)
-            self.assign_waiting_batches()
+    def trace_failure(self, claims: Sequence[Claim], error: BaseException) -> None:
+        """Leaves the tracing to the main child or its replacement, even during a shutdown."""
+        if not self.first_hello.has_tracing_hooks:
+            return
+        is_rejection = isinstance(error, Reject)
+        reason, text = (
+            (error.reason, error.description) if isinstance(error, Reject) else encode_error(error)
+        )
+        wait_ms = _DECISION_TIMEOUT_MS + self.shared.first_start_duration_ms
+        self._trace_deadline_ms = self._now() + wait_ms
+        for claim in claims:
+            message = encode_message(claim.message)
+            self.unsent_traces.append(
+                protocol.TraceFailure(claim.queue, text, message, reason, is_rejection)
+            )
+        self.monitor.wake()
 
     def announce_shutdown(self) -> None:
         with self.lock:
@@ -243,10 +255,31 @@ class ChildPool:
             self.monitor.kill_busy_children()
 
     def stop(self) -> None:
+        if self.unsent_traces:
+            wait_s = max(self._trace_deadline_ms - self._now(), 1) / 1000
+            self.dispatcher.watchdog.run_until(lambda: not self.unsent_traces, wait_s)
+            with self.lock:
+                self.send_traces(child=None)
         self.monitor.stopped = True
         self.monitor.wake()
 
     # Sending batches to children. Hold `self.lock` when calling any public method below.
+
+    def send_traces(self, child: ChildHandle | None) -> None:
+        """Sends the waiting failures to a child. Logs those whose queue it lacks, or all of them if
+        there is no child."""
+        while self.unsent_traces:
+            frame = self.unsent_traces.popleft()
+            self.monitor.wake()  # A shutdown may be waiting for this.
+            if (
+                child
+                and child.hello
+                and any(each.queue == frame.queue for each in child.hello.queues)
+            ):
+                self.monitor.send(child, frame)
+            else:
+                template = "no process could report a failure in queue %r to the tracers: %s"
+                log.error(template, frame.queue, frame.reason)
 
     def assign_waiting_batches(self) -> None:
         """Sends as many waiting batches to the children as they can take."""
@@ -261,8 +294,7 @@ class ChildPool:
         ]
         if main_child is not None:
             self._request_failure_decisions(main_child)
-            while self._unsent_traces:
-                self.monitor.send(main_child, self._unsent_traces.popleft())
+            self.send_traces(main_child)
         if not (self.waiting_for_main or self.waiting_for_isolation):
             return
         if other_busy_children or self.waiting_for_isolation:
@@ -429,6 +461,7 @@ class ChildPool:
             deadline_ms = self._now() + _DECISION_TIMEOUT_MS
             self.undecided_failures[batch] = _UndecidedFailure(error, deadline_ms)
         else:
+            self.trace_failure(held_claims(batch), error)
             self._decide_without_callbacks(batch, error)
 
     def _request_failure_decisions(self, child: ChildHandle) -> None:
@@ -455,6 +488,8 @@ class ChildPool:
                 del self.undecided_failures[batch]
                 if (assignment := self.assignments.get(batch)) is not None:
                     self.unassign(assignment)
+                else:  # A child that was asked for the decision has traced the failure first.
+                    self.trace_failure(held_claims(batch), failure.error)
                 self._decide_without_callbacks(batch, failure.error)
 
     def _decide_without_callbacks(self, batch: Batch, error: Exception) -> None:

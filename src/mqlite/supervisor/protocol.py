@@ -109,12 +109,15 @@ class CallOnError(_Frame, tag="Report"):
     message: EncodedMessage | None
 
 
-class TraceDeliveryLimit(_Frame):
-    """Show the tracing hooks that this job has failed at its queue's delivery limit."""
+class TraceFailure(_Frame, tag="TraceDeliveryLimit"):
+    """Show the tracing hooks a failure that the message's handler has not raised."""
 
     queue: str
     description: str
     message: EncodedMessage
+    reason: str = "MaxDeliveryCountExceeded"
+    """The reason of a rejection, or else the name of the error's class."""
+    is_rejection: bool = True
 
 
 class CancelHandlerTasks(_Frame, tag="CutOff"):
@@ -155,7 +158,7 @@ ToChild = (
     | TimeOut
     | FindStack
     | CallOnError
-    | TraceDeliveryLimit
+    | TraceFailure
     | CancelHandlerTasks
     | LogRecords
     | Exit
@@ -209,6 +212,7 @@ class Hello(_Frame):
     pool: PoolSettings
     connection_settings: Any
     """The connection settings with which the supervisor can open the child's database."""
+    has_tracing_hooks: bool = True
 
     def has_same_queues_and_pool(self, other: Hello) -> bool:
         return (self.queues, self.pool) == (other.queues, other.pool)

@@ -35,6 +35,7 @@ from mqlite.receiver.backoff import NEVER, backoff_ms, is_permanent
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.slots import has_prefetched
 from mqlite.receiver.dispatcher.timers import TimerScheduler
+from mqlite.receiver.execution.tracing import delivery_limit_error
 from mqlite.receiver.outcome_settlement import settle
 from mqlite.receiver.outcomes import Complete, Release
 from mqlite.receiver.replies import build_error_reply, send_replies
@@ -282,7 +283,7 @@ class Settler:
         reason = claim.outcome.why
         claim.lane.reporter.report_dead_letter(claim.message, reason)
         if claim.is_traced_as_retry:
-            claim.lane.group.executor.trace_delivery_limit(claim)
+            claim.lane.group.executor.trace_failure([claim], delivery_limit_error(reason))
         claim.reply = build_error_reply(claim.message, reason[:MAX_TEXT_BYTES])
         try:
             send_replies(self._mq, [claim])

@@ -23,7 +23,7 @@ from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.execution.protocols import AttemptListener
 from mqlite.receiver.execution.task_runner import HandlerTaskRunner
 from mqlite.receiver.execution.thread_pool import BorrowedThreadPool, HandlerThreadPool
-from mqlite.receiver.execution.tracing import delivery_limit_error, trace_failure, trace_unfinished
+from mqlite.receiver.execution.tracing import trace_failure, trace_unfinished
 from mqlite.receiver.options import PoolSettings
 from mqlite.receiver.outcomes import HandlerResult
 from mqlite.receiver.state import Batch, Claim, QueueLane
@@ -264,8 +264,8 @@ class LocalExecutor:
             reason = f"{hung_count} handlers of {queue_name!r} are hung; restart the process"
             self.listener.stop_with_error(TimeoutError(reason))
 
-    def trace_delivery_limit(self, claim: Claim) -> None:
-        trace_failure([claim], delivery_limit_error(claim.outcome.why))
+    def trace_failure(self, claims: Sequence[Claim], error: BaseException) -> None:
+        trace_failure(claims, error)
 
     def announce_shutdown(self) -> None:
         """Lets handlers see that the worker is shutting down."""
