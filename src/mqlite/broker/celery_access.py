@@ -173,7 +173,7 @@ def _require_revoke_command(queue: str, message: OutMessage) -> None:
         return
     with suppress(KeyError, *DECODING_ERRORS):
         # `ENVELOPE_PROPERTY` is the property in which Celery's transport stores its metadata.
-        encoding, headers, _ = msgspec.json.decode(message.properties[ENVELOPE_PROPERTY])
+        encoding, headers, *_ = msgspec.json.decode(message.properties[ENVELOPE_PROPERTY])
         command = _DECODERS[message.content_type, encoding](message.body)
         # A worker would decompress the body first, and might then read a different command.
         if "compression" not in headers and command["method"] in _PRODUCER_COMMANDS:

@@ -21,6 +21,7 @@ from mqlite.requests.receiving import CancelReceive, Receive
 from mqlite.requests.resumable import SignalJob
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.serialization.encoders import encode_json
+from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.jobs import new_call_id
 from mqlite.wire import contract
 from mqlite.wire.codec import MAX_REQUEST_BYTES
@@ -119,7 +120,7 @@ class ClientCall(Generic[T]):
         """
         if self.rpc.response_type is Observation:
             return _decode_observation(body)  # type: ignore[return-value]
-        response = self.rpc.response_decoder.decode(body)
+        response = decode_known_fields(self.rpc.response_decoder, body)
         result: Any = response.to_result(timing) if isinstance(response, ResponseBody) else response
         sent_messages = getattr(self.request, "messages", None)
         if sent_messages is not None and len(result) != len(sent_messages):

@@ -60,6 +60,9 @@ class CopyDatabase(Protocol):
     def table_names(self) -> list[str]:
         """Returns the names of all tables, except for the database system's own."""
 
+    def column_names(self, table: CopiedTable) -> list[str]:
+        """Returns the table's columns in this database, except for generated ones."""
+
     def last_assigned_id(self, table: CopiedTable) -> int:
         """Returns the highest id that the table has ever assigned."""
 
@@ -153,6 +156,19 @@ def _check_source(source: CopyDatabase) -> list[str]:
             f"{source.name} has tables that this version of mqlite does not know"
             f" ({', '.join(unknown)}): copy it with the newer version that created them, or rename"
             " them if they are yours"
+        )
+    unknown = [
+        f"{table.name}.{column}"
+        for table in tables_to_copy()
+        if table.name in tables
+        for column in source.column_names(table)
+        if column not in table.columns
+    ]
+    if unknown:
+        raise SchemaMismatch(
+            f"{source.name} has columns that this version of mqlite does not know, and would lose"
+            f" ({', '.join(unknown)}): copy it with the newer version that added them, or drop them"
+            " if they are yours"
         )
     return other_tables
 

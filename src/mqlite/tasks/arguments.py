@@ -71,7 +71,7 @@ class TaskBody(msgspec.Struct, omit_defaults=True, forbid_unknown_fields=True):
     kwargs: dict[str, msgspec.Raw] = {}
 
 
-_decode_body: Final = msgspec.json.Decoder(TaskBody).decode
+_decode_strictly: Final = msgspec.json.Decoder(TaskBody).decode
 
 
 class UnknownParameter(Exception):
@@ -142,7 +142,7 @@ class ArgumentCodec:
         Raises InvalidPayload or UnknownParameter. Their texts never include an argument's value.
         """
         try:
-            body = _decode_body(to_utf8_without_bom(data) or b"{}")
+            body = self._decode_body(to_utf8_without_bom(data) or b"{}")
         except _DECODE_ERRORS as error:
             raise InvalidPayload(describe_mismatch(error)) from None
         if updated := properties.pop(UPDATED_PROPERTY, ""):
@@ -154,6 +154,25 @@ class ArgumentCodec:
         if count_text.isdecimal() and len(count_text) < 10:
             return self._signature_codec.decode_with_positional_count(body, int(count_text))
         return self._decode_without_count(body)
+
+    def _decode_body(self, data: bytes) -> TaskBody:
+        """Ignores the fields that a later version adds next to `args` or `kwargs`. But people write
+        bodies too, so a misplaced argument or a misspelled `kwargs` remains an error."""
+        try:
+            return _decode_strictly(data)
+        except msgspec.ValidationError:
+            from difflib import get_close_matches
+
+            fields = msgspec.json.decode(data, type=dict[str, msgspec.Raw])
+            known = {name: fields.pop(name) for name in ("args", "kwargs") if name in fields}
+            parameters = effective_signature(self._function, lenient=True).parameters
+            if not known or any(
+                name in parameters
+                or get_close_matches(name.lower(), ("args", "kwargs"), cutoff=0.8)
+                for name in fields
+            ):
+                raise
+            return _decode_strictly(msgspec.json.encode(known))
 
     def _decode_without_count(self, body: TaskBody) -> _ArgsAndKwargs:
         """Decodes a decorated task's message that lacks a valid positional count."""

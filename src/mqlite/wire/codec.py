@@ -12,13 +12,14 @@ clients send:
 from __future__ import annotations
 
 import re
-from typing import Any, Final, TypeVar, get_args
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.requests.base import Request
 from mqlite.runtime.text_input import decode_text, to_utf8_without_bom
+from mqlite.serialization.unknown_fields import field_types, struct_in
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.messages import OutMessage, PeekedMessage
 
@@ -110,10 +111,10 @@ def _to_strict_form(data: Any, target_type: Any) -> Any:
     null is dropped only from a known field, so that an unknown field is still refused."""
     if isinstance(data, list):
         return [_to_strict_form(each, target_type) for each in data]
-    struct = _struct_in(target_type)
+    struct = struct_in(target_type)
     if not isinstance(data, dict) or struct is None:
         return data
-    types = _field_types(struct)
+    types = field_types(struct)
     normalized = {
         name: _to_strict_form(value, types.get(name))
         for name, value in data.items()
@@ -151,23 +152,11 @@ def _with_known_fields(error_text: str, target_type: Any) -> str:
     match = _UNKNOWN_FIELD_ERROR.fullmatch(error_text)
     if match is None:
         return error_text
-    struct = _struct_in(target_type)
+    struct = struct_in(target_type)
     # Follow the error's path, such as `.messages[0]`, to the struct that it refers to.
     for name in _PATH_SEGMENT.findall(match[1] or ""):
-        struct = struct and _struct_in(_field_types(struct).get(name))
-    return f"{error_text}: it may have {', '.join(_field_types(struct))}" if struct else error_text
-
-
-def _field_types(struct: type[msgspec.Struct]) -> dict[str, Any]:
-    return {field.encode_name: field.type for field in msgspec.structs.fields(struct)}
-
-
-def _struct_in(target_type: Any) -> type[msgspec.Struct] | None:
-    """Returns the struct class in a field's type, looking inside lists and unions; None if it has
-    none."""
-    if isinstance(target_type, type) and issubclass(target_type, msgspec.Struct):
-        return target_type
-    return next(filter(None, map(_struct_in, get_args(target_type))), None)
+        struct = struct and struct_in(field_types(struct).get(name))
+    return f"{error_text}: it may have {', '.join(field_types(struct))}" if struct else error_text
 
 
 def _too_deep_error() -> InvalidArgument:

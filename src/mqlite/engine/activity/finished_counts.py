@@ -68,7 +68,8 @@ def read() -> TransactionPlan[FinishedCount]:
     now, stored = yield _run(SELECT_STORED)
     for counted_at, refresh_at, counts in stored:
         if counts and counted_at <= now < refresh_at + _OVERDUE_MS:
-            return FinishedCount(json.loads(counts), counted_at)
+            # A later version may append further items to a row.
+            return FinishedCount([row[:4] for row in json.loads(counts)], counted_at)
     return (yield from count_and_store())
 
 

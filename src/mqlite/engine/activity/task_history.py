@@ -361,11 +361,22 @@ def _encode_totals(sample: TaskSample) -> str:
 
 
 _StoredHistogram = tuple[dict[int, int], int]
-_decoder: Final = msgspec.json.Decoder(tuple[int, int, _StoredHistogram, _StoredHistogram])
+
+
+class _StoredTotals(msgspec.Struct, array_like=True):
+    """Unlike a tuple, a struct ignores the items that a later version appends."""
+
+    succeeded: int
+    failed: int
+    waiting: _StoredHistogram
+    running: _StoredHistogram
+
+
+_decoder: Final = msgspec.json.Decoder(_StoredTotals)
 
 
 def _decode_totals(totals_json: str) -> TaskSample:
-    succeeded, failed, waiting, running = _decoder.decode(totals_json)
+    succeeded, failed, waiting, running = msgspec.structs.astuple(_decoder.decode(totals_json))
     return TaskSample(
         succeeded=succeeded,
         failed=failed,

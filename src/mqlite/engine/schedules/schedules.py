@@ -25,6 +25,7 @@ from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
+from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.jobs import OutJob
 from mqlite.types.limits import MAX_NAME_BYTES
 from mqlite.types.messages import OutMessage
@@ -101,6 +102,7 @@ DELETE_SCHEDULES: Final = Sql.write(
 """Deletes a target's schedule of the given name, or all its schedules if the name is NULL."""
 
 _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
+_job_decoder: Final = msgspec.msgpack.Decoder(RunJob)
 
 
 class ScheduleRef(NamedTuple):
@@ -281,12 +283,12 @@ def schedule_from_row(row: Row) -> Schedule:
         name=name,
         cron=cron,
         timezone=timezone,
-        message=_message_decoder.decode(message),
+        message=decode_known_fields(_message_decoder, message),
         misfire_policy=misfire_policy,
         misfire_grace_ms=misfire_grace_ms,
         overlap_policy=overlap_policy,
         clock_change=clock_change,
-        job=None if job is None else msgspec.msgpack.decode(job, type=RunJob),
+        job=None if job is None else decode_known_fields(_job_decoder, job),
     )
 
 

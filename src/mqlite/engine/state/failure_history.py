@@ -162,7 +162,7 @@ def report_from_json(stored: str | None) -> AttemptReport:
     nothing was stored."""
     if not stored:
         return AttemptReport()
-    worker, waited, ran, number, max_attempts = json.loads(stored)
+    worker, waited, ran, number, max_attempts, *_ = json.loads(stored)
     return AttemptReport(
         worker=worker, waited_ms=waited, ran_ms=ran, number=number, max_attempts=max_attempts
     )

@@ -56,7 +56,7 @@ def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
     """Converts a stored message for kombu. If kombu did not send it, its properties become the
     headers."""
     try:
-        encoding, headers, properties = json.loads(stored.properties[ENVELOPE_PROPERTY])
+        encoding, headers, properties, *_ = json.loads(stored.properties[ENVELOPE_PROPERTY])
         delivery_info = properties["delivery_info"]
         delivery_info["redelivered"] = stored.delivery_count > 1
     except (KeyError, TypeError, ValueError):

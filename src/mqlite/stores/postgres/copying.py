@@ -57,6 +57,11 @@ _SELECT_TABLES: Final = """
 """
 """Selects all tables of the schema `$1`, and the tables of other schemas that belong neither to
 PostgreSQL nor to mqlite."""
+_SELECT_COLUMNS: Final = """
+    SELECT attname::text FROM pg_attribute
+     WHERE attrelid = (quote_ident($1) || '.' || quote_ident($2))::regclass
+       AND attnum > 0 AND NOT attisdropped AND attgenerated = ''
+"""
 _ID_SEQUENCE_SQL: Final = "pg_get_serial_sequence($1, $2)::regclass"
 """SQL: the sequence that numbers the column `$2` of the table `$1`."""
 
@@ -115,6 +120,10 @@ class PostgresCopyDatabase:
         """Returns all tables except for mqlite's tables in other schemas. The name of a table in
         another schema includes that schema."""
         return [name for (name,) in self._connection.execute(_SELECT_TABLES, (self._schema,))]
+
+    def column_names(self, table: CopiedTable) -> list[str]:
+        rows = self._connection.execute(_SELECT_COLUMNS, (self._schema, table.name))
+        return [name for (name,) in rows]
 
     def last_assigned_id(self, table: CopiedTable) -> int:
         sql = f"SELECT coalesce(pg_sequence_last_value({_ID_SEQUENCE_SQL}), 0)"

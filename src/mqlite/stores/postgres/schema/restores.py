@@ -19,7 +19,7 @@ _COUNT_CATALOG_ROWS: Final = "SELECT count(*) FROM mqlite_catalogue"
 # The new version is one that no running process has cached.
 _RESET_CATALOG: Final = """
     WITH old AS (DELETE FROM mqlite_catalogue RETURNING version)
-    INSERT INTO mqlite_catalogue
+    INSERT INTO mqlite_catalogue (version)
     SELECT coalesce(max(version), extract(epoch FROM now())::bigint) + 1 FROM old
 """
 _SELECT_SEQUENCES: Final = """

@@ -84,6 +84,10 @@ class SqliteCopyDatabase:
     def table_names(self) -> list[str]:
         return [name for (name,) in self.execute(_SELECT_TABLES.format("sqlite_master"))]
 
+    def column_names(self, table: CopiedTable) -> list[str]:
+        rows = self.execute(f"SELECT name FROM pragma_table_info('{table.name}')")
+        return [name for (name,) in rows]
+
     def last_assigned_id(self, table: CopiedTable) -> int:
         rows = self.execute(_SELECT_LAST_ID, (table.name,))
         return int(rows[0][0] or 0) if rows else 0

@@ -48,7 +48,9 @@ INSERT_VERSION: Final = (
     "ON CONFLICT (key) DO UPDATE SET value = excluded.value"
 )
 SELECT_DIGEST: Final = "SELECT value FROM mqlite_meta WHERE key = 'schema_digest'"
-_INSERT_DIGEST: Final = "INSERT OR REPLACE INTO mqlite_meta VALUES ('schema_digest', ?)"
+_INSERT_DIGEST: Final = (
+    "INSERT OR REPLACE INTO mqlite_meta (key, value) VALUES ('schema_digest', ?)"
+)
 _SELECT_SCHEMA: Final = "SELECT name, sql FROM sqlite_master WHERE name LIKE 'mqlite\\_%' ESCAPE '\\' AND sql IS NOT NULL"
 _PAUSE_FOR_WRITERS_S: Final = 0.5
 """Long enough for a writer that polls for the lock to get it."""

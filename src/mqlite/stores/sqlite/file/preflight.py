@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -168,11 +169,31 @@ def _check_definitions(actual: Mapping[str, str], ledger: Ledger, path: Path) ->
             "a backup"
         )
     for name, sql in expected.items():
-        if actual.get(name) != sql:
+        if actual.get(name) != sql and not (
+            ledger.is_newer and _only_adds_columns(name, sql, actual.get(name, ""))
+        ):
             state = "altered" if name in actual else "missing"
             raise SchemaMismatch(
                 f"in {path} the table or index {name} is {state}: restore the file from a backup"
             )
+
+
+def _only_adds_columns(table: str, expected_sql: str, actual_sql: str) -> bool:
+    """Returns whether a table has all expected columns, and an insert can omit its other ones."""
+    try:
+        expected, actual = _columns_of(table, expected_sql), _columns_of(table, actual_sql)
+    except sqlite3.Error:  # An index cannot be created without its table.
+        return False
+    return expected <= actual and all(
+        not in_key and (default is not None or not not_null)
+        for _, _, not_null, default, in_key in actual - expected
+    )
+
+
+def _columns_of(table: str, definition: str) -> set[Row]:
+    with closing(sqlite3.Connection(":memory:")) as connection:
+        connection.execute(definition)
+        return {row[1:] for row in connection.execute(f"PRAGMA table_info({table})")}
 
 
 def _check_schema_version(connection: sqlite3.Connection, path: Path) -> None:
