@@ -12,8 +12,8 @@ import secrets
 import sys
 import time
 import urllib.parse
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -50,12 +50,33 @@ class Response:
         return " ".join(self.content[:200].decode(errors="replace").split())
 
 
+class RealTime:
+    """The time of a server on its own clock. The tests substitute an injected clock."""
+
+    def now(self) -> float:
+        return time.time()
+
+    def sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def before_request(self) -> None:
+        """Real time passes between two requests anyway."""
+
+    @contextlib.contextmanager
+    def waiting(self, start: Callable[[], Future[Response]]) -> Iterator[Future[Response]]:
+        """Starts a long poll, which is asleep when the block begins."""
+        response = start()
+        time.sleep(HEAD_START_S)
+        yield response
+
+
 @dataclass
 class Run:
     """One scenario being replayed: where to, and the values saved so far."""
 
     base: urllib.parse.SplitResult
     headers: dict[str, str]
+    time: RealTime
     saved: dict[str, Any] = field(default_factory=lambda: {"u": secrets.token_hex(5)})
 
 
@@ -251,7 +272,7 @@ def send(request: dict[str, Any], run: Run) -> Response:
     secure = run.base.scheme == "https"
     kind = http.client.HTTPSConnection if secure else http.client.HTTPConnection
     connection = kind(run.base.hostname or "", run.base.port, timeout=SOCKET_TIMEOUT_S)
-    started = time.monotonic()
+    started = run.time.now()
     try:
         # A server may refuse a large body, and respond, before it has read all of it.
         with contextlib.suppress(BrokenPipeError, ConnectionResetError):
@@ -263,7 +284,7 @@ def send(request: dict[str, Any], run: Run) -> Response:
         for name, value in reply.getheaders():
             name = name.lower()
             fields[name] = f"{fields[name]}, {value}" if name in fields else value
-        return Response(reply.status, fields, reply.read(), (time.monotonic() - started) * 1000)
+        return Response(reply.status, fields, reply.read(), (run.time.now() - started) * 1000)
     except (OSError, http.client.HTTPException) as error:
         raise Difference(f"no response: {type(error).__name__} {error}") from None
     finally:
@@ -273,16 +294,16 @@ def send(request: dict[str, Any], run: Run) -> Response:
 def send_while(request: dict[str, Any], steps: list[dict[str, Any]], run: Run) -> Response:
     """Send a request that waits, and perform other steps before its response."""
     with ThreadPoolExecutor(1) as background:
-        response = background.submit(send, request, run)
-        time.sleep(HEAD_START_S)
-        for step in steps:
-            perform(step, run)
+        with run.time.waiting(lambda: background.submit(send, request, run)) as response:
+            for step in steps:
+                perform(step, run)
         return response.result()
 
 
 def exchange(step: dict[str, Any], run: Run) -> None:
     """Send the request; the response must fit one of the expectations, the first being the recorded one."""
-    run.saved["now"] = datetime.datetime.now(datetime.UTC).isoformat()
+    run.time.before_request()
+    run.saved["now"] = datetime.datetime.fromtimestamp(run.time.now(), datetime.UTC).isoformat()
     if "during" in step:
         response = send_while(step["request"], step["during"], run)
     else:
@@ -317,23 +338,26 @@ def walk(step: dict[str, Any], run: Run) -> None:
 
 def perform(step: dict[str, Any], run: Run) -> None:
     if "sleep_ms" in step:
-        return time.sleep(step["sleep_ms"] / 1000)
+        return run.time.sleep(step["sleep_ms"] / 1000)
     action = walk if "walk" in step else exchange
-    deadline = time.monotonic() + step.get("within_ms", 0) / 1000
+    deadline = run.time.now() + step.get("within_ms", 0) / 1000
     while True:
         try:
             return action(step, run)
         except Difference:
-            if time.monotonic() >= deadline:
+            if run.time.now() >= deadline:
                 raise
-        time.sleep(RETRY_EVERY_S)
+        run.time.sleep(RETRY_EVERY_S)
 
 
 def replay(
-    scenario: dict[str, Any], base: urllib.parse.SplitResult, headers: dict[str, str]
+    scenario: dict[str, Any],
+    base: urllib.parse.SplitResult,
+    headers: dict[str, str],
+    time: RealTime,
 ) -> str | None:
     """Run one scenario; None when every step agrees, else the step and its difference."""
-    run = Run(base, headers)
+    run = Run(base, headers, time)
     for number, step in enumerate(scenario["steps"], 1):
         try:
             perform(step, run)
@@ -363,7 +387,7 @@ def main() -> int:
     differing = 0
     with ThreadPoolExecutor(PARALLEL) as pool:
         # Started from the end, where the slowest stand; reported in the order of the file.
-        started = [pool.submit(replay, s, base, headers) for s in reversed(scenarios)]
+        started = [pool.submit(replay, s, base, headers, RealTime()) for s in reversed(scenarios)]
         for scenario, outcome in zip(scenarios, reversed(started), strict=True):
             if difference := outcome.result():
                 differing += 1

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+import asyncio
+from contextlib import contextmanager
 from urllib.parse import urlsplit
 
 import pytest
@@ -11,60 +11,67 @@ import pytest
 import mqlite
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
-from mqlite.embedded import Embedded
+from patience import eventually
 from recordings import read, replay
 
 from .conftest import STORES, located
 
 SCENARIOS = read("blockqueue_http.jsonl")
-SLOW = "cron/fires"  # these sleep until the next minute
+START_MS = 1_798_452_007_000
+"""A moment near that of the recordings, whose fixed dates must stay in the past or the future."""
+
+
+class SkippingClock(ManualClock):
+    """Time passes while a long poll waits, unless the scenario has steps for that wait."""
+
+    is_held = False
+
+    async def wait_async(self, until, event):
+        if self.is_held:
+            return await super().wait_async(until, event)
+        while not event.is_set() and self.now() < until:
+            await asyncio.to_thread(self.pass_time, min(100, until - self.now()))
+
+    def pass_time(self, ms):
+        self.advance(ms)
+        self.mq.maintain()
+
+
+class InjectedTime(replay.RealTime):
+    def __init__(self, clock, shortest_sleep_ms):
+        self.clock, self.shortest_sleep_ms = clock, shortest_sleep_ms
+        clock.is_held = False
+
+    def now(self):
+        return self.clock.now() / 1000
+
+    def sleep(self, seconds):
+        self.clock.pass_time(max(self.shortest_sleep_ms, int(seconds * 1000)))
+
+    def before_request(self):
+        eventually(lambda: not self.clock.mq.core.publish_buffer.pending_messages)
+        self.clock.advance(1)
+
+    @contextmanager
+    def waiting(self, start):
+        self.clock.is_held, asleep = True, self.clock.waiting
+        response = start()
+        eventually(lambda: self.clock.waiting > asleep or response.done())
+        yield response
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("area", sorted({each["name"].partition("/")[0] for each in SCENARIOS}))
-def test_responses_match_the_recordings(area: str, open_url: str) -> None:
-    pending = {
-        each["name"]: each
-        for each in SCENARIOS
-        if each["name"].startswith(f"{area}/") and not each["name"].startswith(SLOW)
-    }
-    # The recordings have short leases and bounds in real time, which a busy machine can miss. So a
-    # conversation that differs is repeated alone.
-    for threads in (replay.PARALLEL, 1, 1):
-        with ThreadPoolExecutor(threads) as pool:
-            found = pool.map(
-                lambda each: replay.replay(each, urlsplit(open_url), {}), pending.values()
-            )
-        differences = {name: text for name, text in zip(pending, found, strict=True) if text}
-        pending = {name: pending[name] for name in differences}
-    assert differences == {}
-
-
-class MovedTime:
-    """Stands for the module `time`: to sleep is to move the clock, by a second at least."""
-
-    def __init__(self, clock: ManualClock, mq: Embedded) -> None:
-        self._clock = clock
-        self._mq = mq
-
-    def monotonic(self) -> float:
-        return self._clock.elapsed() / 1000
-
-    def sleep(self, seconds: float) -> None:
-        self._clock.advance(max(1000, int(seconds * 1000)))
-        self._mq.maintain()
-
-
-@pytest.mark.parametrize(
-    "scenario",
-    [each for each in SCENARIOS if each["name"].startswith(SLOW)],
-    ids=lambda scenario: scenario["name"],
-)
 @pytest.mark.parametrize("store", STORES)
-def test_scheduled_scenarios_match_the_recordings(
-    scenario: dict[str, Any], store: str, monkeypatch
-) -> None:
-    clock = ManualClock()
-    with mqlite.open(located(store), clock=clock) as mq, serving(mq, tokens="off") as url:
-        monkeypatch.setattr(replay, "time", MovedTime(clock, mq))
-        assert replay.replay(scenario, urlsplit(url), {}) is None
+@pytest.mark.parametrize("area", sorted({each["name"].partition("/")[0] for each in SCENARIOS}))
+def test_responses_match_the_recordings(area, store):
+    clock, differences = SkippingClock(START_MS), {}
+    with (
+        mqlite.open(located(store), clock=clock) as clock.mq,
+        serving(clock.mq, tokens="off") as url,
+    ):
+        for scenario in SCENARIOS:
+            if scenario["name"].startswith(f"{area}/"):
+                time = InjectedTime(clock, shortest_sleep_ms=1000 if area == "cron" else 0)
+                if difference := replay.replay(scenario, urlsplit(url), {}, time):
+                    differences[scenario["name"]] = difference
+    assert differences == {}

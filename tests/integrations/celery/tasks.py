@@ -16,6 +16,10 @@ def make_app(url, **settings):
     news = Exchange("news", type="topic")
     queues = [Queue("celery"), Queue("sports", news, "sports.#"), Broadcast("everyone")]
     app.conf.update({"task_queues": queues, **settings})
+    if settings.get("patient_mingle"):
+        # Mingle waits only a second for replies, which a busy machine may miss.
+        inspect = app.control.inspect
+        app.control.inspect = lambda **options: inspect(**options | {"timeout": 60, "limit": 1})
 
     def task(**options):
         return lambda function: app.task(name=function.__name__, shared=False, **options)(function)

@@ -123,11 +123,5 @@ def test_a_new_worker_learns_of_revoked_tasks_from_the_others(make_site):
     site = make_site()
     site.worker("-P", "solo")
     site.app.control.revoke("revoked-id", reply=True, destination=["one@test"], **WAIT)
-    # Mingle waits only a second for replies, which a busy machine may miss.
-    for name in ("two", "three", "four", "five"):
-        worker = site.worker("-P", "solo", name=name, mingle=True)
-        if "mingle: sync complete" in site.log():
-            break
-        kill(worker)
-    revoked = site.app.control.inspect([f"{name}@test"], **WAIT).revoked()
-    assert revoked == {f"{name}@test": ["revoked-id"]}
+    site.worker("-P", "solo", name="two", mingle=True, patient_mingle=True)
+    assert site.app.control.inspect(["two@test"], **WAIT).revoked() == {"two@test": ["revoked-id"]}

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import time
+from statistics import median
 
 import psycopg
 import pytest
@@ -53,7 +54,7 @@ def test_a_task_takes_six_statements_and_an_idle_worker_four_a_second(server, tm
         """A slow machine must not fail the test, so the seconds are returned too."""
         before, began = value(CALLS), time.monotonic()
         work()
-        return value(CALLS) - before, time.monotonic() - began
+        return int(value(CALLS) - before), time.monotonic() - began
 
     def is_quiet():
         statements, seconds = statements_in(lambda: time.sleep(3))
@@ -68,9 +69,11 @@ def test_a_task_takes_six_statements_and_an_idle_worker_four_a_second(server, tm
     with subprocess.Popen(command, cwd=tmp_path, env=environment) as worker:
         try:
             assert add.enqueue(1).result(timeout=PATIENCE_S) == 2
-            # Periodic maintenance and a heartbeat's statistics may fall into any one round.
-            rounds = (statements_in(one_by_one) for _ in range(5))
-            assert any(calls <= 6 * TASKS + BACKGROUND * int(seconds) for calls, seconds in rounds)
+            # The median leaves out the rounds with periodic maintenance or a heartbeat's statistics.
+            rounds = [statements_in(one_by_one) for _ in range(5)]
+            assert median(calls - BACKGROUND * seconds for calls, seconds in rounds) <= 6 * TASKS, (
+                rounds
+            )
             app.close()
             eventually(is_quiet)
         finally:
