@@ -23,6 +23,19 @@ from mqlite.stores.postgres.statements import qualify_tables
 from patience import eventually
 
 _schemas = count(1)
+_emptied_schemas: list[str] = []
+# In the role of a replica, the session checks no foreign key and runs no trigger.
+_EMPTY_SCHEMA = """
+SET LOCAL lock_timeout = 100; SET LOCAL session_replication_role = replica;
+DO $$ DECLARE found record; BEGIN
+    FOR found IN SELECT oid::regclass AS name, relkind FROM pg_class
+                  WHERE relnamespace = to_regnamespace('{}') AND relkind IN ('r', 'S')
+                    AND relname NOT IN ('mqlite_ledger', 'mqlite_additions', 'mqlite_catalogue') LOOP
+        IF found.relkind = 'S' THEN PERFORM setval(found.name, 1, false);
+        ELSE EXECUTE 'DELETE FROM ' || found.name; END IF;
+    END LOOP;
+END $$
+"""
 
 
 def server() -> str:
@@ -86,14 +99,20 @@ def fresh_schema() -> str:
     return f"{server()}&schema=test_{os.getpid()}_{next(_schemas)}"
 
 
-def drop_schema(url: str) -> None:
-    """Hundreds of schemas would slow down every later query of the server's catalog."""
+@contextmanager
+def borrowed_schema(*, reuse: bool) -> Iterator[str]:
+    """The URL of a schema without rows. With `reuse`, its tables may exist and are kept for the next
+    test, which saves the migrations. Otherwise it is dropped, to keep the server's catalog small."""
+    url = _emptied_schemas.pop() if reuse and _emptied_schemas else fresh_schema()
+    yield url
     location = parse_location(url)
+    script = (
+        _EMPTY_SCHEMA if reuse else "SET LOCAL lock_timeout = 100; DROP SCHEMA IF EXISTS {} CASCADE"
+    )
     with connect(location) as connection, suppress(LockNotAvailable):
-        connection.execute(
-            f"SET LOCAL lock_timeout = 100; DROP SCHEMA IF EXISTS {location.schema} CASCADE",
-            prepare=False,
-        )
+        connection.execute(script.format(location.schema), prepare=False)
+        if reuse:
+            _emptied_schemas.append(url)
 
 
 def rows(url: str, sql: str, *parameters: Any) -> list[Row]:

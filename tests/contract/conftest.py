@@ -43,9 +43,13 @@ def make_world(
 ) -> Iterator[Callable[..., World]]:
     """Opens a queue with options of its own."""
     numbers = count()
+    # Tests in other folders change the schema, or count the pages of its tables.
+    reuse_schema = request.path.parent.name in ("contract", "receiver")
 
     def make(**options: Any) -> World:
-        world = World(way, tmp_path / f"queue{next(numbers)}.db", **options)
+        world = World(
+            way, tmp_path / f"queue{next(numbers)}.db", reuse_schema=reuse_schema, **options
+        )
         if _LOOK_INSIDE.intersection(request.fixturenames):
             world.keep_roles(*ROLES if "monkeypatch" in request.fixturenames else ["sender"])
         ends.callback(world.end)

@@ -53,14 +53,13 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 class World:
     """A queue reached one way, its clock, and its file."""
 
-    def __init__(self, way: str, path: Path, **options: Any) -> None:
+    def __init__(self, way: str, path: Path, *, reuse_schema: bool = False, **options: Any) -> None:
         self.way = way
         self.path = path
         self._server = ExitStack()
         self.database = str(path)
         if way == "postgres":
-            self.database = postgres.fresh_schema()
-            self._server.callback(postgres.drop_schema, self.database)
+            self.database = self._server.enter_context(postgres.borrowed_schema(reuse=reuse_schema))
         elif way == "libsql":
             self.database = self._server.enter_context(libsql.turso_server(path)).url
         self.clock = ManualClock()
