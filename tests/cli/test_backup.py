@@ -100,7 +100,9 @@ def test_only_their_owner_can_read_them(taken: Path) -> None:
 
 
 def test_sha256sum_reads_the_checksum(taken: Path) -> None:
-    command = ["sha256sum", "--check", "--strict", f"{taken.name}.sha256"]
+    if not (program := shutil.which("sha256sum") or shutil.which("shasum")):
+        pytest.skip("needs sha256sum or shasum")
+    command = [program, "-c", f"{taken.name}.sha256"]
     assert subprocess.run(command, cwd=taken.parent, capture_output=True).returncode == 0
 
 

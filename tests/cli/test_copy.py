@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import select
 import sqlite3
 import subprocess
 import sys
@@ -38,10 +39,16 @@ def test_copy_reports_the_verified_row_counts(filled: Path, cli: Run) -> None:
 def test_copy_shows_progress_on_a_terminal(filled: Path) -> None:
     ours, theirs = os.openpty()
     command = [sys.executable, "-m", "mqlite", "copy", str(filled), str(filled.with_name("new.db"))]
-    subprocess.run(command, stdout=subprocess.DEVNULL, stderr=theirs, check=True, timeout=60)
+    shown = b""
+    # On macOS a terminal holds little output, and discards it when its other end closes.
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=theirs) as copy:
+        while copy.poll() is None or select.select([ours], [], [], 0)[0]:
+            if select.select([ours], [], [], 0.05)[0]:
+                shown += os.read(ours, 100_000)
     os.close(theirs)
-    assert b"copying mqlite_messages: 1,000 of 2,000" in os.read(ours, 100_000)
     os.close(ours)
+    assert copy.returncode == 0
+    assert b"copying mqlite_messages: 1,000 of 2,000" in shown
 
 
 def test_a_file_in_use_is_refused(mq: mqlite.Embedded, database: Path, cli: Run) -> None:

@@ -72,6 +72,7 @@ def test_a_broken_pipe_leaves_the_message_locked(
     assert waiting().locked == 1
 
 
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
 def test_a_full_disk_leaves_the_message_locked(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats]
 ) -> None:

@@ -129,6 +129,8 @@ def test_the_backup_unit_clears_up_what_is_old_and_what_was_left_unfinished(fold
 
 
 def test_the_restore_of_the_page(folder: Path) -> None:
+    if subprocess.run("install --version", shell=True, capture_output=True).returncode:
+        pytest.skip("the page's commands need the long options of GNU coreutils")
     run_backup_unit(folder)
     [snapshot] = (folder / "mqlite/backups").glob("*.db")
     with mqlite.open(folder / "mqlite/mq.db") as mq:

@@ -82,6 +82,7 @@ def test_a_file_is_refused_while_a_crash_log_exists_under_its_other_name(
         assert mq.stats("q").total == 1
 
 
+@linux
 def test_a_connection_by_another_name_is_not_joined(path: Path, other: Path) -> None:
     with (
         mqlite.open(path) as mq,
