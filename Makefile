@@ -12,8 +12,17 @@ LOWEST := $(VENV)/lowest
 NEWEST_PYTHON := 3.15
 # The slow tests of code that depends on interpreter internals; see docs/dependencies.md.
 INTERPRETER_TESTS := tests/interrupts tests/processes tests/supervisor
+# The part of `test-newest` that CI runs. It includes every test that an older Python skips.
+NEWEST_FAST_SAMPLE := tests/runtime tests/tasks tests/joins tests/receiver/test_values.py tests/contract/test_send_batching.py
+NEWEST_SLOW_SAMPLE := tests/interrupts/test_signals.py tests/processes/test_forks.py tests/supervisor/test_hosting.py
+ON_NEWEST = python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
+	PYTHON=$$python $(MAKE) test test-slow VENV=$(VENV)/python$(NEWEST_PYTHON)
 # Many tests wait for the disk or for other processes, so three at a time keep two cores busy.
-PYTEST := $(BIN)/pytest -n 3 --dist worksteal -q
+PYTEST_OPTIONS := -n 3 --dist worksteal -q --durations=15
+PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
+# Tests with short real timeouts follow the others, with a core each. Status 5 means "no such test".
+IN_TWO_PHASES = { $(PYTEST) -m '$(1) and not realtime' $(SLOW) || [ $$? = 5 ]; } && \
+	{ $(PYTEST) -n 2 -m '$(1) and realtime' $(SLOW) || [ $$? = 5 ]; }
 # A working environment keeps its Python, because a second version would not see its packages.
 MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
 	{ python=$$(sh tools/find_python.sh) && "$$python" -m venv $(VENV); }
@@ -22,13 +31,14 @@ MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-newest test-slow test-libsql test-lowest check format sql bench fuzz chaos soak docs dist clean
+.PHONY: help serve test test-newest test-newest-sample test-slow test-release test-previous test-repeats programs test-libsql test-lowest check format sql bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
 	@echo 'make test         run the fast tests: a few minutes, no server or browser'
 	@echo 'make test-newest  run the fast, interrupt, process and supervisor tests on Python $(NEWEST_PYTHON)'
 	@echo 'make test-slow    run all other tests, with PostgreSQL, libSQL and a browser'
+	@echo 'make test-release run the tests of the previous release on this checkout, and the repeats that CI omits'
 	@echo 'make test-libsql  run all tests of the contract on libSQL, of which make test-slow runs a part'
 	@echo 'make test-lowest  run those of the broker with the lowest versions of what it needs'
 	@echo 'make check        formatting, lint, types, import rules'
@@ -48,18 +58,29 @@ serve: $(SERVING)
 		MQLITE_DB=file:$(DATA)/mq.db exec $(BIN)/mqlite serve --addr $(ADDR)
 
 test: $(READY)
-	$(PYTEST) -m 'not slow'
+	$(PYTEST) -m 'not slow' $(FAST)
 
 test-newest:
-	python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
-		PYTHON=$$python $(MAKE) test test-slow VENV=$(VENV)/python$(NEWEST_PYTHON) \
-		SLOW='$(INTERPRETER_TESTS)'
+	$(ON_NEWEST) SLOW='$(INTERPRETER_TESTS)'
+
+test-newest-sample:
+	$(ON_NEWEST) FAST='$(NEWEST_FAST_SAMPLE)' SLOW='$(NEWEST_SLOW_SAMPLE)'
 
 # A program that cannot be had skips its tests; with CI=true it fails them.
-test-slow: $(READY)
+programs: $(READY)
 	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
 	-@sh tools/get_programs.sh
-	$(PYTEST) -m slow $(SLOW)
+
+test-slow: programs
+	$(call IN_TWO_PHASES,slow and not repeat)
+
+test-release: test-previous test-repeats test-newest
+
+test-previous: programs
+	PYTHONPATH=tests $(BIN)/python -m released.previous_tests $(PYTEST_OPTIONS) $(SLOW)
+
+test-repeats: programs
+	$(call IN_TWO_PHASES,repeat)
 
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh

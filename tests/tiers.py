@@ -3,10 +3,15 @@
 A case is slow if it is marked so, lies under one of `SLOW_PATHS`, has a parameter that names a
 database server, or repeats a case of the `sync` handle on another handle. Of a test whose cases each
 need a database or a broker, the fast tier runs only a sample.
+
+Two marks divide the slow cases. `realtime` ones run in a phase with fewer processes. `repeat` ones
+are left to `make test-release`, and the collection fails if that would leave out a whole test.
 """
 
 from __future__ import annotations
 
+import inspect
+import zlib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -52,6 +57,7 @@ SLOW_PATHS = (
 _SERVERS = ("postgres", "libsql", "server")
 _COSTLY_FIXTURES = {"tmp_path", "gate", "open_gate", "stub_agent"}
 _FAST_CASES = 3
+_FURTHER_HANDLES = ("async", "http_async", "processes")
 _TESTS = Path(__file__).parent
 
 
@@ -68,9 +74,36 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("realtime") or item.get_closest_marker("repeat"):
+            item.add_marker("slow")
     _mark_servers_and_other_handles(items)
     _mark_all_but_a_sample(items)
+    _mark_repeats_on_further_handles(items)
+    in_ci = {_function(item) for item in items if not item.get_closest_marker("repeat")}
+    if "not repeat" in config.option.markexpr and (left_out := {*map(_function, items)} - in_ci):
+        raise pytest.UsageError(f"every case is marked as a repeat: {sorted(left_out)}")
+
+
+def _mark_repeats_on_further_handles(items: list[pytest.Item]) -> None:
+    """A test that treats all handles alike keeps one of the further ones, chosen by its name."""
+    on_sync = {_function(item): item for item in items if _parameters(item).get("way") == "sync"}
+    kept = {
+        name: _FURTHER_HANDLES[zlib.crc32(name.encode()) % len(_FURTHER_HANDLES)]
+        for name, item in on_sync.items()
+        if not _depends_on_handle(item)
+    }
+    for item in items:
+        way = _parameters(item).get("way")
+        is_repeat = way in _FURTHER_HANDLES and way != kept.get(_function(item), way)
+        if is_repeat and item.get_closest_marker("slow"):
+            item.add_marker("repeat")
+
+
+def _depends_on_handle(item: pytest.Item) -> bool:
+    code = inspect.unwrap(item.function).__code__
+    return bool(item.get_closest_marker("without")) or "way" in code.co_names + code.co_varnames
 
 
 def _mark_all_but_a_sample(items: list[pytest.Item]) -> None:

@@ -220,6 +220,7 @@ def test_attempt_ids_differ_from_call_to_call(connect: Connect) -> None:
     assert first != second
 
 
+@pytest.mark.realtime
 def test_a_response_timeout_means_an_unknown_outcome(connect: Connect) -> None:
     with scripted(lambda peer: peer.hang()) as peer:
         mq = connect(peer.url, timeout="500ms")
@@ -228,6 +229,7 @@ def test_a_response_timeout_means_an_unknown_outcome(connect: Connect) -> None:
     assert len(peer.bodies) == 1
 
 
+@pytest.mark.realtime
 def test_the_timeout_does_not_cut_a_long_poll_short(connect: Connect) -> None:
     def script(peer: Peer) -> None:
         connection = peer.accept()

@@ -166,6 +166,7 @@ def test_a_handler_learns_of_its_lost_lease_while_the_broker_is_down(
     consumer.stop()
 
 
+@pytest.mark.realtime
 def test_a_settlement_that_hangs_does_not_keep_a_receiver_from_ending(
     broker: BrokerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

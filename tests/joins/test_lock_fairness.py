@@ -17,6 +17,8 @@ from patience import start
 
 from .modes import Caller, alchemy_caller, django_caller, session_caller, sqlite3_caller
 
+pytestmark = pytest.mark.realtime
+
 SENDERS = 256
 SECONDS = 3.0
 CALLERS = (

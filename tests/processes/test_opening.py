@@ -89,6 +89,7 @@ def test_sharing_needs_one_name(mq, path, other):
 
 
 @pytest.mark.parametrize("locks_reach", [True, False])
+@pytest.mark.realtime
 def test_another_kernel_is_refused_while_its_process_lives(path, other, monkeypatch, locks_reach):
     monkeypatch.setattr(owner_file, "_CHALLENGE_TIMEOUT_S", PATIENCE_S)
     elsewhere = other()

@@ -1,4 +1,4 @@
-"""A running service goes from 0.3.0 to this version, back, and forward again."""
+"""A running service goes from an earlier release to this version, back, and forward again."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import sys
 import threading
 from collections import Counter
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,27 +18,28 @@ import pytest
 import libsql
 import mqlite
 import postgres
+import scratch
 from external import free_port
 from patience import PATIENCE_S, eventually, lines
+from released import history
 from released.test_additions import objects
 
 pytestmark = pytest.mark.slow
-PREVIOUS_RELEASE = "4b009b6c"
 HERE = Path(__file__).parent
 
 
-@pytest.fixture(scope="session")
-def previous_release(tmp_path_factory):
-    """The folder into which 0.3.0 is installed."""
-    folder = tmp_path_factory.mktemp("previous")
-    git = ["git", "-C", HERE.parents[1]]
-    if subprocess.run([*git, "cat-file", "-e", PREVIOUS_RELEASE]).returncode:
-        pytest.skip("this test needs the git history: run `git fetch --unshallow` in a clone")
-    archive = folder / "mqlite.tar"
-    subprocess.run([*git, "archive", "-o", archive, PREVIOUS_RELEASE], check=True)
-    install = ["pip", "install", "--quiet", "--no-deps", "--target", folder / "site", archive]
-    subprocess.run([sys.executable, "-m", *install], check=True)
-    return folder / "site"
+ON_0_3 = pytest.mark.parametrize("release", ["0.3.0"])
+
+
+@pytest.fixture(params=[history.PREVIOUS, pytest.param("0.3.0", marks=pytest.mark.repeat)])
+def release(request):
+    return request.param
+
+
+@cache
+def source_of(release):
+    """The folder from which the release can be imported."""
+    return history.export(release, scratch.folder() / release) / "src"
 
 
 class Fleet:
@@ -117,8 +119,10 @@ def end_abandoned_transactions(server, stopped):
         server.time_out_transactions()
 
 
-@pytest.fixture(params=["file", "postgres", "libsql", "http"])
-def fleet(request, tmp_path, previous_release):
+@pytest.fixture(
+    params=["file", "postgres", pytest.param("libsql", marks=pytest.mark.realtime), "http"]
+)
+def fleet(request, tmp_path, release):
     with ExitStack() as cleanup:
         database = str(tmp_path / "mq.db")
         if request.param == "postgres":
@@ -128,7 +132,7 @@ def fleet(request, tmp_path, previous_release):
             database, stopped = server.url, threading.Event()
             threading.Thread(target=end_abandoned_transactions, args=(server, stopped)).start()
             cleanup.callback(stopped.set)
-        yield Fleet(tmp_path, database, previous_release, cleanup, request.param == "http")
+        yield Fleet(tmp_path, database, source_of(release), cleanup, request.param == "http")
 
 
 def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
@@ -142,11 +146,14 @@ def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
             assert mq.get_job(f"ship-{order}", wait=PATIENCE_S).result == [order]
             assert mq.get_job(f"approval-{order}", wait=PATIENCE_S).result == [[2, 4], order]
 
+    check = f"import mqlite; assert mqlite.__file__.startswith({fleet.paths['old']!r})"
+    assert fleet.start("old", "-c", check).wait(PATIENCE_S) == 0
     fleet.run("old", "migrate")
     fleet.serve("old")
     old = fleet.deploy("old", broker="old")
+    before = objects(fleet.database)
     fleet.run("new", "jobs", "list")
-    assert ("mqlite_additions",) not in objects(fleet.database)
+    assert objects(fleet.database) == before
     fleet.run("new", "migrate")
     mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
 
@@ -188,6 +195,7 @@ service.app.close()
 """
 
 
+@ON_0_3
 def test_an_old_producers_jobs_keep_their_properties(fleet):
     producer = """
 import service
@@ -205,6 +213,7 @@ service.app.close()
     assert mq.delete_matching(properties=tenant, jobs_only=True) == 2
 
 
+@ON_0_3
 def test_controls_apply_to_an_old_producer_and_end_before_a_rollback(fleet):
     mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
     fleet.serve("old")

@@ -197,6 +197,7 @@ def test_operations_that_are_not_idempotent_are_not_retried(
             mq.release("me", *message_lease)
 
 
+@pytest.mark.realtime
 def test_retries_that_time_out_after_a_commit_report_an_unknown_outcome(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:

@@ -52,6 +52,7 @@ def test_a_restart_is_waited_for(server: HranaServer, mq: mqlite.Embedded, respo
         assert other.stats("q").active == 1
 
 
+@pytest.mark.realtime
 def test_a_long_restart_is_a_transient_error(server: HranaServer, mq: mqlite.Embedded, monkeypatch):
     monkeypatch.setattr("mqlite.stores.libsql.store.DEFAULT_LOCK_TIMEOUT_S", 0.1)
     server.shutting_down = True

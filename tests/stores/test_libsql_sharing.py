@@ -273,6 +273,7 @@ def test_a_database_with_a_running_worker_is_not_copied(process: Open, server, t
 
 
 @pytest.mark.parametrize("alive", [True, False])
+@pytest.mark.realtime
 def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
     alive: bool, server: HranaServer, process: Open, path: Path, monkeypatch: pytest.MonkeyPatch
 ):

@@ -68,6 +68,7 @@ def test_a_job_with_one_attempt_is_not_started_again(site):
     assert sorted(site.names("began")) == ["a", "bad"]
 
 
+@pytest.mark.realtime
 def test_a_suspect_keeps_its_timeout(site):
     site.mq.create_queue("q", max_delivery_count=2)
     site.enqueue("sleep", "hung")

@@ -146,6 +146,7 @@ def test_a_stopping_worker_lets_a_child_finish_its_start(site):
     assert replacement in site.pids("stopped", "child")
 
 
+@pytest.mark.realtime
 def test_serial_tasks_run_on_the_main_thread_and_can_be_stopped(site):
     worker = start(site, MAIN_THREAD)
     assert "timed out" in site.finished(call(site, "hang")).error
@@ -160,6 +161,7 @@ def test_serial_tasks_run_on_the_main_thread_and_can_be_stopped(site):
 
 
 @pytest.mark.parametrize("in_process", [False, True])
+@pytest.mark.realtime
 def test_each_failed_job_is_one_event_and_one_failed_span(site, in_process):
     expected = dict.fromkeys(["hang", "late", "late-error"], "TimeoutError")
     expected |= {"async": "CancelledError", "raise": "ZeroDivisionError"}
@@ -219,6 +221,7 @@ def test_a_shutdown_after_a_deploy_reports_its_failed_job_or_says_that_it_cannot
 
 
 @everywhere
+@pytest.mark.realtime
 def test_jobs_are_kept_apart_only_after_two_lost_workers(site):
     site.mq.create_queue("q", max_delivery_count=10, lock_duration="3s")
     for name in "abc":

@@ -8,6 +8,8 @@ import mqlite
 from patience import eventually
 from supervisor.conftest import everywhere
 
+pytestmark = pytest.mark.realtime
+
 
 @everywhere
 def test_a_long_c_call_completes_once(site):

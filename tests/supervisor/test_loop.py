@@ -25,6 +25,7 @@ def test_a_supervisor_on_a_file_has_at_most_six_threads(site, children):
 
 
 @pytest.mark.parametrize("fault", ["timeout", "crash"])
+@pytest.mark.realtime
 def test_children_are_killed_and_replaced_while_a_database_call_blocks(site, fault):
     site.mq.create_queue("q", max_delivery_count=1)
     site.mq.create_queue("other")

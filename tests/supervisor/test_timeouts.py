@@ -10,6 +10,8 @@ import postgres
 from patience import eventually
 from supervisor.conftest import alive, everywhere
 
+pytestmark = pytest.mark.realtime
+
 
 @everywhere
 def test_a_hung_job_and_its_descendants_are_killed_before_its_retry(site):

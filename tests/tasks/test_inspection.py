@@ -83,6 +83,7 @@ def test_a_worker_finishes_limited_children_and_leaves_later_jobs(site, mode):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("site", ["file"], indirect=True)
+@pytest.mark.realtime
 def test_logs_survive_a_crash_and_a_timeout(site):
     app, run = site
     crash, overrun = app.tasks["crash"].enqueue(), app.tasks["overrun"].enqueue()

@@ -70,6 +70,7 @@ def test_a_long_task_keeps_its_lease(make_site, tmp_path, pool, kind):
 
 
 @pytest.mark.parametrize("kind", ["file", "postgres", "http"])
+@pytest.mark.realtime
 def test_a_killed_workers_tasks_return_and_its_queues_go(make_site, tmp_path, kind):
     site = make_site(kind, **SHORT_LEASE)
     victim = site.worker()
@@ -86,6 +87,7 @@ def test_a_killed_workers_tasks_return_and_its_queues_go(make_site, tmp_path, ki
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs SIGTERM")
+@pytest.mark.realtime
 def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_rest(make_site, tmp_path):
     site = make_site()
     worker = site.worker()
@@ -104,6 +106,7 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_rest(make_site, 
     assert {(each.state, each.delivery_count) for each in left} <= {("active", 0)}
 
 
+@pytest.mark.realtime
 def test_a_worker_and_a_waiting_caller_outlive_a_database_restart(make_site, tmp_path):
     site = make_site("postgres")
     site.worker()

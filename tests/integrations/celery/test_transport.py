@@ -130,7 +130,7 @@ def test_a_consumer_creates_its_deleted_queue_again(make_site):
     assert taken == [{"n": 1}]
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_an_abandoned_temporary_queue_goes_unless_it_holds_tasks(make_site):
     site = make_site(broker_transport_options={"lease": 1})
     with site.app.connection() as connection:

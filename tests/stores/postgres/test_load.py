@@ -43,6 +43,7 @@ def server():
         yield started.url, lambda sql: connection.execute(sql).fetchone()[0]
 
 
+@pytest.mark.realtime
 def test_a_task_takes_six_statements_and_an_idle_worker_four_a_second(server, tmp_path):
     def one_by_one():
         done = value(DONE)

@@ -159,6 +159,7 @@ def test_a_refusal_by_the_server_is_not_called_an_outage():
             mq.create_queue("q")
 
 
+@pytest.mark.realtime
 def test_a_statement_timeout_is_named_and_nothing_is_written():
     url = configured.database()
     with mqlite.open(url) as mq, psycopg.connect(url) as connection:

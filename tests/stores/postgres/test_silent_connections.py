@@ -17,6 +17,8 @@ from mqlite.stores.postgres.location import parse_location
 from patience import PATIENCE_S, eventually, start
 from pooler import pooler
 
+pytestmark = pytest.mark.realtime
+
 
 class Proxy:
     """After `drop`, the connections so far stay open on both sides and carry nothing."""

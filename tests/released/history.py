@@ -1,0 +1,24 @@
+"""The files of earlier releases, from the git history."""
+
+import io
+import shutil
+import subprocess
+import zipfile
+from pathlib import Path
+
+import external
+
+ROOT = Path(__file__).parents[2]
+COMMITS = {"0.3.0": "4b009b6c", "0.4.0": "048507bf"}
+PREVIOUS = "0.4.0"
+
+
+def export(release, folder):
+    """Writes the release's files into the folder, and returns it."""
+    command = ["git", "-C", ROOT, "archive", "--format=zip", "-0", COMMITS[release]]
+    archive = shutil.which("git") and subprocess.run(command, stdout=subprocess.PIPE).stdout
+    if not archive:
+        external.missing(f"the commit of {release}", "git fetch --unshallow")
+    with zipfile.ZipFile(io.BytesIO(archive)) as files:
+        files.extractall(folder)
+    return folder

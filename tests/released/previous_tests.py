@@ -1,0 +1,36 @@
+"""Runs the previous release's tests and manual against this checkout. Arguments go to pytest.
+
+    PYTHONPATH=tests python -m released.previous_tests -n 3 tests/tasks
+
+`differences.toml` lists the tests that are left out, and those that must now fail.
+"""
+
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import scratch
+from released import history
+
+HERE = Path(__file__).parent
+
+
+def main(arguments):
+    folder = history.export(history.PREVIOUS, scratch.folder() / "previous")
+    # Some tests build a wheel from their own tree, which must contain the checkout's package.
+    shutil.rmtree(folder / "src")
+    shutil.copytree(history.ROOT / "src", folder / "src")
+    shutil.copy(history.ROOT / "pyproject.toml", folder)
+    shutil.copy(HERE / "differences.py", folder)
+    shutil.copy(HERE / "differences.toml", folder)
+    (folder / ".cache").symlink_to(history.ROOT / ".cache")
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    # The release's secret guard patches internal functions, which may have changed since.
+    command = [sys.executable, "-m", "pytest", "-p", "differences", "-p", "no:guard", *arguments]
+    return subprocess.call(command, cwd=folder, env=environment)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
