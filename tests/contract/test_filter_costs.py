@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -65,18 +66,21 @@ class Gate:
         self.entered = threading.Event()
         self.open = threading.Event()
 
-    def route(self, topic: Any, *args: Any) -> routing.Routes:
-        if topic.name == "slow":
-            self.begun += 1
-            self.entered.set()
-            assert self.open.wait(PATIENCE_S)
-        return routing.compute_routes(topic, *args)
+    def route(self, topic: Any, *args: Any) -> Any:
+        def slices() -> Iterator[routing.Routes | None]:
+            if topic.name == "slow":
+                self.begun += 1
+                self.entered.set()
+                assert self.open.wait(PATIENCE_S)
+            yield from routing.Router(topic, *args).slices()
+
+        return SimpleNamespace(slices=slices)
 
 
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
     gate = Gate()
-    monkeypatch.setattr(sending, "compute_routes", gate.route)
+    monkeypatch.setattr(sending, "Router", gate.route)
     return gate
 
 

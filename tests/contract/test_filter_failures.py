@@ -147,28 +147,6 @@ def test_an_unexpected_exception_in_a_filter_matches_nothing(
     assert [told(record) for record in logged] == [("s", "true", "unexpected ZeroDivisionError")]
 
 
-def test_the_work_of_a_call_is_bounded(
-    world: World,
-    failed: Counter[int],
-    logged: list[logging.LogRecord],
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(
-        "mqlite.engine.messages.routing.build_filter_budget", lambda *_: Budget(20_000)
-    )
-    mq = world.mq
-    for name in ("h1", "h2", "h3"):
-        mq.subscribe("t", name, expr=HOSTILE)
-    mq.subscribe("t", "plain", expr='subject == ""')
-    for _ in range(2):
-        mq.send("t", b"x")
-    assert [len(mq.peek(name)) for name in ("h1", "h2", "h3", "plain")] == [2, 2, 0, 2]
-    assert failed == {queue_id(mq, "h3"): 2}
-    assert {told(record)[2] for record in logged} == {"work budget exceeded (1:1)"}
-    mq.send_batch("t", [b"x"] * 5)
-    assert [len(mq.peek(name)) for name in ("h1", "h2", "h3", "plain")] == [3, 3, 0, 7]
-
-
 def test_an_empty_batch_logs_no_filter_failure(mq: MQ, logged: list[logging.LogRecord]) -> None:
     mq.subscribe("t", "s", expr=FAILS)
     assert mq.send_batch("t", []) == []
@@ -218,13 +196,14 @@ def test_the_event_loop_does_not_wait_for_long_filters(
 ) -> None:
     threads: list[threading.Thread] = []
 
-    def watched(*args: Any) -> routing.Routes:
-        threads.append(threading.current_thread())
-        with pytest.raises(RuntimeError):
-            asyncio.get_running_loop()
-        return routing.compute_routes(*args)
+    class Watched(routing.Router):
+        def slices(self, *args: Any) -> Iterator[routing.Routes | None]:
+            threads.append(threading.current_thread())
+            with pytest.raises(RuntimeError):
+                asyncio.get_running_loop()
+            yield from super().slices(*args)
 
-    monkeypatch.setattr(sending, "compute_routes", watched)
+    monkeypatch.setattr(sending, "Router", Watched)
     world.mq.subscribe("t", "s", expr=expr)
     assert world.mq.send_batch("t", [message])[0] > 0
     assert len(threads) == 1

@@ -326,19 +326,21 @@ def test_closing_writes_all_that_is_left_however_long_it_takes(
 def test_closing_ends_where_nothing_can_be_written(
     world: World, mq: MQ, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def full(*_: object, **__: object) -> None:
-        raise mqlite.Unavailable("the disk is full", reason="disk_full")
+    def refuse(*_: object, **__: object) -> None:
+        raise mqlite.Unavailable("the database is busy", reason="overloaded")
 
     seconds = itertools.count()
     monkeypatch.setattr(publish_buffer, "monotonic", lambda: next(seconds))
     monkeypatch.setattr(publish_buffer, "time", SimpleNamespace(sleep=lambda _: None))
     monkeypatch.setattr(publish_buffer, "_MAX_BATCH_MESSAGES", 1)
     mq.publish("t", b"the topic is known now")
-    monkeypatch.setattr(world.core.store, "run", full)
+    monkeypatch.setattr(world.core.store, "run", refuse)
     for _ in range(3):
         publish_soon(mq, b"x")
     start(world.core.publish_buffer.flush_and_close).result()
     assert "3 published messages could not be written" in caplog.text
+    with pytest.raises(mqlite.Unavailable, match="3 published messages could not be written"):
+        world.handle.opened.close()
 
 
 def test_deleting_a_topic_drops_its_buffered_messages(
@@ -396,18 +398,16 @@ def test_a_conflict_in_a_buffered_publish_is_counted_and_logged(
     assert counts(mq, "a") == {"active": 1}
 
 
-def test_a_failing_buffered_message_does_not_fail_the_others(
-    world: World, mq: MQ, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_refused_buffered_message_does_not_fail_the_others(world: World, mq: MQ) -> None:
     mq.create_queue("a", kind="subscription", ordering_mode="group_fifo")
     mq.publish("t", b"0", group_id="g")
-    with busy(world), caplog.at_level(logging.ERROR, "mqlite.publishing"):
-        publish_soon(mq, publication(b"1", group_id="g"))
+    with pytest.raises(mqlite.GroupRequired):
         publish_soon(mq, b"no group")
+    with busy(world):
+        publish_soon(mq, publication(b"1", group_id="g"))
         publish_soon(mq, publication(b"2", group_id="g"))
     eventually(lambda: counts(mq, "b") == {"active": 3})
     assert [each.body for each in mq.peek("a")] == [b"0", b"1", b"2"]
-    eventually(lambda: "1 messages were not published to 't'" in caplog.text)
 
 
 def test_forwarding_a_message_under_its_id_does_not_break_deduplication(mq: MQ) -> None:

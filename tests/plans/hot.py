@@ -143,7 +143,10 @@ HOT: Final[dict[str, list[str]]] = {
     "catalog.SELECT_QUEUE": ["mqlite_queues_name (name=?)", ROWID, _TOPIC],
     "catalog.SELECT_QUEUE_BY_ID": [ROWID, _TOPIC],
     "catalog.SELECT_TOPIC": [_TOPIC],
-    "catalog.SELECT_SUBSCRIPTIONS_OF": ["sqlite_autoindex_mqlite_subscriptions_1 (topic=?)"],
+    "catalog.SELECT_SUBSCRIPTIONS_OF": [
+        "sqlite_autoindex_mqlite_subscriptions_1 (topic=?)",
+        ROWID,
+    ],
     # Values
     "stored_values.SELECT_FOR_WRITE": [_VALUE],
     "stored_values.UPSERT": [],
@@ -827,7 +830,7 @@ COLD: Final[dict[str, str]] = {
     "schedules.MAKE_TOPIC_PERMANENT": _ONCE,
     "schedules.DELETE_QUEUED_RUNS": _ONCE,
     "schedules.DELETE_SCHEDULES": _ONCE,
-    "topics.SELECT_TOPIC_OF_QUEUE": _ONCE,
+    "catalog.SELECT_TOPIC_OF_QUEUE": _ONCE,
     "topics.INSERT_SUBSCRIPTION": _ONCE,
     "topics.UPDATE_FILTER": _ONCE,
     "topics.DELETE_SUBSCRIPTION": _ONCE,

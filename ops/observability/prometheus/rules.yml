@@ -63,7 +63,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} has no room to write"
-          description: Sends are refused; consumers go on, and nothing that was acknowledged is lost.
+          description: Sends are refused; consumers go on, and nothing that was committed is lost.
           runbook_url: docs/operations.md#the-disk-is-full
 
       - alert: MqliteStorageFailing
@@ -139,6 +139,24 @@ groups:
           summary: "{{ $labels.queue }} has messages in a state that none should have"
           description: Something else writes to the tables. Take a snapshot, and run mqlite doctor on it.
           runbook_url: docs/operations.md#the-database-fails
+
+      - alert: MqlitePublishesDropped
+        expr: >
+          mqlite_sample_timestamp_seconds - (mqlite_publish_last_drop_timestamp_seconds > 0) < 900
+          or on (job, instance) increase(mqlite_publish_buffer_events_total{result="failed"}[15m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports accepted messages that were dropped"
+          description: Their publisher did not wait for the write, and got no error.
+          runbook_url: docs/operations.md#accepted-messages-are-dropped
+
+      - alert: MqlitePublishesStuck
+        expr: mqlite_publish_buffer_lag_seconds > 60
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot write the messages that it has accepted"
+          description: They are only in memory, so do not restart the broker.
+          runbook_url: docs/operations.md#accepted-messages-are-dropped
 
       - alert: MqliteFilterFailing
         expr: increase(mqlite_filter_failures_total[10m]) > 0

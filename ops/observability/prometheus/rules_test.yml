@@ -500,3 +500,36 @@ tests:
         eval_time: 40m
         exp_samples:
           - {labels: '{alertname="MqliteQueueUnattended"}', value: 1}
+
+  # another process drops a message, then the broker does, and then its buffer is stuck
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_sample_timestamp_seconds{job="mqlite", instance="b"}'
+        values: '0+60x60'
+      - series: 'mqlite_publish_last_drop_timestamp_seconds{job="mqlite", instance="b"}'
+        values: '0x5 330x54'
+      - series: 'mqlite_publish_buffer_events_total{job="mqlite", instance="b", result="failed"}'
+        values: '0x30 1x29'
+      - series: 'mqlite_publish_buffer_lag_seconds{job="mqlite", instance="b"}'
+        values: '0x50 30+60x9'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="MqlitePublishesDropped"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 33m
+        exp_samples:
+          - {labels: '{alertname="MqlitePublishesDropped"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 55m
+        exp_samples:
+          - {labels: '{alertname="MqlitePublishesStuck"}', value: 1}

@@ -25,6 +25,7 @@ from mqlite.broker.auth import (
 )
 from mqlite.broker.exposition import CONTENT_TYPE
 from mqlite.embedded.dispatch import dispatch_async
+from mqlite.engine.messages import dropped
 from mqlite.errors import InvalidArgument, MqliteError, PermissionDenied
 from mqlite.observation.requests import RequestMeter
 from mqlite.observation.schema import Observation
@@ -123,17 +124,18 @@ class Monitoring:
         """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
         not block the event loop."""
         observation = await self.observe(permissions)
-        task_readings = None
+        task_readings = drops = None
         if observation.queues is not None:  # It is None if the queues could not be counted.
             # The in-memory counters must be served even if the database fails.
             with suppress(MqliteError):
                 plan = task_metrics.read_task_metrics(self._core)
                 task_readings = await self._core.run_plan_async(plan)
+                drops = await self._core.store.run_async(dropped.list_drops())
         return await asyncio.to_thread(
             prometheus.render_metrics,
             observation,
             task_readings,
-            publish_metrics.format_metric_families(self._core),
+            publish_metrics.format_metric_families(self._core, drops),
         )
 
     def _access_level(self, permissions: GrantedPermissions) -> AccessLevel:

@@ -9,10 +9,18 @@ from mqlite.broker.exposition import counter, histogram, unlabeled_gauge
 
 if TYPE_CHECKING:
     from mqlite.embedded.core import OpenDatabase
+    from mqlite.engine.messages.dropped import Drop
 
 
-def format_metric_families(core: OpenDatabase) -> Iterator[list[str]]:
-    """Yields the lines of each metric in Prometheus's text format."""
+def format_metric_families(core: OpenDatabase, drops: list[Drop] | None) -> Iterator[list[str]]:
+    """Yields the lines of each metric in Prometheus's text format. `drops` is None if the database
+    could not be read."""
+    if drops is not None:
+        yield unlabeled_gauge(
+            "mqlite_publish_last_drop_timestamp_seconds",
+            "When any process last dropped an accepted message; 0 if none did for a day.",
+            drops[-1].last_at_ms / 1000 if drops else 0,
+        )
     buffer = core.publish_buffer
     meter = buffer.meter
     for name, help_text, value in (

@@ -32,10 +32,11 @@ from mqlite.embedded.sending import (
 from mqlite.embedded.stats_history import SAMPLE_INTERVAL_MS
 from mqlite.engine import catalog
 from mqlite.engine.maintenance import sweeps
+from mqlite.engine.messages import publishing
 from mqlite.engine.messages.routing import Routes
 from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.engine.steps import BlockingCall, Pause, TransactionPlan
-from mqlite.errors import Closed, MqliteError, OutcomeUnknown
+from mqlite.errors import Closed, GroupRequired, MqliteError, NoSubscription, OutcomeUnknown
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
@@ -68,7 +69,7 @@ class OpenDatabase:
         """Holds the messages from `publish(wait=False)` until a background thread has written them
         to the database."""
         self.claimer = MessageClaimer(store)
-        self.observer = Observer(store)
+        self.observer = Observer(store, self.publish_buffer.warnings)
         self.recent_counts = CountCache(self.clock, self.run_plan)
         """Caches message counts that are slow to compute, because they scan many rows."""
         self._stats_sampling_started = False
@@ -159,7 +160,7 @@ class OpenDatabase:
         self, topic: catalog.Topic, message: Publication, result_sink: ResultSink, *, wait: bool
     ) -> None:
         """Starts publishing a message, without the cost of creating an asyncio task. This method
-        evaluates no filters, so use it only if the topic's subscriptions have none.
+        evaluates no filters, so use it only if the topic `takes_every_message`.
 
         With `wait`, `result_sink` gets the result after the commit. Without `wait`, it gets the
         result once the message is in `publish_buffer`.
@@ -184,7 +185,14 @@ class OpenDatabase:
         # A publish goes into the buffer, unless its caller waits for the commit, or the program is
         # exiting and nothing would flush the buffer.
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
-            return self._publish_buffered(request, target, routes)
+            try:
+                return self._publish_buffered(request, target, routes)
+            except (GroupRequired, NoSubscription):
+                # Another process may have changed the topic, and a refusal refreshes no cache.
+                if (current := self.store.run(catalog.look_up(name))) == target:
+                    raise
+            routes = self.send_builder.compute_routes(request, current)
+            return self._publish_buffered(request, current, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)
         # Some stores can save commits by merging the sends of several threads into one transaction.
         # A `merge_spec` allows that for this send.
@@ -201,9 +209,11 @@ class OpenDatabase:
         """Adds the messages to `publish_buffer`, and returns before they are written."""
         if not isinstance(topic, catalog.Topic):
             raise catalog.topic_not_found_error(request.topic, topic)
-        return self.publish_buffer.buffer_messages(
-            topic, request.messages, routes if topic.has_filters else None
-        )
+        try:
+            return self.publish_buffer.buffer_messages(topic, request.messages, routes)
+        except GroupRequired:
+            publishing.forget_derived_ids(topic, request.messages)
+            raise
 
     async def send_async(self, request: SendOrPublish) -> Any:
         name = target_name(request)
@@ -217,7 +227,13 @@ class OpenDatabase:
             self.store.check_usable()
         routes = await self.send_builder.compute_routes_async(request, target)
         if isinstance(request, Publish) and not (request.wait or self.publish_buffer.exiting):
-            return self._publish_buffered(request, target, routes)
+            try:
+                return self._publish_buffered(request, target, routes)
+            except (GroupRequired, NoSubscription):
+                if (current := await self.store.run_async(catalog.look_up(name))) == target:
+                    raise
+            routes = await self.send_builder.compute_routes_async(request, current)
+            return self._publish_buffered(request, current, routes)
         if len(request.messages) == 1 and target is not None:
             return SequenceNumbers(await self.send_batcher.send(request, routes))
         operation = self.send_builder.build_operation(request, request.messages, routes)

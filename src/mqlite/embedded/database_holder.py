@@ -20,7 +20,7 @@ from typing import Final
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.open_options import OpenOptions
 from mqlite.embedded.publish_buffer import BackgroundPublisher
-from mqlite.errors import Closed, MqliteError
+from mqlite.errors import Closed, MqliteError, Unavailable
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.locks import new_lock
@@ -111,15 +111,24 @@ class DatabaseHolder:
 
     def close(self) -> None:
         """Closes the database for good; see `OpenDatabase.close`. A child that has not reopened the
-        database leaves its parent's `OpenDatabase` untouched."""
+        database leaves its parent's `OpenDatabase` untouched. The first call raises Unavailable if
+        buffered messages were lost."""
+        lost = 0
         was_opened_by_this_process = self._pid_at_open == forks.reset_if_forked_and_get_pid()
         # An in-memory database is never reopened, so the inherited one is all that a child has.
         if was_opened_by_this_process or self.reopen_target is None:
             self._database.close()
+            if was_opened_by_this_process and not self._closed:
+                lost = self._database.publish_buffer.pending_messages
         else:
             _inherited_databases.append(self._database)
         self._closed = True
         _unclosed_holders.discard(self)
+        if lost:
+            raise Unavailable(
+                f"the queue is closed, but {lost} published messages could not be written",
+                reason="closing",
+            )
 
 
 def _close_all_until_next_use() -> None:

@@ -12,6 +12,7 @@ from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, Stats
 from mqlite.embedded.throughput import ThroughputEstimator
 from mqlite.engine.activity import traffic
 from mqlite.engine.admin import inventory
+from mqlite.engine.messages import dropped
 from mqlite.engine.messages.views import queue_stats
 from mqlite.errors import Closed, InTransaction, WrongProcess
 from mqlite.observation.faults import classify_error
@@ -47,7 +48,8 @@ class Observer:
       in memory.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, buffer_warnings: Callable[[], list[str]]) -> None:
+        self._buffer_warnings = buffer_warnings
         self._store = store
         self._last_counted_at_ms = 0
         """When the messages were last counted successfully, or 0 if they never were."""
@@ -65,13 +67,17 @@ class Observer:
         """
         try:
             queue_count, subscription_count = self._store.run(queue_stats.counts())
+            drops = self._store.run(dropped.list_drops())
         except _CALLER_ERRORS:
             raise
         except Exception:  # The store has already counted and logged the failure.
             status = self._store.status()
             status.warnings.append(_NOT_COUNTED_WARNING)
-            return status
-        return self._store.status(queue_count, subscription_count)
+        else:
+            status = self._store.status(queue_count, subscription_count)
+            status.warnings.extend(each.describe() for each in drops)
+        status.warnings.extend(self._buffer_warnings())
+        return status
 
     def observe(
         self, get_cached_counts: Callable[[], inventory.Inventory] | None = None

@@ -14,6 +14,7 @@ import math
 import queue
 import threading
 import time
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
@@ -23,12 +24,19 @@ from weakref import WeakSet
 
 import msgspec
 
-from mqlite.engine.catalog import Topic, require_topic, topic_not_found_error
-from mqlite.engine.messages import delivery_status, publishing
-from mqlite.engine.messages.routing import Routes
+from mqlite.engine.catalog import Topic, look_up, require_topic, topic_not_found_error
+from mqlite.engine.messages import delivery_status, dropped, publishing
+from mqlite.engine.messages.routing import Routes, check_groups, update_routes
 from mqlite.engine.messages.send import estimate_bytes
 from mqlite.engine.steps import Operation, OperationSteps
-from mqlite.errors import Closed, MqliteError, NotFound, OutcomeUnknown, Unavailable
+from mqlite.errors import (
+    Closed,
+    MessageTooLarge,
+    MqliteError,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
 from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
@@ -50,6 +58,8 @@ _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
 _CLOSE_TIMEOUT_S: Final = 10.0
 """How long `flush_and_close` keeps retrying without a successful write."""
+_LASTING_REASONS: Final = ("disk_full", "read_only", "database_gone")
+"""While a write fails for one of these reasons, which need an operator, no message is accepted."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
 """The publishers to flush at exit. Weak references suffice, because a running thread keeps its
 publisher alive even if the program no longer refers to the database."""
@@ -77,20 +87,21 @@ class BufferEntry(msgspec.Struct, eq=False):
     """True if each message came from a request of its own, and False if all came from one
     request."""
     accepted_at: float = msgspec.field(default_factory=monotonic)
+    drop_reason: str = ""
+    """Why the messages cannot be published. If it is set, only that fact is written."""
 
     def split_by_request(self) -> list[BufferEntry]:
         """Returns one entry for each request, so that each can fail independently."""
-        if not self.separate_requests:
-            return [self]
+        return self.split(1) if self.separate_requests else [self]
+
+    def split(self, size: int) -> list[BufferEntry]:
+        """Returns entries of at most `size` messages, without routes."""
+        parts = [
+            self.messages[start : start + size] for start in range(0, len(self.messages), size)
+        ]
         return [
-            BufferEntry(
-                self.topic,
-                [each],
-                self.routes,
-                estimate_bytes([each]),
-                accepted_at=self.accepted_at,
-            )
-            for each in self.messages
+            BufferEntry(self.topic, part, None, estimate_bytes(part), accepted_at=self.accepted_at)
+            for part in parts
         ]
 
 
@@ -137,6 +148,14 @@ class BackgroundPublisher:
         """How many messages are accepted but not written yet. `pending_bytes` is their size."""
         self.pending_bytes = 0
         self.meter = BufferMeter()
+        self._write_error: Exception | None = None
+        """The transient error for which the current batch is being retried."""
+
+    def warnings(self) -> list[str]:
+        """Returns a warning for `status` while the messages cannot be written."""
+        if (error := self._write_error) is None:
+            return []
+        return [f"{self.pending_messages} accepted messages are not written yet: {error}"]
 
     def enqueue_from_loop(
         self,
@@ -184,16 +203,26 @@ class BackgroundPublisher:
         *,
         separate_requests: bool = False,
     ) -> list[Published]:
-        """Adds messages to the buffer, all or none. `routes` is needed if the topic has filters.
+        """Adds messages to the buffer, all or none. `routes` is needed unless the topic
+        `takes_every_message`.
 
-        Raises InvalidArgument, MessageTooLarge, NoSubscription, Unavailable if the buffer is full,
-        Closed, WrongProcess and InTransaction.
+        Raises InvalidArgument, MessageTooLarge, NoSubscription, GroupRequired, Closed, WrongProcess,
+        InTransaction, and Unavailable if the buffer is full or cannot be written.
         """
         store = self._store
         store.check_usable()
         results = publishing.validate_and_assign_ids(
             topic, messages, self._max_message_bytes, store.clock.now()
         )
+        if routes is not None:
+            check_groups(routes, messages)
+        store.check_storable(messages)
+        error = self._write_error
+        if isinstance(error, Unavailable) and error.reason in _LASTING_REASONS:
+            raise Unavailable(str(error), reason=error.reason)
+        if not messages:
+            return results
+        routes = routes if topic.has_filters else None
         limits = self._limits
         size_bytes = estimate_bytes(messages)
         # The master process of some pre-fork servers, such as uWSGI, must not run threads. In that
@@ -277,17 +306,20 @@ class BackgroundPublisher:
         """Writes a batch, and drops the requests that cannot be written.
 
         One bad request can make the whole batch fail. After a permanent error, this method
-        therefore writes each request separately, and drops only the requests that fail again.
+        therefore writes each request separately, and drops only the requests that fail again. A
+        request that has become too large, because its topic has grown, is written in parts.
         """
-        permanent_error = self._write_with_retries(batch)
-        if permanent_error is None:
+        error = self._write_with_retries(batch)
+        if error is None:
             return
-        request_entries = [part for entry in batch for part in entry.split_by_request()]
-        if len(request_entries) == 1:
-            self._drop_rejected(request_entries[0], permanent_error)
+        parts = [part for entry in batch for part in entry.split_by_request()]
+        if len(parts) == 1 and isinstance(error, MessageTooLarge):
+            parts = parts[0].split(math.ceil(len(parts[0].messages) / 2))
+        if len(parts) == 1:
+            self._drop_rejected(parts[0], error)
         else:
-            for request_entry in request_entries:
-                self._write([request_entry])
+            for part in parts:
+                self._write([part])
 
     def _write_with_retries(self, batch: Sequence[BufferEntry]) -> Exception | None:
         """Writes a batch, and retries transient errors until `_give_up_at`.
@@ -302,17 +334,21 @@ class BackgroundPublisher:
         while True:
             began = monotonic()
             try:
-                # An earlier try might have committed, and the batch must not be written twice.
-                if outcome_unknown and self._is_written(batch):
+                if reason := batch[0].drop_reason:
+                    self._store.run(dropped.record(batch[0].topic.name, reason, message_count))
+                    self._remove_from_pending(batch, failed=message_count)
+                elif outcome_unknown and self._is_written(batch):
+                    # An earlier try has committed, and the batch must not be written twice.
                     self._remove_from_pending(batch, persisted=message_count)
                 else:
+                    batch = self._with_current_routes(batch)
                     self._record_results(batch, self._store.run(self._build_operation(batch)))
                 self._record_flush("success", message_count, began)
                 if self._closing:  # Each successful write gives `flush_and_close` more time.
                     self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
                 return None
             except (Unavailable, OutcomeUnknown) as error:
-                self._record_flush("retry", message_count, began)
+                self._record_flush("retry", message_count, began, error)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
                 if monotonic() >= self._give_up_at:
                     # The batch stays in `pending_messages`, which `flush_and_close` logs as lost.
@@ -323,9 +359,37 @@ class BackgroundPublisher:
                 self._record_flush("failed", message_count, began)
                 return error
 
-    def _record_flush(self, result: FlushResult, message_count: int, began: float) -> None:
+    def _record_flush(
+        self, result: FlushResult, message_count: int, began: float, error: Exception | None = None
+    ) -> None:
         with self._lock:
+            self._write_error = error
             self.meter.record_flush(result, message_count, began)
+
+    def _with_current_routes(self, batch: Sequence[BufferEntry]) -> list[BufferEntry]:
+        """Runs the filters that were added since the messages were accepted. The transaction would
+        do so too, but it holds the write lock meanwhile."""
+        store = self._store
+        topics = {
+            name: store.name_cache.get_by_name(name) or store.run(look_up(name))
+            for name in {entry.topic.name for entry in batch}
+        }
+        now = store.clock.now()
+        entries: list[BufferEntry] = []
+        for entry in batch:
+            topic = topics[entry.topic.name]
+            if not (
+                isinstance(topic, Topic) and topic.has_filters and topic.uuid == entry.topic.uuid
+            ):
+                entries.append(entry)
+                continue
+            for part in entry.split_by_request():
+                times = [publishing.compute_visible_at(each, now) for each in part.messages]
+                part.routes = update_routes(
+                    part.routes, topic, part.messages, now, times, is_acknowledged=True
+                )
+                entries.append(part)
+        return entries
 
     def _is_written(self, batch: Sequence[BufferEntry]) -> bool:
         """Returns whether the batch is in the database, after a commit with an unknown outcome.
@@ -353,6 +417,7 @@ class BackgroundPublisher:
 
         def create_steps() -> OperationSteps[Sequence[publishing.PublishResults]]:
             results: list[publishing.PublishResults] = []
+            missed: Counter[tuple[str, str]] = Counter()
             for _, combinable in groupby(batch, _combine_key):
                 first, *others = combinable
                 name = first.topic.name
@@ -368,9 +433,13 @@ class BackgroundPublisher:
                     max_bytes=self._max_message_bytes,
                     routes=first.routes,
                     all_or_none=False,
-                    caller_waits=False,
+                    is_acknowledged=True,
                 )
                 results.append((yield from publish.create_steps()))
+                missed.update((name, each) for each in results[-1].missed.values())
+            for (name, subscription), count in missed.items():
+                reason = f"subscription {subscription!r} requires a group_id"
+                yield from dropped.record(name, reason, count).create_steps()
             return results
 
         return Operation(
@@ -380,9 +449,9 @@ class BackgroundPublisher:
     def _record_results(
         self, batch: Sequence[BufferEntry], results: Sequence[publishing.PublishResults]
     ) -> None:
-        """Removes a committed batch from the buffer's totals, and logs its conflicts: the messages
-        whose idempotency key belongs to a different message."""
-        failed = sum(len(each.conflicts) for each in results)
+        """Removes a committed batch from the buffer's totals, and logs the messages that had a key
+        conflict or missed a subscription."""
+        failed = sum(len(each.conflicts) + len(each.missed) for each in results)
         duplicate = sum(
             bool(published.duplicate) and index not in each.conflicts
             for each in results
@@ -391,6 +460,8 @@ class BackgroundPublisher:
         persisted = sum(len(each.messages) for each in batch) - failed - duplicate
         self._remove_from_pending(batch, persisted=persisted, duplicate=duplicate, failed=failed)
         for each in results:
+            for name, count in Counter(each.missed.values()).items():
+                LOGGER.error("%d messages did not reach %r, which requires a group_id", count, name)
             for index in each.conflicts:
                 LOGGER.warning(
                     "message %s was not published: its key belongs to another message",
@@ -398,13 +469,12 @@ class BackgroundPublisher:
                 )
 
     def _drop_rejected(self, entry: BufferEntry, error: Exception) -> None:
-        self._remove_from_pending([entry], failed=len(entry.messages))
-        LOGGER.error(
-            "%d messages were not published to %r: %s",
-            len(entry.messages),
-            entry.topic.name,
-            str(error) if isinstance(error, MqliteError) else type(error).__name__,
-        )
+        count = len(entry.messages)
+        reason = str(error) if isinstance(error, MqliteError) else type(error).__name__
+        LOGGER.error("%d messages were not published to %r: %s", count, entry.topic.name, reason)
+        entry.drop_reason = reason
+        if self._write_with_retries([entry]) is not None:
+            self._remove_from_pending([entry], failed=count)
 
     def _remove_from_pending(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
         """Subtracts a batch from the buffer's totals, and adds the numbers of persisted, duplicate

@@ -6,15 +6,14 @@ A topic's filters run before the write transaction begins, so that they do not h
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
-from functools import partial
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages import publishing, send
-from mqlite.engine.messages.routing import Routes, compute_routes, route_if_cheap
+from mqlite.engine.messages.routing import Router, Routes, route_if_cheap
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.requests.publishing import Publish
@@ -32,8 +31,29 @@ SendOrPublish = Send | Publish
 # GIL.
 _FILTER_THREADS: Final = 2
 
-_Evaluation: TypeAlias = tuple["Future[Routes]", Callable[[], Routes]]
-"""A pair: the future for the routes, and the function that computes them by running the filters."""
+
+class _Evaluation(NamedTuple):
+    """The routing of one call."""
+
+    slices: Iterator[Routes | None]
+    started: Future[None]
+    routes: Future[Routes]
+    """It stays pending until the last slice, so that the caller can cancel the remaining ones."""
+
+    def run_slice(self) -> bool:
+        """Runs the next slice, and returns whether the evaluation is finished or canceled."""
+        has_started = self.started.running() or self.started.set_running_or_notify_cancel()
+        if not has_started or self.routes.cancelled():
+            return True
+        try:
+            routes = next(self.slices)
+        except BaseException as error:
+            if self.routes.set_running_or_notify_cancel():
+                self.routes.set_exception(error)
+            return True
+        if routes is not None and self.routes.set_running_or_notify_cancel():
+            self.routes.set_result(routes)
+        return routes is not None
 
 
 def target_name(request: SendOrPublish) -> str:
@@ -55,13 +75,6 @@ def error_with_message_ids(error: BaseException, messages: Sequence[OutMessage])
     return detailed
 
 
-def _visible_times(request: SendOrPublish, now: int) -> list[int]:
-    """Returns the time at which each of the request's messages can first be received."""
-    if isinstance(request, Publish):
-        return [publishing.compute_visible_at(message, now) for message in request.messages]
-    return [request.scheduled_enqueue_time_ms or now] * len(request.messages)
-
-
 class SendOperationBuilder:
     """Computes the routes of messages, and builds the operations that write them."""
 
@@ -73,29 +86,39 @@ class SendOperationBuilder:
         self.max_result_bytes = max_result_bytes
         self._filter_threads = FilterThreads()
 
+    def _prepare_routing(self, request: SendOrPublish, topic: Topic, now: int) -> list[int]:
+        """Returns the time at which each message can first be received. Published messages get
+        their ids now if there are filters, which may read them."""
+        if not isinstance(request, Publish):
+            return [request.scheduled_enqueue_time_ms or now] * len(request.messages)
+        if topic.has_filters:
+            publishing.validate_and_assign_ids(topic, request.messages, self.max_message_bytes, now)
+        return [publishing.compute_visible_at(message, now) for message in request.messages]
+
     def compute_routes(self, request: SendOrPublish, target: Queue | Topic | None) -> Routes | None:
         """Runs the filters of the request's `target`, and returns the routes. Returns None if the
         target is a queue, or is not known."""
         if not isinstance(target, Topic):
             return None
         now = self._clock.now()
-        return compute_routes(target, request.messages, now, _visible_times(request, now))
+        visible_times = self._prepare_routing(request, target, now)
+        return Router(target, request.messages, now, visible_times).run()
 
     async def compute_routes_async(
         self, request: SendOrPublish, target: Queue | Topic | None
     ) -> Routes | None:
         """The async version of `compute_routes`. Slow filters run in a thread, so that they block
-        neither the event loop nor publishers to other topics."""
+        neither the event loop nor other senders."""
         if not isinstance(target, Topic):
             return None
         now = self._clock.now()
-        visible_times = _visible_times(request, now)
+        visible_times = self._prepare_routing(request, target, now)
         routes = route_if_cheap(target, request.messages, now, visible_times)
         if routes is not None:
             return routes
         # The filters would take more than a few milliseconds.
-        run_filters = partial(compute_routes, target, request.messages, now, visible_times)
-        return await self._filter_threads.run(target.name, run_filters)
+        router = Router(target, request.messages, now, visible_times)
+        return await self._filter_threads.run(target.name, router)
 
     def build_operation(
         self,
@@ -117,7 +140,6 @@ class SendOperationBuilder:
                 max_bytes=self.max_message_bytes,
                 routes=routes,
                 all_or_none=all_or_none,
-                caller_waits=request.wait,
             )
         return send.send(
             request.queue,
@@ -132,8 +154,8 @@ class SendOperationBuilder:
 class FilterThreads:
     """Runs filters in threads, one evaluation at a time for each topic.
 
-    Topics are served round-robin, so a busy topic delays a message to another topic by at most one
-    evaluation.
+    Topics are served round-robin, and so are the calls of one topic. A turn lasts for one slice of
+    a `Router`, so a large batch does not make other senders wait for its end.
     """
 
     def __init__(self) -> None:
@@ -142,20 +164,20 @@ class FilterThreads:
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
 
-    async def run(self, topic: str, run_filters: Callable[[], Routes]) -> Routes:
-        """Calls `run_filters` in a thread and returns its result. If this call is canceled first,
-        `run_filters` never starts. Raises Unavailable if it does not start in time."""
-        future: Future[Routes] = Future()
+    async def run(self, topic: str, router: Router) -> Routes:
+        """Runs the router in a thread and returns its result. If this call is canceled, no further
+        slice starts. Raises Unavailable if the first does not start in time."""
+        evaluation = _Evaluation(router.slices(), Future(), Future())
         with self._lock:
             if topic in self._evaluations:
-                self._evaluations[topic].append((future, run_filters))
+                self._evaluations[topic].append(evaluation)
             else:
-                self._evaluations[topic] = deque([(future, run_filters)])
+                self._evaluations[topic] = deque([evaluation])
                 self._executor.submit(self._run_next, topic)
-        async_future = asyncio.wrap_future(future)
+        async_future = asyncio.wrap_future(evaluation.routes)
         try:
             done, _ = await asyncio.wait([async_future], timeout=DEFAULT_LOCK_TIMEOUT_S)
-            if not done and future.cancel():
+            if not done and evaluation.started.cancel():
                 raise Unavailable(
                     f"too many messages are waiting for the filters of topic {topic!r}",
                     reason="overloaded",
@@ -163,20 +185,18 @@ class FilterThreads:
                 )
             return await async_future
         finally:
-            async_future.cancel()  # This also cancels `future`, unless it has started.
+            async_future.cancel()  # This also cancels `evaluation.routes`.
 
     def _run_next(self, topic: str) -> None:
-        """Runs a topic's first evaluation. If more are pending, queues the topic again behind the
-        other topics."""
-        future, run_filters = self._evaluations[topic][0]
-        if future.set_running_or_notify_cancel():
-            try:
-                future.set_result(run_filters())
-            except BaseException as error:
-                future.set_exception(error)
+        """Runs a slice of a topic's first evaluation. If more work is pending, queues the topic
+        again behind the other topics."""
+        pending = self._evaluations[topic]
+        is_finished = pending[0].run_slice()
         with self._lock:
-            self._evaluations[topic].popleft()
-            if self._evaluations[topic]:
+            evaluation = pending.popleft()
+            if not is_finished:
+                pending.append(evaluation)
+            if pending:
                 self._executor.submit(self._run_next, topic)
             else:
                 del self._evaluations[topic]

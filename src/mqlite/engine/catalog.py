@@ -11,7 +11,6 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.filters import FilterPredicate, compile_or_placeholder
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GetQueueById, OperationSteps, ResolveName, Row, Statement, operation
@@ -44,8 +43,13 @@ SELECT_QUEUES: Final = Sql.no_lock(
 SELECT_TOPIC: Final = Sql.no_lock(
     "SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = ?"
 )
-SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock(
-    "SELECT name, queue_id, expr FROM mqlite_subscriptions WHERE topic = ? ORDER BY name"
+SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock("""
+    SELECT s.name, s.queue_id, s.expr,
+           (SELECT q.ordering_mode FROM mqlite_queues AS q WHERE q.id = s.queue_id)
+      FROM mqlite_subscriptions AS s WHERE s.topic = ? ORDER BY s.name
+""")
+SELECT_TOPIC_OF_QUEUE: Final = Sql.no_lock(
+    "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
 )
 
 
@@ -103,6 +107,8 @@ class Subscription(msgspec.Struct, frozen=True):
     queue_id: int
     expr: str
     """The filter expression, or "" for no filter."""
+    ordering_mode: str
+    """The backing queue's setting. A publish that does not wait checks it without a query."""
 
 
 class Topic(msgspec.Struct, frozen=True, dict=True):
@@ -120,10 +126,10 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
         return any(subscription.expr for subscription in self.subscriptions)
 
     @cached_property
-    def filters(self) -> tuple[FilterPredicate, ...]:
-        """The compiled filter of each subscription, in order."""
-        return tuple(
-            compile_or_placeholder(subscription.expr).matches for subscription in self.subscriptions
+    def takes_every_message(self) -> bool:
+        """Whether the topic has subscriptions, and none has a filter or requires a group."""
+        return bool(self.subscriptions) and not any(
+            each.expr or each.ordering_mode == "group_fifo" for each in self.subscriptions
         )
 
 
@@ -165,6 +171,12 @@ def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:
 def all_queues() -> OperationSteps[list[Queue]]:
     """Reads all queues from the database, sorted by name."""
     return [queue_from_row(row) for row in (yield Statement(SELECT_QUEUES))]
+
+
+def find_topic_of_queue(queue: Queue) -> OperationSteps[str | None]:
+    """Returns the name of the topic that the queue is subscribed to, if any."""
+    rows = yield Statement(SELECT_TOPIC_OF_QUEUE, (queue.id,))
+    return rows[0][0] if rows else None
 
 
 # The lookups below use the cache: the store answers `ResolveName` and `GetQueueById` from it.

@@ -10,9 +10,9 @@ so it is imported only when the first filter is used.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.errors import InvalidArgument
 from mqlite.types.limits import MAX_TEXT_BYTES
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from mqlite.expr.message_filter import Filter, FilterInput
 
 _CACHE_SIZE: Final = 1024
+_CACHED_TOPICS: Final = 1024
 
 _BASE_SECONDS: Final = 1.0
-# A budget grows with its batch, so that a filter does not fail merely because the batch is large.
-# It gets extra work units for each evaluation and for the bytes of the bodies. Each extra unit also
-# adds one microsecond to the time limit.
+# A budget grows with the number and size of its messages, so that a filter does not fail merely
+# because a body is large. Each extra unit of work also adds one microsecond to the time limit.
 _UNITS_PER_EVALUATION: Final = 20
 _BYTES_PER_UNIT: Final = 4
 
@@ -43,10 +43,6 @@ the parenthesis is logged."""
 _MISSING_FIELD_ERROR: Final = re.compile(r"cannot fetch (\w+) from \S+$")
 """Matches the error for a missing field. The field's name may come from the message, so it is safe
 to log only if it also appears in the filter."""
-
-
-FilterPredicate: TypeAlias = "Callable[[FilterInput, Budget | None], bool]"
-"""A compiled filter. It may raise any exception, which counts as "no match"."""
 
 
 class FilterCompileError(Exception):
@@ -82,6 +78,16 @@ def _compile_cached(expr: str) -> Filter | InvalidFilter:
         return InvalidFilter(_full_error_text(error))
 
 
+@lru_cache(_CACHED_TOPICS)
+def filter_cache_of(topic_uuid: str) -> dict[str, Filter | InvalidFilter]:
+    """Returns the dictionary in which routing keeps a topic's compiled filters, by their text.
+
+    One topic can have more filters than the general cache holds. They cannot be kept in the `Topic`
+    either, because an outbox reads that again for each send.
+    """
+    return {}
+
+
 def compile_or_raise(expr: str) -> Filter:
     """Returns the compiled filter. Raises InvalidArgument if it does not compile."""
     result = compile_or_placeholder(expr)
@@ -91,26 +97,27 @@ def compile_or_raise(expr: str) -> Filter:
 
 
 def build_filter_input(
-    message: OutMessage | MessageData, enqueued_at: int, visible_at: int
+    message: OutMessage | MessageData,
+    enqueued_at: int,
+    visible_at: int,
+    decoding_budget: Budget | None = None,
 ) -> FilterInput:
     """Returns the input of a filter for this message. Times are epoch milliseconds."""
     from mqlite.expr.message_filter import FilterInput, get_filter_fields
 
-    fields: Any = (*get_filter_fields(message), enqueued_at, visible_at)
+    fields: Any = (*get_filter_fields(message), enqueued_at, visible_at, decoding_budget)
     return FilterInput(*fields)
 
 
 def build_filter_budget(
-    messages: Sequence[OutMessage | MessageData], filter_count: int, seconds: float | None = None
+    messages: Sequence[OutMessage | MessageData], seconds: float | None = None
 ) -> Budget:
-    """Returns the total budget for running each filter on each of the messages. `seconds` overrides
+    """Returns the total budget for running one filter on each of the messages. `seconds` overrides
     `_BASE_SECONDS`."""
     from mqlite.expr import WORK_BUDGET, Budget
 
     body_bytes = sum(len(message.body) for message in messages)
-    extra_units = (
-        len(messages) * filter_count * _UNITS_PER_EVALUATION + body_bytes // _BYTES_PER_UNIT
-    )
+    extra_units = len(messages) * _UNITS_PER_EVALUATION + body_bytes // _BYTES_PER_UNIT
     return Budget(
         WORK_BUDGET + extra_units,
         (_BASE_SECONDS if seconds is None else seconds) + extra_units * 1e-6,
@@ -125,10 +132,10 @@ def dry_run(expr: str, message: OutMessage | None, enqueued_at: int, visible_at:
     if message is None:
         return FilterTest(valid=True, ran=False, matched=False)
     try:
-        filter_input = build_filter_input(message, enqueued_at, visible_at)
-        matched = compiled_filter.matches(
-            filter_input, build_filter_budget([message], filter_count=1)
+        filter_input = build_filter_input(
+            message, enqueued_at, visible_at, build_filter_budget([message])
         )
+        matched = compiled_filter.matches(filter_input, build_filter_budget([message]))
     except Exception as error:
         return FilterTest(valid=True, error=_full_error_text(error), ran=True, matched=False)
     return FilterTest(valid=True, ran=True, matched=matched)

@@ -36,8 +36,8 @@ class Budget:
     """Tracks how much work, time and memory the evaluations may still use. It also stores the local
     variables of the current evaluation.
 
-    The filters of one publish call share a budget. They run in sequence on one thread, and share
-    its work and processor time. Each evaluation has its own memory allowance.
+    Evaluations may share a budget. They then run in sequence on one thread, and share its work and
+    processor time. Each evaluation has its own memory allowance.
     """
 
     __slots__ = (
@@ -48,12 +48,15 @@ class Budget:
         "allowed_seconds",
         "locals",
         "remaining_work",
+        "string_work",
         "used_memory",
     )
 
     def __init__(self, work: int = WORK_BUDGET, seconds: float = math.inf) -> None:
         self.remaining_work = work
         """The units of work that remain. Negative once the work or time allowance is used up."""
+        self.string_work = 0
+        """How many of the used units were charged for new strings."""
         self.allowed_seconds = seconds
         """The processor time that is allowed, counted from the first check of the clock."""
         self.used_memory = 0
@@ -71,6 +74,15 @@ class Budget:
         """The number of full garbage collections at the first check of the clock."""
         self._was_restarted = False
         """Whether `_restart_after_gc` has granted its one restart."""
+
+    def portion(self, parts: int = 1) -> Budget:
+        """Returns a new budget with this one's work and time, divided by `parts`."""
+        return Budget(self.remaining_work // parts, self.allowed_seconds / parts)
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the last evaluation has reached any of the three limits."""
+        return self.remaining_work < 0 or self.used_memory >= MEMORY_BUDGET
 
     def charge_memory(self, units: int) -> None:
         """Charges memory. Raises OverBudget when the evaluation has used its allowance."""
@@ -120,7 +132,9 @@ class Budget:
     def charge_new_string(self, size: int) -> None:
         """Charges for a new string of this size. Call it before building the string."""
         if size > _BYTES_BUILT_PER_WORK_UNIT:
-            self.charge_work(size // _BYTES_BUILT_PER_WORK_UNIT)
+            units = size // _BYTES_BUILT_PER_WORK_UNIT
+            self.string_work += units
+            self.charge_work(units)
 
 
 def _full_collections() -> int:

@@ -86,6 +86,10 @@ class FilterInput:
     enqueued_at_ms: int = 0
     visible_at_ms: int | None = None
     """None if the message is visible as soon as it is enqueued."""
+    decoding_budget: Budget | None = field(default=None, repr=False, compare=False)
+    """The budget for decoding `body_json`. Without it, the first filter that needs the value pays
+    for all the others."""
+    _body_json: dict[str, Value] | None = field(default=None, init=False, repr=False, compare=False)
     _variables_by_body_flags: list[dict[str, Value] | None] = field(
         default_factory=lambda: [None] * 4, init=False, repr=False, compare=False
     )
@@ -103,10 +107,12 @@ class FilterInput:
         variables = self._variables_by_body_flags[body_flags]
         if variables is None:
             variables = self._variables_with_empty_body()
+            if body_flags & _USES_BODY_JSON:
+                if self._body_json is None:
+                    self._body_json = self._body_as_json(self.decoding_budget or budget or Budget())
+                variables["body_json"] = self._body_json
             if body_flags & _USES_BODY_TEXT:
                 variables["body_text"] = decode_go_string(self.body)
-            if body_flags & _USES_BODY_JSON:
-                variables["body_json"] = self._body_as_json(budget or Budget())
             # Cache the variables only when they are complete: decoding may run out of budget.
             self._variables_by_body_flags[body_flags] = variables
         return variables
@@ -136,6 +142,7 @@ class FilterInput:
         content type that is not JSON."""
         if self.content_type and "json" not in self.content_type.lower():
             return {}
+        budget.charge_work(0)  # This raises if an earlier try has used up the budget.
         # Accept a byte order mark only in a body without a content type. In a body that is declared
         # as JSON, Go mqlite treats the mark as invalid.
         body = self.body if self.content_type else to_utf8_without_bom(self.body)
@@ -226,7 +233,7 @@ class Filter:
         """Returns whether a message passes the filter.
 
         Raises ExprRuntimeError if the evaluation fails; the calling code must then treat the
-        message as not matching. Pass the same `budget` to all filters of one publish call.
+        message as not matching.
         """
         program = self.program
         if program is None:

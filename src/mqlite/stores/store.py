@@ -36,6 +36,7 @@ from mqlite.stores.transactions.lifecycle import (
     refuse_if_in_transaction,
 )
 from mqlite.stores.waiters import Waiters
+from mqlite.types.messages import Publication
 from mqlite.types.queues import StoreStatus
 
 T = TypeVar("T")
@@ -160,6 +161,11 @@ class Store(ABC):
         """Keeps all processes from reclaiming workers' leases before `until`. Returns the time
         until which expiry is now postponed, or 0 if the backend does not postpone expiry."""
         return 0
+
+    def check_storable(self, messages: Sequence[Publication]) -> None:
+        """Raises the error that writing these messages would raise, if the store can tell without
+        a query. The publish buffer calls this before it acknowledges them."""
+        self.check_database_in_place()
 
     def check_database_in_place(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
         """Raises Unavailable if the database is no longer where it was opened."""

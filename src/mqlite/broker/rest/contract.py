@@ -148,11 +148,11 @@ def _build_publish_response(
 def _try_submit_publish(
     topic_name: str, query: str, call: ServerCall, body: bytes | bytearray, result_sink: ResultSink
 ) -> bool:
-    """Submits a publish on the fast path. Returns False if the topic is not cached or has filters;
+    """Submits a publish on the fast path. Returns False if the topic is not cached or needs routing;
     the request then runs in a task."""
     core = call.core
     topic = core.store.name_cache.get_by_name(topic_name)
-    if not isinstance(topic, Topic) or topic.has_filters:
+    if not isinstance(topic, Topic) or not topic.takes_every_message:
         return False
     message = messages.to_publication(_PUBLISH_ENDPOINT.decode_body(body))
     call.log_fields = ("topic", topic_name, "n", 1)  # "n" is the number of messages.

@@ -13,6 +13,7 @@ from mqlite.engine.catalog import (
     SETTING_NAMES,
     Queue,
     Topic,
+    find_topic_of_queue,
     queue_from_row,
     require_queue,
 )
@@ -189,6 +190,10 @@ def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
     now: int = yield GET_TIME
     yield Statement(UPDATE_QUEUE, (now, *msgspec.structs.astuple(config), queue.id))
     yield CatalogChanged(queue.name)
+    if config.ordering_mode != queue.config.ordering_mode:
+        topic = yield from find_topic_of_queue(queue)
+        if topic is not None:  # A cached topic includes the ordering of its subscriptions.
+            yield CatalogChanged(topic)
     is_strict_fifo = config.ordering_mode == "strict_fifo"
     if is_strict_fifo != queue.is_strict_fifo:
         yield from fifo.reassign_fifo_groups(queue.id, strict=is_strict_fifo)

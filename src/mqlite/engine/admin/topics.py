@@ -17,7 +17,14 @@ from uuid import uuid4
 import msgspec
 
 from mqlite.engine.admin import queues
-from mqlite.engine.catalog import Queue, Topic, require_backing_queue, require_topic, resolve_queue
+from mqlite.engine.catalog import (
+    Queue,
+    Topic,
+    find_topic_of_queue,
+    require_backing_queue,
+    require_topic,
+    resolve_queue,
+)
 from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.filters import compile_or_raise
 from mqlite.engine.names import check_name, check_nonempty_text
@@ -38,9 +45,6 @@ from mqlite.errors import InvalidArgument, NameConflict, NotFound
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
 from mqlite.types.queues import QueueConfig, SubscriptionInfo, TopicInfo
 
-SELECT_TOPIC_OF_QUEUE: Final = Sql.no_lock(
-    "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
-)
 INSERT_TOPIC: Final = Sql.write("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (?, ?, ?, ?)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
@@ -182,7 +186,7 @@ def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> Operatio
     """Subscribes the queue to the topic, or updates its filter if it is already subscribed. Raises
     NameConflict if the queue belongs to another topic."""
     now: int = yield GET_TIME
-    current_topic = yield from _find_topic_of_queue(queue)
+    current_topic = yield from find_topic_of_queue(queue)
     if current_topic is None:
         stored_topic = yield from require_topic(topic)
         if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
@@ -194,12 +198,6 @@ def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> Operatio
         raise NameConflict(f"{queue.name!r} is a subscription of topic {current_topic!r}")
     else:
         yield Statement(UPDATE_FILTER, (expr, now, queue.id))
-
-
-def _find_topic_of_queue(queue: Queue) -> OperationSteps[str | None]:
-    """Returns the name of the topic that the queue is subscribed to, if any."""
-    rows = yield Statement(SELECT_TOPIC_OF_QUEUE, (queue.id,))
-    return rows[0][0] if rows else None
 
 
 @operation()
@@ -214,7 +212,7 @@ def unsubscribe(
     check_nonempty_text(topic, "topic")
     check_nonempty_text(queue_name, "name")
     queue = yield from resolve_queue(queue_name)
-    if queue is None or (yield from _find_topic_of_queue(queue)) != topic:
+    if queue is None or (yield from find_topic_of_queue(queue)) != topic:
         raise NotFound(f"topic {topic!r} has no subscription {queue_name!r}")
     yield from queues.check_and_mark_deleted(queue, expected_generation, discard_messages)
     yield from _delete_subscription_and_unused_topic(topic, queue)

@@ -15,6 +15,7 @@ if not TYPE_CHECKING:
         "deferred_receives",
         "deliveries",
         "delivery_status",
+        "dropped",
         "dependents",
         "job_results",
         "publishing",

@@ -27,7 +27,7 @@ from mqlite.engine.messages.publish_payloads import (
     publish_options_of,
     store_published_contents,
 )
-from mqlite.engine.messages.routing import Routes, compute_routes
+from mqlite.engine.messages.routing import Routes, update_routes
 from mqlite.engine.sizes import check_fan_out, check_text
 from mqlite.engine.state import dedup
 from mqlite.engine.steps import GET_TIME, GetQueueById, Operation, OperationSteps, Statement
@@ -41,6 +41,9 @@ class PublishResults(list[Published]):
 
     conflicts: Mapping[int, DedupConflict] = MappingProxyType({})
     """The error of each message that has a conflict, by its index."""
+    missed: Mapping[int, str] = MappingProxyType({})
+    """For each acknowledged message that lacks a group, by its index: a subscription that did not
+    get it for that reason."""
 
 
 def publish(
@@ -50,20 +53,20 @@ def publish(
     max_bytes: int | None,
     routes: Routes | None = None,
     all_or_none: bool = True,
-    caller_waits: bool = True,
+    is_acknowledged: bool = False,
 ) -> Operation[PublishResults]:
     """Publishes to a topic in one transaction.
 
     - `routes`: the subscriptions that each message matches, if they were computed in advance.
     - `all_or_none`: if true, a conflict fails the whole call. If false, only the conflicting
       message fails, and the result lists that message in `conflicts`.
-    - `caller_waits`: false if the publisher does not wait for the result, and so never sees
-      `conflicts`. Unless `all_or_none` is set, a conflict with a stored message is then counted in
-      the database. The publisher can look up the count later, in the status of that message.
+    - `is_acknowledged`: true if the publisher already has its response, and so sees no error. A
+      conflict is then counted in the status of the stored message. A subscription that cannot take
+      a message is listed in `missed`, and the others still get the message.
 
     Raises InvalidArgument, MessageTooLarge, NotFound, NoSubscription, GroupRequired, DedupConflict.
     """
-    steps = partial(_publish, topic, messages, max_bytes, routes, all_or_none, caller_waits)
+    steps = partial(_publish, topic, messages, max_bytes, routes, all_or_none, is_acknowledged)
     return Operation("publish", steps, estimated_bytes=send.estimate_bytes(messages))
 
 
@@ -113,15 +116,26 @@ def validate_and_assign_ids(
     return results
 
 
+def forget_derived_ids(topic: Topic, messages: Sequence[Publication]) -> None:
+    """Clears the ids that were derived from idempotency keys for this topic. A new topic of the
+    same name derives other ids, so it would not recognize a retry by these."""
+    for message in messages:
+        key = message.idempotency_key
+        if key and message.message_id == message_id_for_idempotency_key(topic.uuid, key):
+            message.message_id = ""
+
+
 def _publish(
     topic_name: str,
     messages: Sequence[Publication],
     max_bytes: int | None,
     routes: Routes | None,
     all_or_none: bool,
-    caller_waits: bool,
+    is_acknowledged: bool,
 ) -> OperationSteps[PublishResults]:
     topic = yield from require_topic(topic_name)
+    if routes is not None and routes.topic.uuid != topic.uuid:
+        forget_derived_ids(routes.topic, messages)
     now: int = yield GET_TIME
     results = PublishResults(
         validate_and_assign_ids(topic, messages, max_bytes, now, duplicate=False)
@@ -138,30 +152,34 @@ def _publish(
         return results
 
     new_indexes = yield from _check_idempotency_keys(
-        messages, results, all_or_none=all_or_none, caller_waits=caller_waits
+        messages, results, all_or_none=all_or_none, is_acknowledged=is_acknowledged
     )
     if new_indexes:
-        if routes is None or routes.topic != topic:  # the routes are missing or out of date
-            routes = compute_routes(topic, messages, now, visible_times)
-        yield from _insert_deliveries(routes, messages, new_indexes, visible_times, now)
+        routes = update_routes(
+            routes, topic, messages, now, visible_times, is_acknowledged=is_acknowledged
+        )
+        results.missed = yield from _insert_deliveries(
+            routes, messages, new_indexes, visible_times, now, is_acknowledged
+        )
     return results
 
 
 def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
     """Returns the subscriptions' queues if every message can simply be inserted into every queue.
 
-    Returns an empty list if the publish needs more work: a subscription has a filter, a queue has a
-    deduplication window (it drops recently seen messages), or a message has an idempotency key, a
-    delay or a scheduled time.
+    Returns an empty list if the publish needs more work: a subscription has a filter or requires a
+    group, a queue has a deduplication window (it drops recently seen messages), or a message has an
+    idempotency key, a delay or a scheduled time.
     """
-    if topic.has_filters or set(map(publish_options_of, messages)) != {NO_PUBLISH_OPTIONS}:
+    if not topic.takes_every_message or set(map(publish_options_of, messages)) != {
+        NO_PUBLISH_OPTIONS
+    }:
         return []
     queues: list[Queue] = []
     for subscription in topic.subscriptions:
         queue: Queue = yield GetQueueById(subscription.queue_id)
         if queue.config.dedup_window_ms:
             return []
-        send.check_group_ids(queue, messages)
         queues.append(queue)
     return queues
 
@@ -171,7 +189,7 @@ def _check_idempotency_keys(
     results: PublishResults,
     *,
     all_or_none: bool,
-    caller_waits: bool,
+    is_acknowledged: bool,
 ) -> OperationSteps[list[int]]:
     """Returns the indexes of the new messages, and records duplicates and conflicts in `results`.
 
@@ -212,7 +230,7 @@ def _check_idempotency_keys(
         elif all_or_none:
             raise _conflict_error()
         else:
-            if not caller_waits and not is_repeated_in_call:
+            if is_acknowledged and not is_repeated_in_call:
                 yield Statement(COUNT_CONFLICT, (payload_id,))
             conflicts[index] = _conflict_error()
     results.conflicts = conflicts
@@ -229,20 +247,26 @@ def _insert_deliveries(
     new_indexes: Sequence[int],
     visible_times: list[int],
     now: int,
-) -> OperationSteps[None]:
-    """Inserts the new messages into the queues that `routes` selects, and reports filter errors."""
+    is_acknowledged: bool,
+) -> OperationSteps[dict[int, str]]:
+    """Inserts the new messages into the queues that `routes` selects, and reports filter errors.
+    Returns the value of `PublishResults.missed`."""
     for failure in routes.failures:
         yield failure  # a subscription's filter raised an error, which the store will log
         event = send.FILTER_FAILURE_EVENTS[failure.stage]
         yield CountMessageEvent(event, failure.queue_id, failure.count)
 
     # Decide which messages each queue gets. A queue with a deduplication window can drop some.
+    missed: dict[int, str] = {}
     new_index_set = set(new_indexes)
     copy_counts = dict.fromkeys(new_indexes, 0)
     dedup_results: list[tuple[Queue, dedup.DedupResult]] = []
     for subscription, matching_indexes in routes.indexes_by_subscription:
         queue: Queue = yield GetQueueById(subscription.queue_id)
         indexes = [index for index in matching_indexes if index in new_index_set]
+        if is_acknowledged and queue.config.ordering_mode == "group_fifo":
+            missed |= {index: queue.name for index in indexes if not messages[index].group_id}
+            indexes = [index for index in indexes if messages[index].group_id]
         send.check_group_ids(queue, [messages[index] for index in indexes])
         dedup_result = yield from dedup.find_duplicates(queue, messages, indexes, now)
         dedup_results.append((queue, dedup_result))
@@ -265,3 +289,4 @@ def _insert_deliveries(
             )
             seq_by_index.update(zip(indexes, new_seqs, strict=True))
         yield from dedup.record_keys(queue, dedup_result, seq_by_index, now)
+    return missed

@@ -1,12 +1,14 @@
 """Runs a topic's filters, to select the subscriptions that receive each message.
 
-A `Budget` limits the work and time that the filters may use. Each match creates a copy of the
-message, and `check_fan_out` limits the number of these copies.
+Each filter has its own `Budget` for each message, so a match does not depend on the other messages
+or subscriptions. The limits on a whole call never change a match: they refuse the call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
+from time import monotonic, thread_time
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -17,13 +19,28 @@ from mqlite.engine.filters import (
     FilterCompileError,
     build_filter_budget,
     build_filter_input,
+    compile_or_placeholder,
+    filter_cache_of,
     loggable_error_text,
 )
 from mqlite.engine.sizes import check_fan_out
+from mqlite.errors import GroupRequired, MessageTooLarge
 from mqlite.types.messages import OutMessage
 
 if TYPE_CHECKING:
     from mqlite.expr import Budget
+
+_MAX_CALL_WORK: Final = 30_000_000
+"""The work of all filters of one call. Each evaluation counts as one unit more than it has used."""
+_STRING_WORK_DIVISOR: Final = 16
+"""A budget charges much for a new string, in order to bound its size. Building it is fast, so only
+a fraction of that charge counts for the call."""
+_MAX_CALL_SECONDS: Final = 60
+"""The processor time of one call, for work that the units underestimate."""
+_MAX_EXHAUSTIONS: Final = 3
+"""A filter that has exhausted this many budgets in one call is *throttled*: it gets one more
+budget, divided evenly among the messages. So it still matches those for which it is cheap."""
+_SLICE_SECONDS: Final = 0.1
 
 # The limits of `route_if_cheap`.
 _CHEAP_WORK_UNITS: Final = 2_000
@@ -34,7 +51,7 @@ _CHEAP_BODY_BYTES: Final = 64 * 1024
 
 class Routes(msgspec.Struct, frozen=True):
     """The result of running a topic's filters on a batch. Routes are computed before the write lock
-    is taken, and are used only if the topic has not changed since."""
+    is taken, so the transaction passes them through `update_routes`."""
 
     topic: Topic
     indexes_by_subscription: tuple[tuple[Subscription, tuple[int, ...]], ...]
@@ -43,51 +60,185 @@ class Routes(msgspec.Struct, frozen=True):
     """The errors that the filters raised."""
 
 
-def compute_routes(
+class Router:
+    """Routes the messages of one call. It works in slices of time, so that a thread can alternate
+    between calls.
+
+    `visible_at` has one time for each message. `is_acknowledged` lifts the limits on the call's
+    work, because its sender can no longer be refused.
+    """
+
+    def __init__(
+        self,
+        topic: Topic,
+        messages: Sequence[OutMessage],
+        enqueued_at: int,
+        visible_at: Sequence[int],
+        *,
+        is_acknowledged: bool = False,
+    ) -> None:
+        self._topic = topic
+        self._messages = messages
+        self._enqueued_at = enqueued_at
+        self._visible_at = visible_at
+        self._is_acknowledged = is_acknowledged
+        self._subscriptions = topic.subscriptions
+        """The subscriptions whose filters have to run."""
+        # A subscription is identified here by the id of its queue.
+        self._matches: dict[int, list[int]] = {}
+        self._exhaustions: dict[int, int] = {}
+        self._error_counts: dict[tuple[Subscription, str, FilterFailureStage], int] = {}
+        self._reused_failures: list[FilterFailed] = []
+        self._copy_count = 0
+        self._work = 0
+        self._seconds = 0.0
+        self._excused_seconds = 0.0
+        """The time that exhausted and throttled filters took in this slice."""
+        self._slice_ends_at = math.inf
+
+    def reuse(self, earlier: Routes) -> None:
+        """Takes over the results of the filters that an earlier version of the topic also had."""
+        known = {(each.queue_id, each.expr) for each in earlier.topic.subscriptions}
+        kept = {
+            each.queue_id for each in self._subscriptions if (each.queue_id, each.expr) in known
+        }
+        self._subscriptions = tuple(
+            each for each in self._subscriptions if each.queue_id not in kept
+        )
+        self._reused_failures = [each for each in earlier.failures if each.queue_id in kept]
+        for subscription, indexes in earlier.indexes_by_subscription:
+            if subscription.queue_id in kept:
+                self._matches[subscription.queue_id] = [*indexes]
+                self._copy_count += len(indexes)
+
+    def run(self, shared_budget: Budget | None = None) -> Routes:
+        """Runs all slices, and returns the routes."""
+        [routes] = filter(None, self.slices(shared_budget))
+        return routes
+
+    def slices(self, shared_budget: Budget | None = None) -> Iterator[Routes | None]:
+        """Yields None after each slice, and finally the routes. Raises MessageTooLarge if the call
+        needs too much work or too many copies. The routes are incomplete if the filters exhaust a
+        `shared_budget`."""
+        topic, message_count = self._topic, len(self._messages)
+        if not topic.has_filters:
+            check_fan_out(message_count * len(topic.subscriptions))
+            indexes = tuple(range(message_count))
+            yield Routes(topic, tuple((each, indexes) for each in topic.subscriptions))
+            return
+        self._work = message_count * len(self._subscriptions)
+        self._check_limits()
+        self._slice_ends_at, began = monotonic() + _SLICE_SECONDS, thread_time()
+        for index in range(message_count):
+            for _ in self._route_message(index, shared_budget):
+                self._seconds += max(thread_time() - began - self._excused_seconds, 0)
+                self._excused_seconds = 0
+                self._check_limits()
+                yield None
+                self._slice_ends_at, began = monotonic() + _SLICE_SECONDS, thread_time()
+            self._check_limits()
+        self._forget_replaced_filters()
+        yield self._build_routes()
+
+    def _route_message(self, index: int, shared_budget: Budget | None) -> Iterator[None]:
+        """Runs each filter on one message, and yields whenever a slice has ended."""
+        message = self._messages[index]
+        compiled = filter_cache_of(self._topic.uuid)
+        full = shared_budget or build_filter_budget([message])
+        sample = build_filter_input(
+            message, self._enqueued_at, self._visible_at[index], shared_budget or full.portion()
+        )
+        budget = shared_budget or full.portion()
+        for subscription in self._subscriptions:
+            if (began := monotonic()) > self._slice_ends_at:
+                yield
+                began = monotonic()
+            queue_id, expr = subscription.queue_id, subscription.expr
+            if (compiled_filter := compiled.get(expr)) is None:
+                compiled_filter = compiled[expr] = compile_or_placeholder(expr)
+            is_throttled = self._exhaustions.get(queue_id, 0) >= _MAX_EXHAUSTIONS
+            if is_throttled:
+                budget = full.portion(len(self._messages))
+            try:
+                if compiled_filter.matches(sample, budget):
+                    self._matches.setdefault(queue_id, []).append(index)
+                    self._copy_count += 1
+            except Exception as error:
+                self._count_error(subscription, error)
+            used = full.remaining_work - budget.remaining_work
+            if shared_budget or not (used or budget.used_memory or is_throttled):
+                continue  # Most filters use nothing, so the next one can have the same budget.
+            if is_throttled or budget.is_exhausted:
+                # One subscriber's runaway filter must not get the sender refused.
+                self._exhaustions[queue_id] = self._exhaustions.get(queue_id, 0) + 1
+                self._excused_seconds += monotonic() - began
+            else:
+                self._work += used - budget.string_work + budget.string_work // _STRING_WORK_DIVISOR
+            budget = full.portion()
+
+    def _count_error(self, subscription: Subscription, error: Exception) -> None:
+        stage: FilterFailureStage = (
+            "compile" if isinstance(error, FilterCompileError) else "evaluate"
+        )
+        key = subscription, loggable_error_text(error, subscription.expr), stage
+        self._error_counts[key] = self._error_counts.get(key, 0) + 1
+
+    def _check_limits(self) -> None:
+        check_fan_out(self._copy_count)
+        is_over = self._work > _MAX_CALL_WORK or self._seconds > _MAX_CALL_SECONDS
+        if is_over and not self._is_acknowledged:
+            advice = "split the batch" if len(self._messages) > 1 else "simplify the filters"
+            raise MessageTooLarge(
+                f"the filters of topic {self._topic.name!r} need more than {_MAX_CALL_WORK} units"
+                f" of work or {_MAX_CALL_SECONDS} seconds for this call; {advice}"
+            )
+
+    def _forget_replaced_filters(self) -> None:
+        compiled, subscriptions = filter_cache_of(self._topic.uuid), self._topic.subscriptions
+        if len(compiled) > len(subscriptions):
+            for expr in compiled.copy().keys() - {each.expr for each in subscriptions}:
+                compiled.pop(expr, None)
+
+    def _build_routes(self) -> Routes:
+        matches = [
+            (each, tuple(self._matches[each.queue_id]))
+            for each in self._topic.subscriptions
+            if each.queue_id in self._matches
+        ]
+        failures = self._reused_failures + [
+            FilterFailed(each.queue_id, each.name, each.expr, error, count, stage)
+            for (each, error, stage), count in self._error_counts.items()
+        ]
+        failures.sort(key=lambda each: (each.subscription, each.error))
+        return Routes(self._topic, tuple(matches), tuple(failures))
+
+
+def update_routes(
+    routes: Routes | None,
     topic: Topic,
     messages: Sequence[OutMessage],
     enqueued_at: int,
     visible_at: Sequence[int],
-    budget: Budget | None = None,
+    *,
+    is_acknowledged: bool = False,
 ) -> Routes:
-    """Runs the topic's filters on the messages; `visible_at` has one time for each. A filter that
-    raises does not match. Raises MessageTooLarge if there would be too many copies."""
-    subscriptions, filters = topic.subscriptions, topic.filters
-    if not topic.has_filters:
-        check_fan_out(len(messages) * len(subscriptions))
-        all_indexes = tuple(range(len(messages)))
-        return Routes(topic, tuple((subscription, all_indexes) for subscription in subscriptions))
-    if budget is None:
-        budget = build_filter_budget(messages, len(filters))
-    # The indexes of the matching messages, by subscription index.
-    matched_messages: dict[int, list[int]] = {}
-    # The number of filter errors, by subscription index, error text and stage.
-    failure_counts: dict[tuple[int, str, FilterFailureStage], int] = {}
-    copy_count = 0
-    for message_index, message in enumerate(messages):
-        filter_input = build_filter_input(message, enqueued_at, visible_at[message_index])
-        for subscription_index, filter_matches in enumerate(filters):
-            try:
-                if filter_matches(filter_input, budget):
-                    matched_messages.setdefault(subscription_index, []).append(message_index)
-                    copy_count += 1
-            except Exception as error:
-                stage: FilterFailureStage = (
-                    "compile" if isinstance(error, FilterCompileError) else "evaluate"
-                )
-                error_text = loggable_error_text(error, subscriptions[subscription_index].expr)
-                failure_key = (subscription_index, error_text, stage)
-                failure_counts[failure_key] = failure_counts.get(failure_key, 0) + 1
-        check_fan_out(copy_count)
-    indexes_by_subscription = [
-        (subscriptions[subscription_index], tuple(matched_messages[subscription_index]))
-        for subscription_index in sorted(matched_messages)
-    ]
-    failures = [
-        _filter_failure(subscriptions[subscription_index], error, count, stage)
-        for (subscription_index, error, stage), count in sorted(failure_counts.items())
-    ]
-    return Routes(topic, tuple(indexes_by_subscription), tuple(failures))
+    """Returns the routes for this version of the topic. Only the filters that are new since
+    `routes` run, because the caller may hold the write lock. Raises MessageTooLarge."""
+    if routes is not None and routes.topic == topic:
+        return routes
+    router = Router(topic, messages, enqueued_at, visible_at, is_acknowledged=is_acknowledged)
+    if routes is not None:
+        router.reuse(routes)
+    return router.run()
+
+
+def check_groups(routes: Routes, messages: Sequence[OutMessage]) -> None:
+    """Raises GroupRequired if a message lacks the group that a matching subscription requires."""
+    for subscription, indexes in routes.indexes_by_subscription:
+        if subscription.ordering_mode == "group_fifo" and not all(
+            messages[index].group_id for index in indexes
+        ):
+            raise GroupRequired(f"subscription {subscription.name!r} requires a group_id")
 
 
 def merge_routes(parts: Sequence[Routes]) -> Routes:
@@ -107,17 +258,10 @@ def merge_routes(parts: Sequence[Routes]) -> Routes:
     return Routes(parts[0].topic, indexes_by_subscription, failures)
 
 
-def _filter_failure(
-    subscription: Subscription, error: str, message_count: int, stage: FilterFailureStage
-) -> FilterFailed:
-    name, expr = subscription.name, subscription.expr
-    return FilterFailed(subscription.queue_id, name, expr, error, message_count, stage)
-
-
 def route_if_cheap(
     topic: Topic, messages: Sequence[OutMessage], enqueued_at: int, visible_at: Sequence[int]
 ) -> Routes | None:
-    """Like `compute_routes`, but returns None if that would take more than a few milliseconds."""
+    """Returns the routes, or None if computing them would take more than a few milliseconds."""
     if (
         len(messages) * len(topic.subscriptions) > _CHEAP_EVALUATIONS
         or sum(len(message.body) for message in messages) > _CHEAP_BODY_BYTES
@@ -126,7 +270,7 @@ def route_if_cheap(
     from mqlite.expr import Budget
 
     budget = Budget(_CHEAP_WORK_UNITS, _CHEAP_SECONDS)
-    routes = compute_routes(topic, messages, enqueued_at, visible_at, budget)
+    routes = Router(topic, messages, enqueued_at, visible_at).run(budget)
     # A filter that runs out of budget does not match, so the routes would then be incomplete.
     budget_is_used_up = budget.remaining_work < 0
     return None if budget_is_used_up else routes

@@ -29,7 +29,7 @@ from mqlite.engine.messages.insertion import (
     insert_messages,
     insert_without_write_lock,
 )
-from mqlite.engine.messages.routing import Routes, compute_routes
+from mqlite.engine.messages.routing import Routes, update_routes
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import check_metadata, metadata_length
 from mqlite.engine.state import dedup, removal
@@ -194,8 +194,7 @@ def _send_with_deduplication(
 def _send_to_topic(
     topic: Topic, messages: Sequence[OutMessage], times: SendTimes, routes: Routes | None
 ) -> OperationSteps[SequenceNumbers]:
-    if routes is None or routes.topic != topic:  # the topic may have changed since the routing
-        routes = compute_routes(topic, messages, times.now, [times.visible_at] * len(messages))
+    routes = update_routes(routes, topic, messages, times.now, [times.visible_at] * len(messages))
     for failure in routes.failures:
         yield failure  # the store logs the filter's error after the commit
         event = FILTER_FAILURE_EVENTS[failure.stage]

@@ -12,7 +12,6 @@ message once the earlier runs have finished.
 from __future__ import annotations
 
 from collections.abc import Collection
-from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -25,7 +24,7 @@ from mqlite.engine.effects import SCHEDULE_RUN_DUE, WorkDue
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
-from mqlite.engine.messages.routing import Routes, compute_routes
+from mqlite.engine.messages.routing import Router, Routes
 from mqlite.engine.schedules import run_history, schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.statements import Sql
@@ -105,15 +104,22 @@ class _HeldBackRun(NamedTuple):
     reason: str = ""
 
 
+class _RoutedMessage(msgspec.Struct):
+    """A schedule's message as its topic's filters saw it, and their result."""
+
+    message: OutMessage
+    routes: Routes
+
+
 def run_due_schedules() -> TransactionPlan[None]:
     """Starts all due runs, each in its own transaction."""
     blocked_row_ids: set[int] = set()
     while (due_run := (yield next_due(blocked_row_ids))) is not None:
         schedule, scheduled_for = due_run
         try:
-            routes = yield from _evaluate_topic_filters(schedule)
+            routed = yield from _evaluate_topic_filters(schedule)
             run_operation = _with_message_size(
-                start_regular_run(schedule.id, scheduled_for, routes), schedule
+                start_regular_run(schedule.id, scheduled_for, routed), schedule
             )
             # An application's open transaction might hold a lock that this run needs. Waiting would
             # delay the other schedules, so fail quickly. The loop then skips this schedule as
@@ -135,10 +141,10 @@ def run_now(ref: ScheduleRef, *, force: bool = False) -> TransactionPlan[Schedul
     error.
     """
     schedule = yield schedules.get(ref)
-    routes = yield from _evaluate_topic_filters(schedule)
     try:
+        routed = yield from _evaluate_topic_filters(schedule)
         extra_run: ScheduleRun = yield _with_message_size(
-            run_extra(schedule.id, force, routes), schedule
+            run_extra(schedule.id, force, routed), schedule
         )
         return extra_run
     except _PERMANENT_ERRORS as error:
@@ -153,17 +159,16 @@ def _with_message_size(run_operation: Operation[Any], schedule: Schedule) -> Ope
     return msgspec.structs.replace(run_operation, estimated_bytes=message_bytes)
 
 
-def _evaluate_topic_filters(schedule: Schedule) -> TransactionPlan[Routes | None]:
+def _evaluate_topic_filters(schedule: Schedule) -> TransactionPlan[_RoutedMessage | None]:
     """Returns the subscriptions that the schedule's message matches, or None unless the schedule
     sends to a topic with filters. Filters can be slow, so they run outside any transaction."""
     target: Queue | Topic | None = yield catalog.look_up(schedule.queue)
     if not isinstance(target, Topic) or not target.has_filters:
         return None
     now: int = yield read_current_time()
-    routes: Routes = yield BlockingCall(
-        partial(compute_routes, target, [schedule.message], now, [now])
-    )
-    return routes
+    message = msgspec.structs.replace(schedule.message, message_id=str(uuid4()))
+    routes: Routes = yield BlockingCall(Router(target, [message], now, [now]).run)
+    return _RoutedMessage(message, routes)
 
 
 @operation(read_only=True, logged_as="present")
@@ -214,7 +219,7 @@ def _require_schedule_by_row_id(row_id: int) -> OperationSteps[Schedule]:
 
 @operation(logged_as="run")
 def start_regular_run(
-    schedule_id: str, scheduled_for: int, routes: Routes | None = None
+    schedule_id: str, scheduled_for: int, routed: _RoutedMessage | None = None
 ) -> OperationSteps[None]:
     """Starts a regular run that is due or queued. Raises the errors of a send.
 
@@ -234,10 +239,10 @@ def start_regular_run(
     # Queuing a run advances the schedule, so a queued run is no longer the schedule's next run.
     was_queued = scheduled_for != schedule.next_run_at_ms
     if was_queued:
-        yield from _start_run(schedule, scheduled_for, now, routes)
+        yield from _start_run(schedule, scheduled_for, now, routed)
     elif scheduled_for >= earliest_allowed:
         yield from _advance_schedule(schedule, after=now)
-        yield from _start_run(schedule, scheduled_for, now, routes)
+        yield from _start_run(schedule, scheduled_for, now, routed)
     else:
         # The run is too late, so skip it. Advance only to `earliest_allowed`, because a later run
         # might also be due. For example, an hourly schedule allows 10 minutes of lateness. At
@@ -282,13 +287,13 @@ def _find_schedule_if_still_due(
 
 @operation()
 def run_extra(
-    schedule_id: str, force: bool, routes: Routes | None = None
+    schedule_id: str, force: bool, routed: _RoutedMessage | None = None
 ) -> OperationSteps[ScheduleRun]:
     """Starts the extra run of `run_now`. Raises NotFound, and the errors of a send."""
     schedule = yield from schedules.require_schedule(ScheduleRef(id=schedule_id))
     now: int = yield GET_TIME
     scheduled_for = yield from _unused_run_time(schedule, now)
-    return (yield from _start_run(schedule, scheduled_for, now, routes, allow_overlap=force))
+    return (yield from _start_run(schedule, scheduled_for, now, routed, allow_overlap=force))
 
 
 @operation()
@@ -322,7 +327,7 @@ def _start_run(
     schedule: Schedule,
     scheduled_for: int,
     now: int,
-    routes: Routes | None,
+    routed: _RoutedMessage | None,
     *,
     allow_overlap: bool = False,
 ) -> OperationSteps[ScheduleRun]:
@@ -333,7 +338,7 @@ def _start_run(
         return stored_run
     held_back = None if allow_overlap else (yield from _check_overlap(schedule, scheduled_for))
     if held_back is None:
-        return (yield from _record_and_send(schedule, scheduled_for, now, routes))
+        return (yield from _record_and_send(schedule, scheduled_for, now, routed))
     stored_run = yield from run_history.record_run(
         schedule, scheduled_for, now, held_back.status, error=held_back.reason
     )
@@ -360,18 +365,20 @@ def _check_overlap(schedule: Schedule, scheduled_for: int) -> OperationSteps[_He
 
 
 def _record_and_send(
-    schedule: Schedule, scheduled_for: int, now: int, routes: Routes | None
+    schedule: Schedule, scheduled_for: int, now: int, routed: _RoutedMessage | None
 ) -> OperationSteps[ScheduleRun]:
     """Records the run as running, and sends its message: to a topic, as a job, or to a queue."""
     target: Queue | Topic | None = yield ResolveName(schedule.queue)
     # The id is random. A producer that could predict it could send a message with that id first,
     # and the run's message would then be dropped as a duplicate.
-    message_id = str(uuid4())
+    message_id = routed.message.message_id if routed else str(uuid4())
     fields: dict[str, Any] = msgspec.structs.asdict(schedule.message) | {"message_id": message_id}
     # The message was checked when the schedule was stored, so no size limit applies here.
     if isinstance(target, Topic):
         idempotency_key = f"{schedule.id}:{format_rfc3339(scheduled_for)}"
         publication = Publication(**fields, idempotency_key=idempotency_key)
+        # The schedule may have got another message since the filters ran.
+        routes = routed.routes if routed and routed.message == OutMessage(**fields) else None
         yield from publishing.publish(
             target.name, [publication], max_bytes=None, routes=routes
         ).create_steps()

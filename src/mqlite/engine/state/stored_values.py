@@ -115,7 +115,7 @@ def _check_write(key: str, data: bytes, ttl_ms: int, max_bytes: int) -> None:
 
 
 def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> OperationSteps[int]:
-    old_row = yield from _lock_key(key)
+    old_row = yield from lock_key(key)
     now: int = yield GET_TIME
     version = item_count = 0  # for a missing or expired key
     if old_row is not None and old_row.expires_at > now:
@@ -129,7 +129,7 @@ def _set_value(key: str, data: bytes, ttl_ms: int, if_version: int | None) -> Op
 
 
 def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> OperationSteps[int]:
-    old_row = yield from _lock_key(key)
+    old_row = yield from lock_key(key)
     now: int = yield GET_TIME
     if old_row is not None and old_row.expires_at > now:
         if duplicates := (yield Statement(SELECT_POSITION, (_encode_key(key), item_id))):
@@ -145,7 +145,7 @@ def _append_item(key: str, data: bytes, item_id: str, ttl_ms: int) -> OperationS
     return position
 
 
-def _lock_key(key: str) -> OperationSteps[_ValueRow | None]:
+def lock_key(key: str) -> OperationSteps[_ValueRow | None]:
     """Locks a key, and returns its row if it has one."""
     rows = yield Statement(SELECT_FOR_WRITE, (_keys_json([key]),))
     return _ValueRow(*rows[0]) if rows else None

@@ -67,6 +67,20 @@ def adapt_parameters_to_encoding(
     ]
 
 
+def check_text(encoding: str, text: str) -> None:
+    """Raises InvalidArgument for text that a database with this encoding would refuse."""
+    if "\0" in text:
+        raise InvalidArgument("PostgreSQL cannot store the character NUL in text")
+    codec = _python_codec(encoding)
+    if codec != "ascii":  # Without a codec, only the server can decide.
+        try:
+            text.encode(codec)
+        except UnicodeEncodeError:
+            raise InvalidArgument(
+                f"PostgreSQL cannot store this: the encoding {encoding} lacks one of its characters"
+            ) from None
+
+
 @cache
 def _json_parameter_numbers(sql: Sql) -> frozenset[int]:
     """Returns the numbers, from 1, of the statement's parameters that hold JSON."""

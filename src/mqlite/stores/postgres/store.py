@@ -24,6 +24,7 @@ from typing import Any, Final, TypeVar
 import psycopg
 
 from mqlite.clock import Clock
+from mqlite.engine.content import encode_properties
 from mqlite.engine.effects import Effect
 from mqlite.engine.migrations import warn_if_upgraded
 from mqlite.engine.steps import MaintenancePass, Operation
@@ -59,6 +60,7 @@ from mqlite.stores.store import (
     parse_synchronous,
 )
 from mqlite.stores.thread_pool import OperationPool
+from mqlite.types.messages import Publication, get_text_fields
 
 T = TypeVar("T")
 
@@ -119,6 +121,7 @@ class PostgresStore(RemoteStore):
         try:
             with self._connect(DEFAULT_LOCK_TIMEOUT_S) as connection:
                 self._check_server_and_migrate(connection)
+                self._encoding = connection.info.parameter_status("server_encoding") or "UTF8"
         except psycopg.Error as error:
             raise_translated(error)
         self._main_connections = ConnectionPool(self._connect, self.location.pool_size)
@@ -386,6 +389,11 @@ class PostgresStore(RemoteStore):
         with suppress(psycopg.Error, Unavailable):
             return self._main_connections.run(find_warnings, _SHORT_POOL_WAIT_S)
         return []
+
+    def check_storable(self, messages: Sequence[Publication]) -> None:
+        for message in messages:
+            text = "".join(get_text_fields(message)) + message.idempotency_key
+            settings.check_text(self._encoding, text + encode_properties(message.properties))
 
     def probe(self) -> HealthProbe:
         started = perf_counter()

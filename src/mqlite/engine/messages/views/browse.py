@@ -239,7 +239,7 @@ def _add_matches_to_page(
 
     Returns True if the page must end here, because the page is full or the budget is used up.
     """
-    budget = filters.build_filter_budget(chunk, filter_count=1, seconds=_FILTER_SECONDS)
+    budget = filters.build_filter_budget(chunk, seconds=_FILTER_SECONDS)
     page_bytes = sum(map(size_with_dead_letter_text, page))
     if not chunk:
         page.next_from_seq = chunk.next_from_seq
