@@ -126,6 +126,7 @@ if TYPE_CHECKING:
         QueueConfig as QueueConfig,
         QueueInfo as QueueInfo,
         QueueOverview as QueueOverview,
+        QueueSpace as QueueSpace,
         QueueStats as QueueStats,
         StoreStatus as StoreStatus,
         SubscriptionInfo as SubscriptionInfo,
@@ -165,7 +166,8 @@ else:
             PeekedMessages Publication Published RenewResult SettleResult
         """,
         "types.queues": """
-            FilterTest QueueConfig QueueInfo QueueOverview QueueStats StoreStatus SubscriptionInfo
+            FilterTest QueueConfig QueueInfo QueueOverview QueueSpace QueueStats StoreStatus
+            SubscriptionInfo
             TopicInfo
         """,
         "observation.schema": "Observation Samples",

@@ -63,6 +63,21 @@ def test_the_broker_page_shows_maintenance_and_requests(tab: Tab, mq: Embedded) 
     tab.check_looks()
 
 
+def test_the_broker_page_estimates_space_only_on_request(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    mq.create_queue("later")
+    mq.send("orders", b"x" * 500_000)
+    tab.go("#/broker")
+    space = tab.page.get_by_role("region", name="Space by queue")
+    expect(space).to_contain_text("orders")
+    mq.send("later", b"x")
+    tab.renew()
+    expect(space).not_to_contain_text("later")
+    tab.page.get_by_role("button", name="Estimate again").click()
+    expect(space).to_contain_text("later")
+    tab.check_looks()
+
+
 def test_maintenance_tasks_are_shown_by_readable_names(tab: Tab, mq: Embedded) -> None:
     tab.go("#/broker")
     tab.see("Expired leases")

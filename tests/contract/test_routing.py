@@ -117,7 +117,8 @@ def test_filters_see_the_id_of_a_published_message(world: World, mq: MQ) -> None
     mq.subscribe("t", "s", expr="len(message_id) == 36")
     mq.publish("t", "1")
     mq.publish("t", "2", idempotency_key="k", wait=False)
-    mq.run_schedule(mq.create_schedule("t", "daily", "0 0 * * *", "3").id)
+    mq.create_schedule("daily", queue="t", cron="0 0 * * *")
+    mq.run_schedule("daily", queue="t")
     eventually(lambda: mq.stats("s").total == 3)
 
 
@@ -212,10 +213,17 @@ class TestOnAFile:
     def test_a_call_that_takes_too_long_is_refused(
         self, mq: MQ, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        for clock in ("monotonic", "thread_time"):
-            monkeypatch.setattr(routing, clock, itertools.count().__next__)
+        clock = SimpleNamespace(now=0)
+        matches = message_filter.Filter.matches
+
+        def take_a_second(*args: Any) -> bool:
+            clock.now += 1
+            return matches(*args)
+
+        monkeypatch.setattr(routing, "monotonic", lambda: clock.now)
+        monkeypatch.setattr(message_filter.Filter, "matches", take_a_second)
         mq.subscribe("t", "s", expr=COSTLY)
-        with pytest.raises(mqlite.MessageTooLarge, match="60 seconds"):
+        with pytest.raises(mqlite.MessageTooLarge, match="20 seconds"):
             mq.send_batch("t", ["1"] * 100)
         mq.subscribe("t", "s", expr="len(1..int(body_text)) > 0")
         assert mq.send_batch("t", ["2000000"] * 100) == [0] * 100
@@ -271,7 +279,7 @@ def test_a_large_batch_lets_other_senders_of_its_topic_pass(
         async with await mqlite.open_async(tmp_path / "mq.db") as mq:
             await mq.subscribe("t", "s", expr=COSTLY)
             await mq.send("t", "1")
-            batch = asyncio.create_task(mq.send_batch("t", ["3000"] * 9000))
+            batch = asyncio.create_task(mq.send_batch("t", ["3000"] * 3000))
             await asyncio.sleep(0)
             await mq.send("t", "3000")
             assert batch.cancel()

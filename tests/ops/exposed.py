@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from functools import cache
 from typing import Final, NamedTuple
 
 from prometheus_client.parser import text_string_to_metric_families
 
+import mqlite
 from mqlite import errors
-from mqlite.broker import task_metrics
+from mqlite.broker import publish_metrics, task_metrics
 from mqlite.broker.metrics import render_metrics
 from mqlite.engine.activity.limit_overrides import OverrideCounts
 from mqlite.observation import schema, vocabulary
@@ -42,6 +44,7 @@ def selectors(expression: str) -> Iterator[Selector]:
             yield Selector(name, labels)
 
 
+@cache
 def series() -> dict[str, dict[str, set[str]]]:
     """By the name of a sample, the values its labels can have."""
     found: dict[str, dict[str, set[str]]] = {}
@@ -54,10 +57,11 @@ def series() -> dict[str, dict[str, set[str]]]:
         paused_tasks=[],
         overrides=OverrideCounts(changed_keys=0, paused_keys=0, paused_jobs_by_queue={}),
     )
-    of_tasks = "".join(
-        f"{line}\n" for lines in task_metrics.format_metric_families(readings) for line in lines
-    )
-    for family in text_string_to_metric_families(render_metrics(_complete()).decode() + of_tasks):
+    with mqlite.open(":memory:") as mq:
+        text = render_metrics(
+            _complete(), readings, publish_metrics.format_metric_families(mq.core, [])
+        )
+    for family in text_string_to_metric_families(text.decode()):
         for sample in family.samples:
             labels = found.setdefault(sample.name, {})
             for label, value in sample.labels.items():

@@ -869,5 +869,6 @@ COLD_MODULES: Final = {
     "finished_counts": "counts everything on purpose, in chunks and rarely",
     "task_counts": "counts everything on purpose, in chunks",
     "doctor": "examines the whole database on purpose",
+    "space": "counts everything on purpose, and only on request",
     "inventory": "counts everything on purpose; bench/observe.py says what it costs",
 }

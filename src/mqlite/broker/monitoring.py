@@ -100,9 +100,9 @@ class Monitoring:
         outcome = error.outcome if isinstance(error, CredentialRefused) else "backend_error"
         self._meter.count_authentication(outcome)
 
-    async def status(self) -> BrokerStatus:
+    async def status(self, request: Status) -> BrokerStatus:
         """Returns the store's status, with the broker's version and uptime."""
-        status: StoreStatus = await dispatch_async(self._core, Status())
+        status: StoreStatus = await dispatch_async(self._core, request)
         return BrokerStatus(
             **msgspec.structs.asdict(status),
             version=__version__,

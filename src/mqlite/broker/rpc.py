@@ -86,7 +86,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             # Whether this client may overwrite the Celery value depends on what is stored now.
             return rpc.build_response(await celery_access.set_for_producer(call.core, request))
         case Status():
-            return await call.monitoring.status()
+            return await call.monitoring.status(request)
         case ObserveRecent():
             return await call.monitoring.observe(call.permissions, request)
         case Observe():

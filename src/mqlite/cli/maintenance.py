@@ -24,9 +24,12 @@ from mqlite.stores.urls import is_server_url
 from mqlite.wire.responses import BrokerStatus
 
 if TYPE_CHECKING:
+    from mqlite.queue import MQ
     from mqlite.stores.copying import CopyResult
+    from mqlite.types.queues import QueueSpace, StoreStatus
 
 _MIB: Final = 1024 * 1024
+_MAX_SPACE_LINES: Final = 20
 _SYNCHRONOUS_NAMES: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
 """The names of the values of SQLite's `PRAGMA synchronous`."""
 _DOCS_HINT: Final = "see 'The database fails' in docs/operations.md"
@@ -253,15 +256,37 @@ def _read_status(session: CommandSession) -> BrokerStatus:
     """Returns the broker's status, or the database's status converted to the same type."""
     if session.uses_broker:
         with closing(session.open_client()) as client:
-            report = client.status()
+            report = _status_with_space(client)
             assert isinstance(report, BrokerStatus)
             return report
     with session.connect() as mq:
-        report = mq.status()
+        report = _status_with_space(mq)
     if isinstance(report, BrokerStatus):
         return report
     fields = msgspec.structs.asdict(report)
     return BrokerStatus(**fields, version=mqlite.__version__, uptime_ms=0, auth=False)
+
+
+def _status_with_space(mq: MQ) -> StoreStatus:
+    try:
+        return mq.status(space=True)
+    except (mqlite.Unsupported, mqlite.InvalidArgument):  # An older broker refuses the field.
+        return mq.status()
+
+
+def _describe_space(space: QueueSpace) -> str:
+    sizes = {
+        "backlog": space.backlog_bytes,
+        "dead letters": space.dead_letter_bytes,
+        "retained messages": space.retained_bytes,
+        "jobs": space.job_bytes,
+    }
+    parts = [
+        f"{kind} about {_format_mib(size) if size >= _MIB else f'{size / 1024:.1f} KiB'}"
+        for kind, size in sizes.items()
+        if size
+    ]
+    return f"{format_value(space.queue)}: {', '.join(parts)}"
 
 
 def _database_responds(report: BrokerStatus) -> bool:
@@ -291,6 +316,10 @@ def _status_fields(report: BrokerStatus, *, from_broker: bool) -> Iterator[tuple
     if from_broker:
         yield "uptime", f"{report.uptime_ms // 1000}s"
         yield "auth", "on" if report.auth else "off"
+    for space in report.space[:_MAX_SPACE_LINES]:
+        yield "space", _describe_space(space)
+    if smaller := report.space[_MAX_SPACE_LINES:]:
+        yield "space", f"and {len(smaller)} more; --output json lists all queues"
     for warning in report.warnings:
         yield "warning", warning
 

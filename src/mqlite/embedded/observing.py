@@ -11,7 +11,7 @@ from mqlite import __version__
 from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, StatsHistory, WriteTotals
 from mqlite.embedded.throughput import ThroughputEstimator
 from mqlite.engine.activity import traffic
-from mqlite.engine.admin import inventory
+from mqlite.engine.admin import inventory, space
 from mqlite.engine.messages import dropped
 from mqlite.engine.messages.views import queue_stats
 from mqlite.errors import Closed, InTransaction, WrongProcess
@@ -59,7 +59,7 @@ class Observer:
         self._throughput = ThroughputEstimator(store.meters.started_at_ms)
         self._history_lock = new_lock()
 
-    def status(self) -> StoreStatus:
+    def status(self, with_space: bool = False) -> StoreStatus:
         """Returns the store's status. If the database cannot be read, the numbers of queues and
         subscriptions are 0 and a warning is added.
 
@@ -76,8 +76,18 @@ class Observer:
         else:
             status = self._store.status(queue_count, subscription_count)
             status.warnings.extend(each.describe() for each in drops)
+            if with_space:
+                self._add_space(status)
         status.warnings.extend(self._buffer_warnings())
         return status
+
+    def _add_space(self, status: StoreStatus) -> None:
+        try:
+            status.space.extend(self._store.run(space.estimate_space()))
+        except _CALLER_ERRORS:
+            raise
+        except Exception:  # The rest of the status matters most when the database is failing.
+            status.warnings.append("the space of the queues could not be estimated")
 
     def observe(
         self, get_cached_counts: Callable[[], inventory.Inventory] | None = None

@@ -247,7 +247,7 @@ _SINGLE_ACTION_BUILDERS: Final[
     reports.GetResultLimit: lambda database, r: BlockingCall(
         lambda: database.send_builder.max_result_bytes
     ),
-    reports.Status: lambda database, r: BlockingCall(database.observer.status),
+    reports.Status: lambda database, r: BlockingCall(partial(database.observer.status, r.space)),
     reports.Observe: lambda database, r: BlockingCall(database.observer.observe),
     reports.History: lambda database, r: BlockingCall(
         partial(database.observer.history, r.queue, r.since_ms)

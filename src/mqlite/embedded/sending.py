@@ -5,6 +5,7 @@ A topic's filters run before the write transaction begins, so that they do not h
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from concurrent.futures import Future
@@ -30,6 +31,9 @@ SendOrPublish = Send | Publish
 # Filters are mostly Python code, so more threads would only make event loops wait longer for the
 # GIL.
 _FILTER_THREADS: Final = 2
+_PAUSE_BETWEEN_SLICES_S: Final = 0.02
+"""SQLite's writer releases the GIL for each row, and needs milliseconds to get it back from a
+filter. Without pauses, a long routing would nearly stop the batches of other senders."""
 
 
 class _Evaluation(NamedTuple):
@@ -192,6 +196,8 @@ class FilterThreads:
         again behind the other topics."""
         pending = self._evaluations[topic]
         is_finished = pending[0].run_slice()
+        if not is_finished:
+            time.sleep(_PAUSE_BETWEEN_SLICES_S)
         with self._lock:
             evaluation = pending.popleft()
             if not is_finished:

@@ -15,7 +15,7 @@ from mqlite.types.queues import QueueOverview, StoreStatus
 
 
 class Status(Request[StoreStatus]):
-    pass
+    space: bool = False
 
 
 class GetResultLimit(Request[int]):
@@ -45,9 +45,10 @@ class ListRecentStats(Request[list[QueueOverview]]):
     be up to a minute old."""
 
 
-def status() -> Request[StoreStatus]:
-    """Return a snapshot of the store's status, without secrets."""
-    return Status()
+def status(*, space: bool = False) -> Request[StoreStatus]:
+    """Return a snapshot of the store's status, without secrets. With `space`, also estimate the
+    space that each queue takes, which counts all messages and jobs."""
+    return Status(space=checks.validate_bool(space, "space"))
 
 
 def observe() -> Request[Observation]:

@@ -208,6 +208,19 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     limited: int = 0
 
 
+class QueueSpace(msgspec.Struct, kw_only=True, frozen=True):
+    """Estimates of the space that a queue takes. A body that several subscriptions share counts for
+    each of them."""
+
+    queue: str
+    backlog_bytes: int = 0
+    dead_letter_bytes: int = 0
+    retained_bytes: int = 0
+    """Finished messages that are kept for `retain_completed` or for their idempotency keys."""
+    job_bytes: int = 0
+    """The records of jobs, with their results, errors, steps and logs."""
+
+
 class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
     """A snapshot of the database for an operator. It never contains a password or token.
 
@@ -228,3 +241,5 @@ class StoreStatus(msgspec.Struct, kw_only=True, frozen=True):
     sqlite_version: str = ""
     pragmas: dict[str, str | int] = {}
     warnings: list[str] = []
+    space: list[QueueSpace] = []
+    """The queues that hold anything, largest first. Only `status(space=True)` fills it."""

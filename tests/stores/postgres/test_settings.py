@@ -269,6 +269,10 @@ def test_text_outside_the_encoding_is_refused_in_a_send_and_escaped_in_an_error(
         mq.create_queue("q")
         with pytest.raises(mqlite.InvalidArgument, match=encoding):
             mq.send("q", "x", subject="日")
+        mq.subscribe("t", "s")
+        for fields in ({"properties": {"a": "日"}}, {"subject": "\0"}, {"idempotency_key": "\0"}):
+            with pytest.raises(mqlite.InvalidArgument, match="PostgreSQL cannot store"):
+                mq.publish("t", "x", wait=False, **fields)
         job = mq.enqueue("q", "日", subject="ü")
         [message] = mq.receive("q")
         assert (message.text, message.subject) == ("日", "ü")

@@ -178,11 +178,30 @@ def a_limit_of_file_sizes_is_a_full_disk() -> None:
         mq.send("q", BODY)
 
 
+def retained_messages_are_shown_and_can_be_freed() -> None:
+    clock = mqlite.ManualClock()
+    with mqlite.open(PATH, clock=clock) as mq:
+        mq.subscribe("t", "q")
+        for key in range(100):
+            mq.publish("t", BODY * 100, idempotency_key=str(key))
+        drain(mq)
+        mq.maintain()
+        fill()
+        send_until_refused(mq, BODY * 100)
+        assert mq.status(space=True).space[0].retained_bytes > 10_000_000
+        mq.create_queue("q", kind="subscription", retain_completed="1s")
+        for _ in range(2):
+            clock.advance(61_000)
+            mq.maintain()
+        mq.send("q", BODY * 100)
+
+
 if __name__ == "__main__":
     {
         each.__name__: each
         for each in (
             consumers_go_on,
+            retained_messages_are_shown_and_can_be_freed,
             sends_come_back_by_what_was_drained,
             all_but_sends_goes_on,
             results_and_descriptions_leave_half_of_the_reserve,

@@ -18,6 +18,7 @@ from smalldisk import on_small_disk
         "sends_come_back_by_what_was_drained",
         "all_but_sends_goes_on",
         "results_and_descriptions_leave_half_of_the_reserve",
+        "retained_messages_are_shown_and_can_be_freed",
         "a_crash_can_be_mended",
         "large_messages_can_be_drained",
         "a_limit_of_file_sizes_is_a_full_disk",

@@ -6,9 +6,8 @@ or subscriptions. The limits on a whole call never change a match: they refuse t
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
-from time import monotonic, thread_time
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -30,13 +29,14 @@ from mqlite.types.messages import OutMessage
 if TYPE_CHECKING:
     from mqlite.expr import Budget
 
-_MAX_CALL_WORK: Final = 30_000_000
+_MAX_CALL_WORK: Final = 10_000_000
 """The work of all filters of one call. Each evaluation counts as one unit more than it has used."""
 _STRING_WORK_DIVISOR: Final = 16
 """A budget charges much for a new string, in order to bound its size. Building it is fast, so only
 a fraction of that charge counts for the call."""
-_MAX_CALL_SECONDS: Final = 60
-"""The processor time of one call, for work that the units underestimate."""
+_MAX_CALL_SECONDS: Final = 20
+"""The total duration of one call's slices. It is below a client's timeout, so that the client gets
+a refusal even from a busy machine, or for work that the units underestimate."""
 _MAX_EXHAUSTIONS: Final = 3
 """A filter that has exhausted this many budgets in one call is *throttled*: it gets one more
 budget, divided evenly among the messages. So it still matches those for which it is cheap."""
@@ -92,9 +92,7 @@ class Router:
         self._copy_count = 0
         self._work = 0
         self._seconds = 0.0
-        self._excused_seconds = 0.0
-        """The time that exhausted and throttled filters took in this slice."""
-        self._slice_ends_at = math.inf
+        self._slice_began = 0.0
 
     def reuse(self, earlier: Routes) -> None:
         """Takes over the results of the filters that an earlier version of the topic also had."""
@@ -128,14 +126,13 @@ class Router:
             return
         self._work = message_count * len(self._subscriptions)
         self._check_limits()
-        self._slice_ends_at, began = monotonic() + _SLICE_SECONDS, thread_time()
+        self._slice_began = monotonic()
         for index in range(message_count):
             for _ in self._route_message(index, shared_budget):
-                self._seconds += max(thread_time() - began - self._excused_seconds, 0)
-                self._excused_seconds = 0
+                self._seconds += monotonic() - self._slice_began
                 self._check_limits()
                 yield None
-                self._slice_ends_at, began = monotonic() + _SLICE_SECONDS, thread_time()
+                self._slice_began = monotonic()
             self._check_limits()
         self._forget_replaced_filters()
         yield self._build_routes()
@@ -150,7 +147,7 @@ class Router:
         )
         budget = shared_budget or full.portion()
         for subscription in self._subscriptions:
-            if (began := monotonic()) > self._slice_ends_at:
+            if (began := monotonic()) > self._slice_began + _SLICE_SECONDS:
                 yield
                 began = monotonic()
             queue_id, expr = subscription.queue_id, subscription.expr
@@ -171,7 +168,7 @@ class Router:
             if is_throttled or budget.is_exhausted:
                 # One subscriber's runaway filter must not get the sender refused.
                 self._exhaustions[queue_id] = self._exhaustions.get(queue_id, 0) + 1
-                self._excused_seconds += monotonic() - began
+                self._seconds -= monotonic() - began
             else:
                 self._work += used - budget.string_work + budget.string_work // _STRING_WORK_DIVISOR
             budget = full.portion()

@@ -10,7 +10,7 @@ export const broker = {
   name: "Broker",
   path: "broker",
   async load(page) {
-    const [seen, status] = await Promise.all([page.callRecent("ObserveRecent", "Observe"), can("manage") && page.call("AdminService/Status")]);
+    const [seen, status] = await Promise.all([page.callRecent("ObserveRecent", "Observe"), can("manage") && loadStatus(page)]);
     return { seen, status };
   },
   view(page) {
@@ -19,6 +19,7 @@ export const broker = {
       heading("Broker"),
       warnings(seen, status),
       card("Database", facts(database(seen, status))),
+      page.part("space").queues && card("Space by queue", space(page)),
       card("Maintenance", maintenance(page, seen)),
       card("Database operations", storage(page, seen)),
       card("Requests since the start", refusals(seen), requests(page, seen)),
@@ -26,13 +27,49 @@ export const broker = {
   },
 };
 
+/** Estimating the space counts all messages, so only the first load and the button ask for it. */
+async function loadStatus(page) {
+  const part = page.part("space");
+  if (part.at) return page.call("AdminService/Status");
+  const status = await page.call("AdminService/Status", { space: true }).catch((problem) => {
+    if (problem.status !== 400) throw problem; // An older broker refuses the field.
+  });
+  Object.assign(part, { at: now(), queues: status && (status.space ?? []) });
+  return status ?? loadStatus(page);
+}
+
+const SPACE = { backlog_bytes: "Backlog", dead_letter_bytes: "Dead letters", retained_bytes: "Retained messages", job_bytes: "Jobs" };
+
+function space(page) {
+  const part = page.part("space");
+  const again = () => {
+    part.at = 0;
+    page.refresh();
+  };
+  return [
+    h("p.quiet", "Estimated ", time(part.at), ". A body that subscriptions share counts for each of them."),
+    table(page, {
+      id: "-space",
+      label: "Space by queue",
+      rows: part.queues,
+      key: ({ queue }) => queue,
+      tools: h("button", { type: "button", onclick: again }, "Estimate again"),
+      empty: h("p.quiet", "The queues hold nothing."),
+      columns: [
+        { name: "queue", label: "Queue", value: ({ queue }) => queue },
+        ...Object.entries(SPACE).map(([name, label]) => ({ name, label, number: true, value: (row) => row[name], cell: (row) => (row[name] ? bytes(row[name]) : "–") })),
+      ],
+    }),
+  ];
+}
+
 /** Renders a notice for each current problem. */
 export function warnings({ collection, runtime, maintenance }, status) {
   const failing = maintenance.filter(({ diagnostics }) => diagnostics?.consecutive_failures);
   return [
     collection.state !== "available" && notice("bad", `The database cannot be read (${collection.error_code}).`),
     runtime.file_in_place === false && notice("bad", "The database file was deleted, moved or replaced: stop the broker and put it back."),
-    runtime.sends_refused && notice("bad", "The disk is full: sends are refused, but stored messages can still be received."),
+    runtime.sends_refused && notice("bad", "The disk is full: sends are refused, but stored messages can still be received. The Broker page shows what takes the space."),
     failing.map(({ task, diagnostics }) =>
       notice("bad", `Maintenance fails: ${taskName({ task })}, ${count(diagnostics.consecutive_failures)} times in a row. ${diagnostics.failures.at(-1)?.explanation ?? ""}`),
     ),

@@ -1,0 +1,109 @@
+"""Estimates what takes the database's space, by queue.
+
+Each kind of row is counted in an index, and the count is multiplied by the mean size of the oldest
+and newest rows. So the number of rows that are read does not grow with the backlog.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from typing import Final, NamedTuple
+
+from mqlite.engine.catalog import all_queues
+from mqlite.engine.sizes import byte_length_sql
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import OperationSteps, Statement, operation
+from mqlite.types.queues import QueueSpace
+
+_SAMPLE_ROWS: Final = 10_000
+"""The number of rows to measure, which all queues share."""
+_STATEMENTS_PER_STEP: Final = 100
+_ROW_BYTES: Final = 150
+"""Roughly what a row's small columns and index entries take."""
+
+_FAILURES: Final = f"""
+    coalesce((SELECT sum({byte_length_sql("f.error || f.traceback")})
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0)"""
+# SQLite must read a whole body to reach the properties behind it, so those of a large one are left out.
+_CONTENT: Final = f"""
+    body_size + {byte_length_sql("properties || subject || message_id")}
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT {byte_length_sql("p.properties")}
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END"""
+_MESSAGE: Final = f"""{_CONTENT} + coalesce({byte_length_sql("dead_letter_description")}, 0)
+    + CASE WHEN job_id = '' THEN {_FAILURES} ELSE 0 END"""
+_JOB: Final = f"""
+    coalesce(length(result), 0) + coalesce(length(arguments), 0) + {byte_length_sql("error")} + {_FAILURES}
+    + coalesce((SELECT sum(length(c.value)) FROM mqlite_checkpoints AS c WHERE c.job_id = r.job_id), 0)
+    + coalesce((SELECT sum(length(n.data)) FROM mqlite_job_notes AS n WHERE n.seq = r.seq), 0)"""
+
+
+class _RowKind(NamedTuple):
+    """The rows of one index range, and the field of `QueueSpace` that they add to."""
+
+    field: str
+    table: str
+    size: str
+    condition: str = "1 = 1"
+    queue: str = "queue_id"
+    order: str = "seq"
+
+
+_KINDS: Final = {
+    **{
+        name: _RowKind(
+            "dead_letter_bytes" if name == "dead_lettered" else "backlog_bytes",
+            "mqlite_messages",
+            _MESSAGE,
+            condition,
+        )
+        for name, condition in INDEX_RANGE_CONDITIONS.items()
+    },
+    "retained": _RowKind("retained_bytes", "mqlite_finished", _CONTENT, order="finished_at"),
+    "jobs": _RowKind("job_bytes", "mqlite_jobs", _JOB, queue="queue_name"),
+}
+COUNT_ROWS: Final = {
+    name: Sql.no_lock(
+        f"SELECT {kind.queue}, count(*) FROM {kind.table} WHERE {kind.condition} GROUP BY {kind.queue}"
+    )
+    for name, kind in _KINDS.items()
+}
+SELECT_SIZES: Final = {
+    f"{name} {direction}": Sql.no_lock(f"""
+        SELECT CAST({kind.size} AS BIGINT) FROM {kind.table} AS r
+         WHERE {kind.queue} = ? AND {kind.condition}
+         ORDER BY {kind.order} {direction} LIMIT ?
+    """)
+    for name, kind in _KINDS.items()
+    for direction in ("ASC", "DESC")
+}
+
+
+@operation(read_only=True)
+def estimate_space() -> OperationSteps[list[QueueSpace]]:
+    """Returns the queues that hold anything, largest first."""
+    names = {queue.id: queue.name for queue in (yield from all_queues().create_steps())}
+    # The oldest rows stand for one half of a range, and the newest for the other.
+    halves = []
+    for kind, sql in COUNT_ROWS.items():
+        for queue, count in (yield Statement(sql)):
+            # Jobs outlive a deleted queue. Maintenance is about to delete its other rows.
+            if kind == "jobs" or queue in names:
+                halves += [
+                    (queue, kind, "ASC", count - count // 2),
+                    (queue, kind, "DESC", count // 2),
+                ]
+    totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for start in range(0, len(halves), _STATEMENTS_PER_STEP):
+        page = halves[start : start + _STATEMENTS_PER_STEP]
+        limit = _SAMPLE_ROWS // len(halves) + 1
+        samples = yield tuple(
+            Statement(SELECT_SIZES[f"{kind} {direction}"], (queue, min(count, limit)))
+            for queue, kind, direction, count in page
+        )
+        for (queue, kind, _, count), rows in zip(page, samples, strict=True):
+            if rows:
+                mean = _ROW_BYTES + sum(size for (size,) in rows) // len(rows)
+                totals[names.get(queue, queue)][_KINDS[kind].field] += count * mean
+    largest_first = sorted(totals, key=lambda name: (-totals[name].total(), name))
+    return [QueueSpace(queue=name, **totals[name]) for name in largest_first]
