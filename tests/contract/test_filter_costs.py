@@ -72,7 +72,7 @@ class Gate:
                 self.begun += 1
                 self.entered.set()
                 assert self.open.wait(PATIENCE_S)
-            yield from routing.Router(topic, *args).slices()
+            yield from routing.TopicRouter(topic, *args).slices()
 
         return SimpleNamespace(slices=slices)
 
@@ -80,7 +80,7 @@ class Gate:
 @pytest.fixture
 def gate(monkeypatch: pytest.MonkeyPatch) -> Gate:
     gate = Gate()
-    monkeypatch.setattr(sending, "Router", gate.route)
+    monkeypatch.setattr(sending, "TopicRouter", gate.route)
     return gate
 
 

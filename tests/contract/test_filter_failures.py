@@ -196,14 +196,14 @@ def test_the_event_loop_does_not_wait_for_long_filters(
 ) -> None:
     threads: list[threading.Thread] = []
 
-    class Watched(routing.Router):
+    class Watched(routing.TopicRouter):
         def slices(self, *args: Any) -> Iterator[routing.Routes | None]:
             threads.append(threading.current_thread())
             with pytest.raises(RuntimeError):
                 asyncio.get_running_loop()
             yield from super().slices(*args)
 
-    monkeypatch.setattr(sending, "Router", Watched)
+    monkeypatch.setattr(sending, "TopicRouter", Watched)
     world.mq.subscribe("t", "s", expr=expr)
     assert world.mq.send_batch("t", [message])[0] > 0
     assert len(threads) == 1

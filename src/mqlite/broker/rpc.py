@@ -255,7 +255,12 @@ async def _run_as_operator(rpc: Rpc, call: ServerCall, request: Request[Any]) ->
 
 def _decode_request(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
     """Decodes the request from the body. If the method takes no fields, the body is ignored."""
-    return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request_type()
+    try:
+        return decode(rpc.request_decoder, body) if rpc.takes_fields else rpc.request_type()
+    except MqliteError:
+        if rpc.request_type is Status:  # Upstream ignores this body, so clients may send anything.
+            return Status()
+        raise
 
 
 def _error_response(error: MqliteError, path: str) -> HttpResponse:

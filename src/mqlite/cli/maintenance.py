@@ -24,9 +24,8 @@ from mqlite.stores.urls import is_server_url
 from mqlite.wire.responses import BrokerStatus
 
 if TYPE_CHECKING:
-    from mqlite.queue import MQ
     from mqlite.stores.copying import CopyResult
-    from mqlite.types.queues import QueueSpace, StoreStatus
+    from mqlite.types.queues import QueueSpace
 
 _MIB: Final = 1024 * 1024
 _MAX_SPACE_LINES: Final = 20
@@ -256,22 +255,15 @@ def _read_status(session: CommandSession) -> BrokerStatus:
     """Returns the broker's status, or the database's status converted to the same type."""
     if session.uses_broker:
         with closing(session.open_client()) as client:
-            report = _status_with_space(client)
+            report = client.status(space=True)
             assert isinstance(report, BrokerStatus)
             return report
     with session.connect() as mq:
-        report = _status_with_space(mq)
+        report = mq.status(space=True)
     if isinstance(report, BrokerStatus):
         return report
     fields = msgspec.structs.asdict(report)
     return BrokerStatus(**fields, version=mqlite.__version__, uptime_ms=0, auth=False)
-
-
-def _status_with_space(mq: MQ) -> StoreStatus:
-    try:
-        return mq.status(space=True)
-    except (mqlite.Unsupported, mqlite.InvalidArgument):  # An older broker refuses the field.
-        return mq.status()
 
 
 def _describe_space(space: QueueSpace) -> str:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.messages import publishing, send
-from mqlite.engine.messages.routing import Router, Routes, route_if_cheap
+from mqlite.engine.messages.routing import Routes, TopicRouter, route_if_cheap
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.requests.publishing import Publish
@@ -106,7 +106,7 @@ class SendOperationBuilder:
             return None
         now = self._clock.now()
         visible_times = self._prepare_routing(request, target, now)
-        return Router(target, request.messages, now, visible_times).run()
+        return TopicRouter(target, request.messages, now, visible_times).run()
 
     async def compute_routes_async(
         self, request: SendOrPublish, target: Queue | Topic | None
@@ -121,7 +121,7 @@ class SendOperationBuilder:
         if routes is not None:
             return routes
         # The filters would take more than a few milliseconds.
-        router = Router(target, request.messages, now, visible_times)
+        router = TopicRouter(target, request.messages, now, visible_times)
         return await self._filter_threads.run(target.name, router)
 
     def build_operation(
@@ -159,7 +159,7 @@ class FilterThreads:
     """Runs filters in threads, one evaluation at a time for each topic.
 
     Topics are served round-robin, and so are the calls of one topic. A turn lasts for one slice of
-    a `Router`, so a large batch does not make other senders wait for its end.
+    a `TopicRouter`, so a large batch does not make other senders wait for its end.
     """
 
     def __init__(self) -> None:
@@ -168,7 +168,7 @@ class FilterThreads:
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
 
-    async def run(self, topic: str, router: Router) -> Routes:
+    async def run(self, topic: str, router: TopicRouter) -> Routes:
         """Runs the router in a thread and returns its result. If this call is canceled, no further
         slice starts. Raises Unavailable if the first does not start in time."""
         evaluation = _Evaluation(router.slices(), Future(), Future())

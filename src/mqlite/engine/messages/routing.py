@@ -60,7 +60,7 @@ class Routes(msgspec.Struct, frozen=True):
     """The errors that the filters raised."""
 
 
-class Router:
+class TopicRouter:
     """Routes the messages of one call. It works in slices of time, so that a thread can alternate
     between calls.
 
@@ -223,7 +223,7 @@ def update_routes(
     `routes` run, because the caller may hold the write lock. Raises MessageTooLarge."""
     if routes is not None and routes.topic == topic:
         return routes
-    router = Router(topic, messages, enqueued_at, visible_at, is_acknowledged=is_acknowledged)
+    router = TopicRouter(topic, messages, enqueued_at, visible_at, is_acknowledged=is_acknowledged)
     if routes is not None:
         router.reuse(routes)
     return router.run()
@@ -267,7 +267,7 @@ def route_if_cheap(
     from mqlite.expr import Budget
 
     budget = Budget(_CHEAP_WORK_UNITS, _CHEAP_SECONDS)
-    routes = Router(topic, messages, enqueued_at, visible_at).run(budget)
+    routes = TopicRouter(topic, messages, enqueued_at, visible_at).run(budget)
     # A filter that runs out of budget does not match, so the routes would then be incomplete.
     budget_is_used_up = budget.remaining_work < 0
     return None if budget_is_used_up else routes

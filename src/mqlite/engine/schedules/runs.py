@@ -24,7 +24,7 @@ from mqlite.engine.effects import SCHEDULE_RUN_DUE, WorkDue
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.jobs import job_enqueueing
 from mqlite.engine.messages import publishing, send
-from mqlite.engine.messages.routing import Router, Routes
+from mqlite.engine.messages.routing import Routes, TopicRouter
 from mqlite.engine.schedules import run_history, schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.statements import Sql
@@ -167,7 +167,7 @@ def _evaluate_topic_filters(schedule: Schedule) -> TransactionPlan[_RoutedMessag
         return None
     now: int = yield read_current_time()
     message = msgspec.structs.replace(schedule.message, message_id=str(uuid4()))
-    routes: Routes = yield BlockingCall(Router(target, [message], now, [now]).run)
+    routes: Routes = yield BlockingCall(TopicRouter(target, [message], now, [now]).run)
     return _RoutedMessage(message, routes)
 
 

@@ -31,11 +31,9 @@ export const broker = {
 async function loadStatus(page) {
   const part = page.part("space");
   if (part.at) return page.call("AdminService/Status");
-  const status = await page.call("AdminService/Status", { space: true }).catch((problem) => {
-    if (problem.status !== 400) throw problem; // An older broker refuses the field.
-  });
-  Object.assign(part, { at: now(), queues: status && (status.space ?? []) });
-  return status ?? loadStatus(page);
+  const status = await page.call("AdminService/Status", { space: true });
+  Object.assign(part, { at: now(), queues: status.space ?? [] });
+  return status;
 }
 
 const SPACE = { backlog_bytes: "Backlog", dead_letter_bytes: "Dead letters", retained_bytes: "Retained messages", job_bytes: "Jobs" };
@@ -54,7 +52,7 @@ function space(page) {
       rows: part.queues,
       key: ({ queue }) => queue,
       tools: h("button", { type: "button", onclick: again }, "Estimate again"),
-      empty: h("p.quiet", "The queues hold nothing."),
+      empty: h("p.quiet", "The broker reports no stored messages or jobs."),
       columns: [
         { name: "queue", label: "Queue", value: ({ queue }) => queue },
         ...Object.entries(SPACE).map(([name, label]) => ({ name, label, number: true, value: (row) => row[name], cell: (row) => (row[name] ? bytes(row[name]) : "–") })),
