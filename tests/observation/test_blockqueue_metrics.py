@@ -22,6 +22,7 @@ OF_PROCESS: dict[str, set[str]] = {
     **{BUFFER + name: set() for name in ("messages", "bytes", "healthy", "lag_seconds")},
     **{BUFFER + name: {"result"} for name in ("events_total", "flushes_total")},
     **{BUFFER + name: set() for name in ("flush_size", "flush_duration_seconds")},
+    "mqlite_publish_last_drop_timestamp_seconds": set(),
     "mqlite_storage_listener_healthy": set(),
 }
 
