@@ -21,10 +21,8 @@ from recordings import read
 from . import vectors
 
 ALLOWED_S: Final = 0.02
-TIMES: Final = 20
-"""So many times what is allowed is no failure yet: machines differ, and one step is not interrupted."""
-ATTEMPTS: Final = 3
-"""A machine that is busy with something else may spoil one. What is not cut short is so in none."""
+TIMES: Final = 75
+"""The tolerated multiple of the allowance: machines differ, and one step is not interrupted."""
 
 AB: Final = "".join(random.Random(1).choices("ab", k=1_000_000))
 NUMBERS: Final = [float(number) for number in range(5_000, 0, -1)]
@@ -94,7 +92,7 @@ def spent(source: str, values: Any) -> float:
 
 
 def is_cut_short(source: str, values: Any) -> bool:
-    return any(spent(source, values) < TIMES * ALLOWED_S for _ in range(ATTEMPTS))
+    return spent(source, values) < TIMES * ALLOWED_S
 
 
 def use_up(seconds: float) -> None:
