@@ -200,6 +200,7 @@ def test_a_job_that_a_delivery_limit_ends_is_one_event(site, flags):
 @pytest.mark.parametrize(
     ("task", "in_process"), [("long", False), ("frozen", False), ("long", True)]
 )
+@pytest.mark.realtime
 def test_a_job_that_the_shutdown_fails_is_one_event_and_one_failed_span(site, task, in_process):
     worker = start(site, TRACKED, "--drain-timeout", "100ms", *["--in-process"] * in_process)
     site.until("began", call(site, task))
@@ -209,10 +210,22 @@ def test_a_job_that_the_shutdown_fails_is_one_event_and_one_failed_span(site, ta
     assert site.names("span") == [task]
 
 
+@pytest.mark.realtime
+def test_a_shutdown_waits_for_a_slow_tracer(site):
+    source = TRACKED.replace(
+        '            with open("events"',
+        '            time.sleep(1.5)\n            with open("events"',
+    )
+    worker = start(site, source, "--drain-timeout", "100ms")
+    site.until("began", call(site, "long"))
+    site.stop(worker)
+    assert len(lines(site.folder / "events")) == 1
+
+
 @pytest.mark.parametrize("change", ["app.task(name='new', queue='new')(print)", "1 / 0"])
 def test_a_shutdown_after_a_deploy_reports_its_failed_job_or_says_that_it_cannot(site, change):
     worker = start(site, TRACKED, "--drain-timeout", "100ms")
-    site.until("began", call(site, "long"))
+    site.until("began", call(site, "frozen"))
     (site.folder / "shop.py").write_text(PRELUDE + TRACKED + change)
     site.stop(worker)
     is_broken = change == "1 / 0"

@@ -43,6 +43,19 @@ def raise_tax():
     with Other.begin():
         return Other.scalar(text("SELECT rate FROM tax"))
 """
+STALE = """
+TAX = Session.get(Tax, 1)
+
+@app.task(name="task")
+def raise_tax():
+    with Other.begin():
+        Other.execute(text("UPDATE tax SET rate = rate + 100"))
+    Session.get(Tax, 1).rate += 1
+    Session.commit()
+    rate = Session.scalar(text("SELECT rate FROM tax"))
+    Session.remove()
+    return rate, TAX.rate
+"""
 WRITES = """
 Session.execute(text("UPDATE tax SET rate = 7"))
 Other.add(Tax(id=2, rate=0))
@@ -69,7 +82,12 @@ def run(site, source, count):
 
 def test_a_transaction_that_only_read_is_ended_and_its_objects_stay_usable(site):
     assert run(site, READS, 3) == [20, 21, 22]
-    assert "scoped_session" not in site.log
+    assert "scoped_session open" not in site.log
+
+
+def test_a_task_sees_current_rows_and_a_removed_session_leaves_the_imported_values(site):
+    assert run(site, STALE, 2) == [[120, 19], [221, 19]]
+    assert "tasks share 1 objects" in site.log
 
 
 def test_a_transaction_that_wrote_is_left_alone_and_logged(site):

@@ -75,7 +75,16 @@ def appending(function):
     return wrapper
 
 
-@pytest.mark.parametrize("inject", [unpacking, updating, merging, appending])
+def binding(function):
+    @functools.wraps(function)
+    def wrapper(*args, **kwargs):
+        bound = functools.partial(function, **DEPENDENCIES)
+        return bound(*args, **kwargs)
+
+    return wrapper
+
+
+@pytest.mark.parametrize("inject", [unpacking, updating, merging, appending, binding])
 def test_dependencies_that_shift_no_position_are_accepted(app, inject):
     limit = mqlite.limit("{order}", concurrency=1)
     bill = app.task(name="bill", unique="{order}", limit=limit)(inject(lambda order, db: order))

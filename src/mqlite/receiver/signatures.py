@@ -140,13 +140,9 @@ def may_shift_arguments(handler: Any) -> bool:
         type(handler), "cache_info"
     )
     if hasattr(handler, "__wrapped__") and not passes_unchanged:
-        from mqlite.receiver.wrappers import analyze_wrapper, python_function_of
+        from mqlite.receiver.wrappers import has_known_positions
 
-        forwarding = analyze_wrapper(handler)
-        code = (python_function_of(handler) or _accepts_any_arguments).__code__
-        if code.co_flags & inspect.CO_VARARGS and not (
-            forwarding and forwarding.has_known_positions
-        ):
+        if not has_known_positions(handler):
             return True
     return may_shift_arguments(inner)
 

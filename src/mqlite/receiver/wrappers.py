@@ -45,9 +45,6 @@ class Forwarding(NamedTuple):
     or passes them in some but not all of its calls."""
     is_exhaustive: bool = False
     """False if the wrapper might supply arguments other than those listed here."""
-    has_known_positions: bool = False
-    """Whether `positional` is all that precedes the caller's `*args`. The wrapper might still supply
-    further arguments after them, or by keyword."""
     returns_result: bool = False
     """Whether the wrapper returns the wrapped function's result, such as a coroutine, unchanged."""
 
@@ -108,19 +105,53 @@ def analyze_wrapper(wrapper: Any) -> Forwarding | None:
     kwargs_changes = _find_kwargs_changes(definition)
     # An indirect call, such as `to_thread(wrapped, *args)`, returns another function's result.
     direct_calls = [call for call in calls if ast.unparse(call.node.func) in wrapped_names]
-    is_exhaustive = not kwargs_changes.may_set_other_keys and _unpacks_only_own_arguments(
-        definition, fullest_call
-    )
-    positions = {_position_of_own_args(definition, call) for call in calls}
     return Forwarding(
         positional=tuple(map(_variable_name, before_star)),
         keywords=tuple((name, value) for name, value in keywords.items() if name in always_passed),
         removed_keywords=kwargs_changes.removed_keys,
         optional_keywords=(*kwargs_changes.set_keys, *sometimes_passed),
-        is_exhaustive=is_exhaustive,
-        has_known_positions=is_exhaustive or (len(positions) == 1 and None not in positions),
+        is_exhaustive=(
+            not kwargs_changes.may_set_other_keys
+            and _unpacks_only_own_arguments(definition, fullest_call)
+        ),
         returns_result=any(_is_returned(definition, call.node) for call in direct_calls),
     )
+
+
+def has_known_positions(wrapper: Any) -> bool:
+    """Returns whether the wrapper's `*args` reach the positions that `effective_signature` assumes.
+    The wrapper might still supply further arguments after them, or by keyword."""
+    function, forwarding = python_function_of(wrapper), analyze_wrapper(wrapper)
+    if function is None:
+        return False
+    code = function.__code__
+    if not code.co_flags & inspect.CO_VARARGS or (forwarding and forwarding.is_exhaustive):
+        return True
+    definition = _parse_definition(code, code.co_filename)
+    if definition is None:
+        return False
+    own_count = code.co_argcount - isinstance(function, MethodType)
+    names = _names_of_wrapped(wrapper, function)
+    calls = _find_wrapped_calls(definition, names | _find_aliases(definition, names))
+    positions = {_position_of_own_args(definition, call) for call in calls}
+    return positions == {len(forwarding.positional) if forwarding else own_count}
+
+
+def _find_aliases(definition: _Definition, wrapped_names: set[str]) -> set[str]:
+    """Returns the expressions and local variables that take the wrapped function's positional
+    arguments: `cast(T, wrapped)`, `partial(wrapped, **keywords)`, and what they are assigned to."""
+    aliases = {*wrapped_names}
+    for node in ast.walk(definition):
+        if isinstance(node, ast.Call):
+            shape = ast.unparse(node.func).rpartition(".")[2], len(node.args)
+            if shape in (("cast", 2), ("partial", 1)) and ast.unparse(node.args[-1]) in aliases:
+                aliases.add(ast.unparse(node))
+    assignments = {
+        (ast.unparse(node.targets[0]), ast.unparse(node.value) in aliases)
+        for node in ast.walk(definition)
+        if isinstance(node, ast.Assign)
+    }
+    return aliases | {name for name, _ in assignments if (name, False) not in assignments}
 
 
 @lru_cache(maxsize=256)

@@ -30,7 +30,7 @@ from mqlite.receiver.execution.outcome_resolver import describe_exception
 from mqlite.receiver.execution.tracing import trace_failure
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
-from mqlite.receiver.outcomes import Outcome, Reject
+from mqlite.receiver.outcomes import Outcome, Reject, reject_as_interrupted
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim
 from mqlite.receiver.tracebacks import describe_failure, location_of
@@ -209,7 +209,7 @@ class Child:
             case protocol.CancelHandlerTasks():
                 self._executor.interrupt_for_shutdown([*batches.values()])
                 if hooks.installed_hooks:
-                    _run_in_new_thread(_flush_traces_before_kill)
+                    _run_in_new_thread(self._trace_interrupted_jobs)
 
     def _decide_outcome(self, batch: Batch, error: protocol.EncodedError, location: str) -> None:
         if hooks.installed_hooks:
@@ -219,6 +219,22 @@ class Child:
             trace_failure(batch.claims, traced_error)
             _flush_traces()  # The job's retry may crash this child too.
         self._executor.finish_attempt(batch, [decode_error(error)] * len(batch.claims))
+
+    def _trace_interrupted_jobs(self) -> None:
+        """Traces the jobs that the shutdown is about to fail, which saves it the start of another
+        child. They first get a quarter of the time until the kill to finish."""
+        time.sleep(HARD_STOP_MS / 1000 / 4)
+        batches = [
+            batch
+            for batch in [*self._batches_by_slot.values()]
+            if batch.at_most_once and batch.began_at is not None and not batch.claims[0].canceled
+        ]
+        self._link.send(protocol.TracingInterrupted([batch.slot_index for batch in batches]))
+        for batch in batches:
+            batch.failure_traced = True
+            trace_failure(batch.claims, reject_as_interrupted())
+        hooks.flush()
+        self._link.send(protocol.TracingInterrupted([]))
 
     def _add_batch(
         self, queue_name: str, slot_index: int, messages: list[protocol.EncodedMessage]
@@ -402,12 +418,6 @@ def _flush_traces() -> None:
     thread = new_daemon_thread(hooks.flush, "mqlite trace flush")
     thread.start()
     thread.join(_FLUSH_TIMEOUT_S)
-
-
-def _flush_traces_before_kill() -> None:
-    """The canceled handlers first get a quarter of the time until the kill to end their spans."""
-    time.sleep(HARD_STOP_MS / 1000 / 4)
-    hooks.flush()
 
 
 def _run_in_new_thread(call: Callable[[], object]) -> None:

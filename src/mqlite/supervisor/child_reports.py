@@ -120,6 +120,10 @@ class ChildReportReader:
                 self._on_child_ready(child)
             case protocol.Failed():
                 child.startup_failure = frame
+            case protocol.TracingInterrupted(slot_indexes):
+                for assignment in filter(None, map(child.assignments.get, slot_indexes)):
+                    assignment.batch.failure_traced = True
+                child.record_tracing(self._now(), is_finished=not slot_indexes)
             case protocol.Retire(reason):
                 self._child_control.retire(child, reason)
             case protocol.StopWorker(abandon):

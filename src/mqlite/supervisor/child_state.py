@@ -27,6 +27,8 @@ for any threads that jobs left running."""
 _STARTING_GRACE_MS: Final = 5000
 """How long a child that is still starting may take to exit. It may be writing, and a libSQL server
 keeps the write lock of a killed process for seconds."""
+_TRACING_GRACE_MS: Final = 5000
+"""How long a kill waits for a child that is sending the errors of its interrupted jobs."""
 
 
 class ChildState(StrEnum):
@@ -73,6 +75,7 @@ class ChildLifecycle:
         """Whether the child's socket is still open."""
         self.kill_at = NEVER
         """When the child is to be killed."""
+        self._traces_until = 0
         self.kill_reason = ""
         """The reason for that kill, for the log and for error messages."""
         self.jobs_may_have_caused_kill = False
@@ -129,6 +132,9 @@ class ChildLifecycle:
         now."""
         self.last_heard_at = now
         self._transition("stall")
+
+    def record_tracing(self, now: int, *, is_finished: bool) -> None:
+        self._traces_until = 0 if is_finished else now + _TRACING_GRACE_MS
 
     def retire(self) -> bool:
         """Retires the child. Returns False if it was already retired."""
@@ -202,7 +208,7 @@ class ChildLifecycle:
             action = "exit"
             grace_ms = _STARTING_GRACE_MS if self.ready_at is None else EXIT_GRACE_MS
             self.schedule_kill(now + grace_ms, "it did not exit in time")
-        if now >= self.kill_at and self.state in (_RETIRED, _EXITING):
+        if now >= max(self.kill_at, self._traces_until) and self.state in (_RETIRED, _EXITING):
             self._transition("kill")
             action = "kill"
         return action

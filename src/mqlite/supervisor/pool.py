@@ -257,6 +257,7 @@ class ChildPool:
     def stop(self) -> None:
         if self.unsent_traces:
             wait_s = max(self._trace_deadline_ms - self._now(), 1) / 1000
+            log.info("waiting up to %.0f s for a process that reports the failed jobs", wait_s)
             self.dispatcher.watchdog.run_until(lambda: not self.unsent_traces, wait_s)
             with self.lock:
                 self.send_traces(child=None)

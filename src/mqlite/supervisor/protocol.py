@@ -326,6 +326,13 @@ class StopWorker(_Frame):
     abandon: bool
 
 
+class TracingInterrupted(_Frame):
+    """The child is tracing the batches that the shutdown will fail, so its kill should wait. An
+    empty list says that it has finished."""
+
+    slot_indexes: list[SlotIndex]
+
+
 class Logged(_Frame):
     """The response to `LogRecords`: how many of them were logged."""
 
@@ -346,5 +353,6 @@ ToSupervisor = (
     | WarnOnce
     | Retire
     | StopWorker
+    | TracingInterrupted
     | Logged
 )

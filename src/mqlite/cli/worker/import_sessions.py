@@ -26,11 +26,12 @@ def end_read_transactions() -> None:
             log.warning(
                 "the application's import or a start hook has left a transaction of a SQLAlchemy"
                 " scoped_session open, and %s. Tasks share that session, so their Session.begin()"
-                " will fail; call Session.commit() or Session.remove() after using it there",
+                " will fail, and its locks can block the worker;"
+                " call Session.commit() or Session.remove() after using it there",
                 obstacle,
             )
         elif session.identity_map:
-            _let_begin_follow_reads(session)
+            _share_loaded_objects(session)
 
 
 def _scoped_sessions() -> Iterator[Any]:
@@ -57,9 +58,9 @@ def _try_end_transaction(session: Any) -> str:
         origin = getattr(transaction, "origin", None)  # SQLAlchemy 1.4 does not record it.
         if session.in_nested_transaction() or (origin and origin.name != "AUTOBEGIN"):
             return "it was begun explicitly"
-        # A rollback would expire the loaded objects, and undo settings such as `SET search_path`.
+        # A rollback would undo settings such as `SET search_path`.
         expires, session.expire_on_commit = session.expire_on_commit, False
-        try:
+        try:  # `_share_loaded_objects` needs the objects' values before it expires them.
             if session.is_active:
                 session.commit()
             else:  # A flush has failed.
@@ -102,14 +103,34 @@ def _holds_write_lock(connection: sqlite3.Connection) -> bool:
     return not statuses <= {sqlite3.SQLITE_OK, sqlite3.SQLITE_DONE}
 
 
-def _let_begin_follow_reads(session: Any) -> None:
-    """Each commit expires the objects that the import has loaded, so reading one of them begins
-    another transaction. `begin` now ends such a transaction instead of failing."""
+def _share_loaded_objects(session: Any) -> None:
+    """Keeps the objects that the import has loaded usable, without giving a task's query their old
+    values. They stay in the session, because a task may change one of them and commit."""
+    sqlalchemy = sys.modules["sqlalchemy"]
+    loaded = {state: dict(state.dict) for state in session.identity_map.all_states()}
+    log.warning(
+        "tasks share %d objects that the application's import or a start hook has loaded in a"
+        " SQLAlchemy scoped_session; call Session.remove() there, unless tasks change them",
+        len(loaded),
+    )
+    session.expire_all()
     begin = session.begin
 
     def begin_after_reads(*args: Any, **kwargs: Any) -> Any:
-        if not any((*args, *kwargs.values())):  # A savepoint belongs inside the open transaction.
-            _try_end_transaction(session)
+        """Reading an expired object begins a transaction, which would make `begin` fail."""
+        is_savepoint = any((*args, *kwargs.values()))
+        if not is_savepoint and not _try_end_transaction(session):
+            for instance in session.identity_map.values():
+                if sqlalchemy.inspect(instance) in loaded:
+                    session.expire(instance)
         return begin(*args, **kwargs)
 
+    def restore_values(_: Any, instance: Any) -> None:
+        """An object that has left its session can no longer load its expired values."""
+        state = sqlalchemy.inspect(instance)
+        values = loaded.pop(state, {})
+        for name in values.keys() & state.unloaded:
+            sqlalchemy.orm.attributes.set_committed_value(instance, name, values[name])
+
     session.begin = begin_after_reads
+    sqlalchemy.event.listen(session, "persistent_to_detached", restore_values)

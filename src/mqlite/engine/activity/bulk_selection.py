@@ -94,8 +94,8 @@ def describe_unselected_held_jobs(
     names = sorted(states)
     return (
         f"the state deferred leaves out {' and '.join(names)} jobs, and {count}"
-        f"{'' if is_exact else ' or more'} of those match; to select them too, pass"
-        f" state={['deferred', *names]} or add --state {' --state '.join(names)}"
+        f"{'' if is_exact else ' or more'} of those match; to select them too, add"
+        f" {names} to state, or --state {' --state '.join(names)} to the command"
     )
 
 

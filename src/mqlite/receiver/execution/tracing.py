@@ -64,5 +64,6 @@ def trace_failure(claims: Sequence[Claim], error: BaseException) -> None:
 
 def trace_unfinished(batch: Batch, error: BaseException) -> None:
     """Traces the failure of an attempt whose handler still runs, and may never end."""
-    batch.failure_traced = True
-    batch.lane.group.executor.trace_failure(batch.claims, error)
+    if not batch.failure_traced:
+        batch.failure_traced = True
+        batch.lane.group.executor.trace_failure(batch.claims, error)
