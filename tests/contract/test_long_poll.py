@@ -255,7 +255,7 @@ def test_operations_that_make_nothing_ready_wake_no_receiver(world: World, cause
     assert not polling.done()
 
 
-def test_an_abandoned_follower_of_a_redriven_head_wakes_no_receiver(world: World) -> None:
+def test_an_abandoned_follower_of_a_redriven_head_wakes_a_receiver(world: World) -> None:
     mq = world.mq
     mq.create_queue("q", ordering_mode="group_fifo")
     for body in (b"1", b"2"):
@@ -263,11 +263,10 @@ def test_an_abandoned_follower_of_a_redriven_head_wakes_no_receiver(world: World
     one(mq, "q").reject()
     second = one(mq, "q")
     mq.redrive("q")
-    one(mq, "q")
     with world.wakes("q") as woken:
         second.abandon()
-    assert woken == []
-    assert mq.receive("q") == []
+    assert woken == [1]
+    assert one(mq, "q").body == b"1"
 
 
 def test_resuming_a_queue_wakes_a_receiver_for_each_message(world: World) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pytest
 
 from contract.looks import MINUTE, SECOND, bodies, counts, one, seqs
@@ -9,6 +11,7 @@ from contract.ways import RECLAIMED_ON_OPEN, World
 from mqlite import OutMessage
 from mqlite.api.messages import Message
 from mqlite.queue import MQ
+from patience import start
 
 MODES = ["standard", "group_fifo"]
 
@@ -244,32 +247,30 @@ def test_a_redrive_before_a_locked_head_takes_its_place_without_touching_it(mq: 
     one(mq, "q").reject()
     second = one(mq, "q")
     mq.redrive("q")
+    second.complete()
     first = one(mq, "q")
     assert (first.body, second.body) == (b"1", b"2")
-    second.complete()
     first.abandon()
     assert one(mq, "q").body == b"1"
 
 
 def both_out(mq: MQ, deliveries: int) -> list[Message]:
-    """The first two of a group of three, both out for the last time: the first came back from
-    the dead letters while the second was out. The second has one delivery left where
-    `deliveries` is more than one."""
-    mq.create_queue("q", ordering_mode="group_fifo", max_delivery_count=deliveries)
-    mq.send_batch("q", grouped(("g", "1"), ("g", "2"), ("g", "3")))
-    one(mq, "q").reject()
-    second = one(mq, "q")
-    mq.redrive("q")
+    """The first two of a group of three, both out for the last time: the queue became strict while
+    they were out. The second has one delivery left where `deliveries` is more than one."""
+    mq.create_queue("q", max_delivery_count=deliveries)
+    mq.send_batch("q", ["1", "2", "3"])
     for _ in range(deliveries - 1):
         one(mq, "q").abandon()
-    return [one(mq, "q"), second]
+    held = mq.receive("q", max_messages=2)
+    mq.create_queue("q", ordering_mode="strict_fifo", max_delivery_count=deliveries)
+    return held
 
 
 def test_a_group_continues_when_two_last_deliveries_expire_together(world: World) -> None:
     both_out(world.mq, deliveries=1)
     with world.wakes("q") as woken:
         world.later(30 * SECOND)
-    assert woken == [1]
+    assert sum(woken) == 2  # The end of each lease can free the group.
     assert one(world.mq, "q").body == b"3"
 
 
@@ -283,7 +284,7 @@ def test_a_receiver_wakes_when_a_message_becomes_head_after_another_ends(world: 
     both_out(world.mq, deliveries=2)
     with world.wakes("q") as woken:
         world.later(30 * SECOND)
-    assert woken == [1]
+    assert sum(woken) == 2  # The end of each lease can free the group.
     assert one(world.mq, "q").body == b"2"
 
 
@@ -312,3 +313,83 @@ def test_groups_stay_in_order_over_many_rounds_of_abandon_and_complete(mq: MQ) -
                 done[message.group_id].append(message.body)
     for group, completed in done.items():
         assert completed == [f"{group}{n}".encode() for n in range(6)]
+
+
+def overtake(mq: MQ, queue: str = "q", mode: str = "group_fifo") -> Message:
+    """Redrives message "1" while "2" of its group is leased, and returns "2"."""
+    mq.create_queue(queue, ordering_mode=mode, lock_duration="10s")
+    mq.send_batch(queue, grouped(("g", "1"), ("g", "2")))
+    one(mq, queue).reject()
+    running = one(mq, queue)
+    mq.redrive(queue)
+    return running
+
+
+def test_a_redriven_message_waits_for_the_running_one_of_its_group(mq: MQ) -> None:
+    for mode in (*MODES, "strict_fifo"):
+        running = overtake(mq, mode, mode)
+        for how in ({}, {"max_messages": 5}, {"mode": "receive_and_delete"}, {"attempt_id": "a"}):
+            assert mq.receive(mode, **how) == []
+        assert mq.wait_for_messages([mode]) == []
+        hold = mq.peek(mode)[0].hold
+        assert (hold.reason, hold.seq_number) == ("behind", running.seq_number)
+        mq.send(mode, "other", group_id="h")
+        assert bodies(mq.receive(mode)) == ([] if mode == "strict_fifo" else [b"other"])
+        running.abandon()
+        assert bodies(mq.receive(mode, max_messages=5)) == [b"1"]
+
+
+def test_every_end_of_the_running_lease_wakes_a_receiver(world: World) -> None:
+    mq, waiter = world.mq, world.connect()
+    endings: dict[str, Callable[[Message], object]] = {
+        "complete": lambda running: running.complete(),
+        "batch": lambda running: mq.complete_batch("batch", [running]),
+        "abandon": lambda running: running.abandon("1h"),
+        "release": lambda running: running.release(),
+        "release later": lambda running: running.release("1h"),
+        "reject": lambda running: running.reject(),
+        "defer": lambda running: running.defer(),
+        "cancel": lambda running: mq.cancel("cancel", running.seq_number, force=True),
+        "expire": lambda _: world.later(10 * SECOND),
+    }
+    for queue, end in endings.items():
+        running = overtake(mq, queue)
+        polling = start(waiter.receive, queue, wait="20s")
+        world.until_waiting(queue)
+        end(running)
+        assert bodies(polling.result()) == [b"1"], queue
+
+
+def test_a_retried_job_waits_for_the_running_one_of_its_group(mq: MQ) -> None:
+    mq.create_queue("q")
+    first, _ = (mq.enqueue("q", body, group_id="g") for body in "12")
+    one(mq, "q").reject()
+    running = one(mq, "q")
+    mq.retry_job(first)
+    assert mq.receive("q") == []
+    running.complete()
+    assert one(mq, "q").body == b"1"
+
+
+def test_deferred_messages_of_a_group_run_one_at_a_time(mq: MQ) -> None:
+    second = overtake(mq)
+    second.defer()
+    first = one(mq, "q")
+    both = seqs([second, first])
+    assert mq.receive_deferred("q", both) == []
+    first.defer()
+    [second] = mq.receive_deferred("q", both[:1])
+    assert mq.receive_deferred("q", both) == []
+    second.defer()
+    assert bodies(mq.receive_deferred("q", both)) == [b"1"]
+
+
+def test_a_queue_that_becomes_strict_waits_for_all_running_messages(mq: MQ) -> None:
+    mq.create_queue("q")
+    mq.send_batch("q", ["1", "2", "3"])
+    running = mq.receive("q", max_messages=3)
+    mq.create_queue("q", ordering_mode="strict_fifo")
+    for message in running:
+        assert mq.receive("q") == []
+        message.release()
+    assert one(mq, "q").body == b"1"

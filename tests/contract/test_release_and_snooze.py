@@ -93,7 +93,7 @@ def test_a_release_wakes_one_receiver(world: World, queue: str) -> None:
     assert bodies(waiting.result()) == [b"a"]
 
 
-def test_releasing_a_message_behind_its_group_head_wakes_no_receiver(mq: MQ, world: World) -> None:
+def test_releasing_a_message_behind_its_group_head_wakes_a_receiver(mq: MQ, world: World) -> None:
     """A redriven message went to the front of the line while its follower was held."""
     mq.create_queue("q", ordering_mode="strict_fifo")
     mq.send_batch("q", [b"1", b"2"])
@@ -102,7 +102,7 @@ def test_releasing_a_message_behind_its_group_head_wakes_no_receiver(mq: MQ, wor
     mq.redrive("q")
     with world.wakes("q") as woken:
         follower.release()
-    assert woken == []
+    assert woken == [1]
     assert one(mq, "q").body == b"1"
 
 

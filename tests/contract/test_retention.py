@@ -180,3 +180,46 @@ def test_more_than_a_chunk_goes_in_one_pass(make_world: Make) -> None:
         mq.send_batch("q", [b""] * 250)
     world.later(1000)
     assert counts(mq, "q") == {"dead_lettered": 1}
+
+
+def test_the_age_counts_from_when_a_message_was_first_due(make_world: Make) -> None:
+    world = make_world(dlq_max_age="14d")
+    mq = world.mq
+    detours = {
+        "none": lambda message: message.release(),
+        "retry": lambda message: message.abandon("1d"),
+        "snooze": lambda message: message.abandon("1d", snooze=True),
+        "release": lambda message: message.release("1d"),
+        "redrive": lambda message: (message.reject(), mq.redrive("redrive")),
+    }
+    for queue in detours:
+        mq.create_queue(queue)
+        mq.send(queue, "scheduled", delay="30d")
+        mq.send(queue, "plain")
+    world.later(30 * DAY)
+    for _ in range(2):
+        for queue, detour in detours.items():
+            for message in mq.receive(queue, max_messages=2):
+                detour(message)
+        world.later(DAY)
+    for queue in detours:
+        for message in mq.receive(queue, max_messages=2):
+            message.reject()
+    for wait, left in ((0, [b"scheduled"]), (12 * DAY, [b"scheduled"]), (1, [])):
+        world.later(wait)
+        assert {queue: bodies(mq.peek(queue)) for queue in detours} == dict.fromkeys(detours, left)
+    world.maintain()
+    assert world.rows("SELECT id FROM mqlite_first_due") == []
+
+
+def test_a_message_that_was_delivered_early_ages_from_then(make_world: Make) -> None:
+    world = make_world(dlq_max_age="1d")
+    world.mq.create_queue("q")
+    seq = world.mq.send("q", "early", delay="30d")
+    world.later(5 * DAY)
+    world.mq.deliver_now("q", [seq])
+    one(world.mq, "q").reject()
+    world.later(DAY)
+    assert dead(world.mq) == [seq]
+    world.later(1)
+    assert dead(world.mq) == []

@@ -20,7 +20,7 @@ from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.messages import MessageData
 
 from . import naming, sweeping
-from .claiming import ready
+from .claiming import has_overtaken, ready
 from .strategies import ANSWER_BYTES, MAX_BYTES, MAX_FAILURES
 from .world import Refused, World
 
@@ -104,9 +104,11 @@ class Beside:
         """Make the call on both; the model may look at the real answer to learn tokens.
 
         Receivers are woken for as many messages as became ready; an operation of several
-        steps may wake for ones that are not ready any more at its end.
+        steps may wake for ones that are not ready any more at its end. So may one that meets a line
+        whose locked message is not its first.
         """
         before = self._ready()
+        wakes_exactly &= not self._has_overtaken()
         self.woken.clear()
         refused, answer = outcome(real, mqlite.MqliteError)
         should_refuse, expected = outcome(lambda: model(answer), Refused)
@@ -115,8 +117,11 @@ class Beside:
             assert not self.woken, "a refused call has woken receivers"
             return None
         assert answer == expected
-        self._check_wakes(before, wakes_exactly)
+        self._check_wakes(before, wakes_exactly and not self._has_overtaken())
         return answer
+
+    def _has_overtaken(self) -> bool:
+        return any(map(has_overtaken, self.world.queues.values()))
 
     def _ready(self) -> Ready:
         return {queue.id: ready(queue) for queue in self.world.queues.values()}

@@ -27,7 +27,18 @@ def is_blocked(queue: Queue, row: Row) -> bool:
     blocking = ["locked", "deferred", "scheduled"]
     if _sorts_otherwise(queue):
         blocking.append("active")
-    return any(other.state in blocking for other in earlier)
+    return any(other.state in blocking for other in earlier) or bool(running_in_line(queue, row))
+
+
+def running_in_line(queue: Queue, row: Row) -> list[Row]:
+    """Unlike upstream, a line also waits for a later message that is locked."""
+    return [other for other in queue.of("locked") if same_line(queue, other, row)]
+
+
+def has_overtaken(queue: Queue) -> bool:
+    """Whether a locked message has an earlier one in its line."""
+    live = [row for row in queue.rows if row.state != "dead_lettered"]
+    return any(other.seq > row.seq for row in live for other in running_in_line(queue, row))
 
 
 def _sorts_otherwise(queue: Queue) -> bool:
@@ -37,11 +48,12 @@ def _sorts_otherwise(queue: Queue) -> bool:
 
 
 def ready(queue: Queue) -> set[int]:
-    """Active messages that nothing earlier in their line holds up, whatever sorts first."""
+    """Active messages that nothing in their line holds up, whatever sorts first."""
     return {
         row.seq
         for row in queue.of("active")
-        if not any(
+        if not running_in_line(queue, row)
+        and not any(
             other.seq < row.seq and other.state != "dead_lettered" and same_line(queue, other, row)
             for other in queue.rows
         )
@@ -148,9 +160,14 @@ def receive_deferred(
     queue = world.queue(name)
     claimed: list[dict[str, Any]] = []
     size = 0
+    named = [row for row in queue.of("deferred") if row.seq in seqs]
     for seq in seqs:
         row = queue.row(seq)
-        if row is not None and row.state == "deferred" and size < world.answer_bytes:
+        if row is None or running_in_line(queue, row):
+            continue
+        if any(other.seq < seq and same_line(queue, other, row) for other in named):
+            continue
+        if row.state == "deferred" and size < world.answer_bytes:
             until = world.now + queue.lock_duration_ms
             _lock(world, row, until, tokens, len(claimed))
             claimed.append(row.received())

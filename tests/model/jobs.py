@@ -165,7 +165,8 @@ class JobModel:
         if deferred and queue not in self.paused and self.random.random() < 0.5:
             waiting = [job.seq_number for job in self._in(queue, "blocked", "ready")]
             for message in self.mq.receive_deferred(queue, deferred + waiting):
-                self._run(message, self._in(queue, "deferred"))
+                free = [job for job in self._in(queue, "deferred") if not self._group_runs(job)]
+                self._run(message, free)
             return
         deletes = self.random.random() < 0.1
         most = 1 if deletes else self.random.randint(1, 3)
@@ -416,7 +417,15 @@ class JobModel:
 
     def _claimable(self, queue: str) -> list[Expected]:
         ready = [] if queue in self.paused else self._in(queue, "ready")
-        return [job for job in ready if self._is_head(job) and self._may_start(job)]
+        return [
+            job
+            for job in ready
+            if self._is_head(job) and self._may_start(job) and not self._group_runs(job)
+        ]
+
+    def _group_runs(self, job: Expected) -> bool:
+        running = {each.given.message.group_id for each in self._in(job.queue, "running")}
+        return bool(job.given.message.group_id) and job.given.message.group_id in running
 
     def _may_start(self, job: Expected) -> bool:
         if not (limit := job.given.limit) or job.was_deferred:

@@ -6,6 +6,7 @@ from typing import Any
 
 from mqlite.types.messages import Hold
 
+from .claiming import running_in_line
 from .world import EXTENSIONS, LIVE, SETTINGS, STATES, Queue, Refused, Row, Topic, World
 
 
@@ -218,6 +219,8 @@ def hold(world: World, queue: Queue, row: Row) -> Hold:
     line = [one.seq for one in queue.of(*LIVE) if strict or (row.group and one.group == row.group)]
     if row.seq > min(line, default=row.seq):
         return Hold("behind", seq_number=min(line))
+    if running := running_in_line(queue, row):
+        return Hold("behind", seq_number=running[0].seq)
     if world.held_back(queue):
         return Hold("queue_paused" if queue.paused else "topic_paused")
     return Hold("ready")

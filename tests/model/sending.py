@@ -77,6 +77,7 @@ def store(world: World, queue: Queue, draft: Draft, at: int, ttl_ms: int = 0) ->
         seq=world.take_seq(),
         state="scheduled" if at > world.now else "active",
         enqueued_at=world.now,
+        first_due_at=visible_at,
         visible_at=visible_at,
         expires_at=visible_at + ttl if ttl else 0,
         ttl_ms=ttl,
@@ -102,6 +103,8 @@ def deliver_now(world: World, name: str, seq: int) -> int:
     row = queue.row(seq)
     if row is None or row.state != "scheduled":
         return 0
+    if not row.delivery_count:
+        row.first_due_at = world.now
     row.state, row.visible_at, row.sort_at = "active", world.now, queue.sort_at(world.now)
     if row.expires_at:
         row.expires_at = min(row.expires_at, world.now + row.ttl_ms)

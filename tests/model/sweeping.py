@@ -120,7 +120,8 @@ def _bound_dead_letters(world: World, queue: Queue) -> None:
         for row in takewhile(
             lambda row: row.enqueued_at < world.now - max_age, _oldest_first(queue)
         ):
-            queue.rows.remove(row)
+            if row.first_due_at < world.now - max_age:
+                queue.rows.remove(row)
     total, full = 0, False
     for place, row in enumerate(_oldest_first(queue)[::-1]):
         total += len(row.body)
@@ -178,7 +179,7 @@ def _copied(world: World, into: Queue, row: Row) -> Row:
         row, seq=world.take_seq(), enqueued_at=world.now, expires_at=0, ttl_ms=0, failures=[]
     )
     revive(world, into, copy)
-    copy.visible_at = world.now
+    copy.visible_at = copy.first_due_at = world.now
     return copy
 
 

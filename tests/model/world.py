@@ -61,6 +61,7 @@ class Row:
     seq: int
     state: str
     enqueued_at: int
+    first_due_at: int
     visible_at: int
     expires_at: int
     ttl_ms: int

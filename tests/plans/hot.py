@@ -19,6 +19,7 @@ _ACTIVE: Final = [
     "mqlite_messages_ready (queue_id=? AND priority=? AND sort_at=?)",
     "mqlite_messages_aside (queue_id=?)",
 ]
+_OVERTAKEN: Final = "mqlite_messages_overtaken (queue_id=? AND <expr>=?)"
 _JOB: Final = "mqlite_jobs_id (job_id=?)"
 _STEPS: Final = "mqlite_checkpoints_name (job_id=?)"
 _STEP: Final = "mqlite_checkpoints_name (job_id=? AND name=? AND kind=?)"
@@ -181,16 +182,18 @@ HOT: Final[dict[str, list[str]]] = {
     "claim_sql.LEASE_ONE": [
         ROWID,
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
         "key (task>?)",
         "key (limit_key>?)",
         "key (task=?)",
         "mqlite_slots_holder (seq=?)",
         "key (limit_key=?)",
     ],
-    "claim_sql.ANY_READY": ["mqlite_messages_ready (queue_id=?)"],
+    "claim_sql.ANY_READY": ["mqlite_messages_ready (queue_id=?)", _OVERTAKEN],
     "claim_sql.LEASE_BATCH": [
         ROWID,
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
         "key (task>?)",
         "key (limit_key>?)",
         "key (task=?)",
@@ -199,6 +202,7 @@ HOT: Final[dict[str, list[str]]] = {
     ],
     "claim_sql.SELECT_BATCH_BYTES": [
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
         ROWID,
         "key (task>?)",
         "key (limit_key>?)",
@@ -209,6 +213,7 @@ HOT: Final[dict[str, list[str]]] = {
     "claim_sql.DELETE_BATCH": [
         ROWID,
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
         "mqlite_messages_line (queue_id=? AND line=? AND seq>?)",
         "key (task>?)",
         "key (limit_key>?)",
@@ -291,8 +296,9 @@ HOT: Final[dict[str, list[str]]] = {
     "readiness.SELECT_NEXT": [
         "mqlite_queues_name (name=?)",
         ROWID,
-        _TOPIC,
+        "sqlite_autoindex_mqlite_topics_1 (name=?)",
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
     ],
     "job_limits.SELECT_NEXT_TO_EXPIRE": ["mqlite_slots_due (free_at>?)"],
     "job_tracking.SELECT_JOB": [
@@ -380,11 +386,12 @@ HOT: Final[dict[str, list[str]]] = {
     "janitor.DELETE_LOCKS": [ROWID],
     "claim_sql.SELECT_OBSTACLES": [
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
         "mqlite_follow_ups_due (due_at<?)",
         "key (task>?)",
         "key (limit_key>?)",
     ],
-    "claim_sql.LOCK_NEXT_READY_ROWS": ["mqlite_messages_ready (queue_id=?)"],
+    "claim_sql.LOCK_NEXT_READY_ROWS": ["mqlite_messages_ready (queue_id=?)", _OVERTAKEN],
     "insertion.INSERT_MESSAGES_PREFIX + JOB_PLACEHOLDERS": [],
     "slot_queries.DELETE_EXPIRED_SLOTS": ["mqlite_slots_key (limit_key=? AND free_at<?)"],
     "slot_queries.SELECT_USAGE": ["mqlite_slots_key (limit_key=?)", "key (limit_key=?)"],
@@ -436,6 +443,16 @@ HOT: Final[dict[str, list[str]]] = {
     "workflows.COUNT_MEMBERS": ["mqlite_jobs_workflow (workflow=?)"],
     "workflows.RENUMBER": ["mqlite_jobs_workflow (workflow=?)"],
     # Lines
+    "janitor.DELETE_ORPHANS[mqlite_first_due]": ["rowid (rowid>? AND rowid<?)", ROWID],
+    "janitor.SELECT_ANY_ORPHAN[mqlite_first_due]": ["rowid (rowid>? AND rowid<?)", ROWID],
+    "janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_first_due]": ["rowid (rowid>?)"],
+    "deferred_receives.SELECT_IN_BUSY_GROUP": [
+        ROWID,
+        _OVERTAKEN,
+        "mqlite_messages_line (queue_id=? AND line=?)",
+    ],
+    "fifo.LOCK_HEADS": [],
+    "first_due.SAVE": [ROWID],
     "fifo.PROMOTE": [ROWID, "mqlite_messages_line (queue_id=? AND line=?)"],
     "fifo.PROMOTE_SEVERAL": [ROWID, "mqlite_messages_line (queue_id=? AND line=?)"],
     "fifo.DEMOTE": [
@@ -596,10 +613,10 @@ HOT: Final[dict[str, list[str]]] = {
     "redriving.REDRIVE_IN_PLACE": [ROWID],
     "redriving.COPY_TO_QUEUE": [ROWID],
     "retention.SELECT_FIRST_WITHIN_MAX_AGE": ["mqlite_messages_dead (queue_id=?)"],
-    "retention.SELECT_LAST_TOO_OLD": ["mqlite_messages_dead (queue_id=? AND seq<?)"],
+    "retention.SELECT_LAST_TOO_OLD": ["mqlite_messages_dead (queue_id=? AND seq<?)", ROWID],
     "retention.SELECT_NEWEST_OVER_COUNT": ["mqlite_messages_dead (queue_id=?)"],
     "retention.SELECT_NEWEST_OVER_BYTES": ["mqlite_messages_dead (queue_id=?)"],
-    "retention.SELECT_DEAD_UP_TO": ["mqlite_messages_dead (queue_id=? AND seq<?)"],
+    "retention.SELECT_DEAD_UP_TO": ["mqlite_messages_dead (queue_id=? AND seq<?)", ROWID],
     # Schedules
     "schedules.SELECT_NAMED": ["sqlite_autoindex_mqlite_schedules_1 (target=? AND name=?)"],
     "schedules.SELECT_SIZES_OF_TARGET": [
@@ -637,10 +654,7 @@ HOT: Final[dict[str, list[str]]] = {
         for name, bound in (("SELECT_EARLIEST", "seq>?"), ("SELECT_LATEST", "seq<?"))
     },
     "paging.SELECT_SIZES": [ROWID],
-    "browse.SELECT_MESSAGES": [
-        ROWID,
-        "mqlite_messages_head (queue_id=? AND line=?)",
-    ],
+    "browse.SELECT_MESSAGES": [ROWID, _OVERTAKEN, "mqlite_messages_head (queue_id=? AND line=?)"],
     "queue_stats.COUNT_BY_STATE[active]": _ACTIVE,
     "queue_stats.COUNT_BY_STATE[locked]": _ALL_LOCKED[:1],
     "queue_stats.COUNT_BY_STATE[deferred]": ["mqlite_messages_deferred (queue_id=?)"],
@@ -666,7 +680,7 @@ HOT: Final[dict[str, list[str]]] = {
     ],
     "failure_history.MESSAGE_EXISTS": [ROWID],
     "failure_history.SELECT_FAILURES": ["mqlite_failures_message (seq=? AND id<?)"],
-    "fifo.COUNT_CLAIMABLE": ["mqlite_messages_ready (queue_id=?)"],
+    "fifo.COUNT_CLAIMABLE": ["mqlite_messages_ready (queue_id=?)", _OVERTAKEN],
     "job_properties.INSERT": [],
     "job_properties.DELETE": ["key (seq=?)"],
     "job_properties.MOVE": ["key (seq=?)"],
@@ -776,6 +790,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_updates.SET_SLOT_PRIORITY": ["mqlite_slots_holder (seq=?)"],
     "claim_sql.SELECT_FRONT_WITH_BYPASSES": [
         "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
         "key (task>?)",
         "key (limit_key>?)",
         "key (task=?)",

@@ -282,3 +282,19 @@ def test_finding_the_next_job_of_a_key_does_not_scan_the_waiting_jobs(
         return nearly_empty.cost(prepare, lambda lease: settle.complete("q", *lease))
 
     assert cost(5000) <= cost(5) * FACTOR
+
+
+def test_a_head_that_waits_for_a_lease_is_skipped_without_reading_its_group(
+    nearly_empty: Database,
+) -> None:
+    def cost(length: int) -> int:
+        def prepare(database: Database) -> None:
+            first, *_ = database.send("q", length, group_id="redriven")
+            database.run(settle.reject("q", *database.claim("q", 1)[0]))
+            assert database.claim("q", 1)
+            database.run(deadletters.redrive_chunk("q", "", ALL, first - 1, 1))
+            database.send("q", length, group_id="free")
+
+        return nearly_empty.cost(prepare, lambda _: receive.claim("q", 10))
+
+    assert cost(2000) <= cost(5) * FACTOR

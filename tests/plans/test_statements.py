@@ -138,8 +138,8 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "complete what is kept apart": (completing(size=1000), 7),
     "give back": (lambda database: undo_claims.undo_leasing(1, held(database)), 1),
     "renew": (lambda database: renew.renew_batch("q", held(database)), 1),
-    "sweep leases": (expiring, 4),
-    "redrive groups": (redriving, 5),
+    "sweep leases": (expiring, 5),
+    "redrive groups": (redriving, 6),
     "enqueue a chain": (chaining, 8),
     "cancel a chain": (canceling_a_chain, 63),
 }

@@ -14,10 +14,11 @@ from msgspec.structs import replace
 import mqlite
 import postgres
 from contract.looks import HOUR, one
+from contract.test_ordering import overtake
 from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.maintenance import retention
-from mqlite.engine.messages import delivery_status
+from mqlite.engine.messages import claim_sql, deferred_receives, delivery_status
 from mqlite.engine.messages.views import browse, delivery_listing
 from mqlite.engine.schedules import schedules
 from mqlite.engine.statements import Sql
@@ -181,3 +182,18 @@ def test_a_long_catalog_change_is_not_restarted_forever(clock: ManualClock) -> N
     with mqlite.open(url, clock=clock) as mq:
         mq.core.store.run(replace(operation, create_steps=start))
         assert [each.name for each in mq.list_queues()] == ["big/a"]
+
+
+def test_a_head_is_not_claimed_while_a_deferred_message_of_its_group_is_leased(
+    mq: mqlite.Embedded,
+) -> None:
+    second = overtake(mq, "fifo")
+    second.defer()
+    claims = []
+    leased = overtaken(
+        mq,
+        deferred_receives.receive_deferred("fifo", [second.seq_number]),
+        claim_sql.LEASE_BY_SEQ,
+        lambda: claims.append(mq.receive("fifo")),
+    )
+    assert (len(leased), claims) == (1, [[]])

@@ -21,7 +21,14 @@ from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, Work
 from mqlite.engine.jobs import call_digests, checkpoints, child_jobs
 from mqlite.engine.messages import send, settle
 from mqlite.engine.names import check_choice, check_name, check_range
-from mqlite.engine.state import job_transitions, lease_release, message_refs, receipts, superseded
+from mqlite.engine.state import (
+    fifo,
+    job_transitions,
+    lease_release,
+    message_refs,
+    receipts,
+    superseded,
+)
 from mqlite.engine.state.jobs import hidden_records, job_phases, waits
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
@@ -153,7 +160,8 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
     message_row = yield from settle.lock_leased_row(queue, seq, token, now, request_digest)
     if message_row is None:  # this is a repetition, so the job is parked already
         return
-    job_id = message_refs.message_ref_from_row(message_row).job_id
+    ref = message_refs.message_ref_from_row(message_row)
+    job_id = ref.job_id
     if not job_id:
         raise checkpoints.not_a_job_error(seq)
 
@@ -162,6 +170,7 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
         wait = yield from _store_wait(job_id, request, now)
     if wait is not None:
         yield from _park_job_and_message(queue, seq, wait.id, wait.due_at, now)
+        yield from fifo.wake_after_leases(queue.id, [ref])
         if wait.may_close_cycle:
             yield from child_jobs.check_no_deadlock(job_id)
     elif limit_key_by_seq := dict((yield Statement(SELECT_RATE_KEY, (seq,)))):

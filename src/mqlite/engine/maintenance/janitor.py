@@ -10,7 +10,7 @@ import json
 from typing import Final
 
 from mqlite.engine import content
-from mqlite.engine.state import chunks, failure_history, finished, removal
+from mqlite.engine.state import chunks, failure_history, finished, first_due, removal
 from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
@@ -210,6 +210,7 @@ _RUN_HAS_NO_SCHEDULE: Final = """
 _IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_payloads": content.IS_UNREFERENCED_SQL,
     "mqlite_failures": failure_history.IS_ORPHANED_SQL,
+    "mqlite_first_due": first_due.IS_ORPHANED_SQL,
     "mqlite_runs": _RUN_HAS_NO_SCHEDULE,
     "mqlite_job_notes": job_notes.IS_ORPHANED_SQL,
 }

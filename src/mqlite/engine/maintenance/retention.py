@@ -1,6 +1,7 @@
 """Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
-A message's age counts from its send, and a job's from its failure.
+A message's age counts from its send, or from when it was first due if it was scheduled. A job's age
+counts from its failure.
 
 For each queue, `find_excess` finds the newest dead letter that exceeds a limit. That dead letter
 and all older dead letters are the queue's *excess*. The excess is deleted in small chunks, with one
@@ -14,7 +15,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue, all_queues
 from mqlite.engine.effects import CountMessageEvent
-from mqlite.engine.state import chunks, removal
+from mqlite.engine.state import chunks, first_due, removal
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, TransactionPlan, operation
@@ -24,7 +25,10 @@ CHUNK_ROWS: Final = 1000
 MAX_DELETIONS_PER_QUEUE: Final = 100 * CHUNK_ROWS
 """After this many deletions, the rest of a queue's excess waits for the next maintenance run."""
 
-_IS_NO_RECENTLY_FAILED_JOB: Final = "(job_id = '' OR dead_lettered_at < ?)"
+_AGE_BEGAN_BEFORE: Final = f"""
+    CASE WHEN job_id = '' THEN {first_due.FIRST_DUE_SQL} ELSE dead_lettered_at END < ?
+"""
+"""Spares the dead letters that were sent long ago, but whose age counts from a later time."""
 SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
@@ -33,7 +37,7 @@ SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
 SELECT_LAST_TOO_OLD: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
-       AND {_IS_NO_RECENTLY_FAILED_JOB}
+       AND {_AGE_BEGAN_BEFORE}
      ORDER BY seq DESC LIMIT 1
 """)
 """Selects the last dead letter that has a lower sequence number than the given one, and was
@@ -53,7 +57,7 @@ SELECT_NEWEST_OVER_BYTES: Final = Sql.no_lock("""
 exceeds the limit."""
 SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
     SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? AND {_IS_NO_RECENTLY_FAILED_JOB}
+     WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? AND {_AGE_BEGAN_BEFORE}
      ORDER BY seq LIMIT ?
 """)
 
@@ -85,7 +89,7 @@ def delete_excess_dead_letters(defaults: DeadLetterLimits) -> TransactionPlan[No
             max_count=effective_limit(config.dlq_max_count, defaults.max_count),
             max_bytes=effective_limit(config.dlq_max_bytes, defaults.max_bytes),
         )
-        # The limit on age spares recently failed jobs, which the other limits do not.
+        # The limit on age spares some early dead letters, which the other limits do not.
         for part in limits._replace(max_age_ms=0), DeadLetterLimits(max_age_ms=limits.max_age_ms):
             if any(part):
                 yield from _delete_excess_of_queue(queue, part)
@@ -139,9 +143,9 @@ def delete_up_to(
     queue_id: int, last_seq: int, limit: int = CHUNK_ROWS, max_age_ms: int = 0
 ) -> OperationSteps[tuple[int, bool]]:
     """Deletes a chunk of the oldest dead letters, up to and including `last_seq`. Returns how many
-    it deleted, and whether more may be left. It spares jobs that failed within `max_age_ms`."""
-    failed_before = (yield GET_TIME) - max_age_ms if max_age_ms else MAX_INT64
-    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, failed_before, limit))
+    it deleted, and whether more may be left. It spares those younger than `max_age_ms`."""
+    cutoff = (yield GET_TIME) - max_age_ms if max_age_ms else MAX_INT64
+    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, cutoff, limit))
     dead_letters = [MessageRef(*row) for row in rows]
     # Large messages can make the chunk too big for one transaction.
     count = yield from chunks.count_fitting_in_chunk([letter.seq for letter in dead_letters])

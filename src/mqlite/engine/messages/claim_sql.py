@@ -1,7 +1,7 @@
 """The SQL that takes the next ready messages of a queue for a receiver.
 
-A message is *ready* if it is active, has not expired, and does not wait behind another message of
-its FIFO group.
+A message is *ready* if it is active, has not expired, and does not wait for another message of
+its FIFO group. A claim steps over each head that waits for a lease, so over at most one for each lease.
 
 A claim chooses its batch in three steps:
 
@@ -27,7 +27,7 @@ from typing import Final
 from mqlite.engine import columns
 from mqlite.engine.messages.restoring import DELETED_MESSAGE_COLUMNS
 from mqlite.engine.sizes import MESSAGE_SIZE_SQL
-from mqlite.engine.state import control_sql
+from mqlite.engine.state import control_sql, fifo
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Row
@@ -64,19 +64,21 @@ def _stops_claim(message: str = "mqlite_messages") -> str:
 
 # Choosing a batch on SQLite.
 
-_READY_IN_ORDER: Final = """
-    queue_id = ? AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > ?)
+_READY_IN_ORDER: Final = f"""
+    queue_id = ? AND {fifo.is_claimable_sql("this")}
+    AND (expires_at = 0 OR expires_at > ?)
     ORDER BY priority DESC, sort_at, seq
 """
-"""Finds a queue's ready messages, in order. Parameters: the queue id and the current time."""
+"""Finds a queue's ready messages, in order, in the table `this`. Parameters: the queue id and the
+current time."""
 
 _MORE_READY: Final = """
     EXISTS (SELECT 1 FROM mqlite_messages AS other INDEXED BY mqlite_messages_ready
              WHERE other.queue_id = mqlite_messages.queue_id AND other.state = 'active'
                AND other.head = 1 AND other.seq <> mqlite_messages.seq)
 """
-"""An expression for a RETURNING clause: whether the queue has another ready message. Expiry is not
-checked, so an expired message can count too."""
+"""An expression for a RETURNING clause: whether the queue has another ready message. This is only a
+hint: a message also counts if it has expired, or waits for a lease in its group."""
 
 _CANDIDATES_TEMPLATE: Final = f"""SELECT seq, {{size}} AS size, {_stops_claim("this")} AS standby FROM mqlite_messages AS this
                  WHERE {_READY_IN_ORDER} LIMIT ?"""
@@ -104,12 +106,19 @@ _BATCH: Final = _BATCH_TEMPLATE.format(size=MESSAGE_SIZE_SQL)
 #        batch AS (the candidates that form the batch)
 #   UPDATE or DELETE the messages in `batch`
 
-_PG_READY_IN_ORDER_TEMPLATE: Final = """
-    queue_id = {queue_id} AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > {now})
-    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = {queue_id} AND paused = 0 AND deleted_at IS NULL)
+_PG_IS_UNCHANGED: Final = """CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL"""
+"""Skips a group's head if another transaction has changed it since the statement began. PostgreSQL
+would check the new row against the old state of the group, and could miss a lease."""
+
+_PG_READY_IN_ORDER_TEMPLATE: Final = f"""
+    queue_id = {{queue_id}} AND {fifo.is_claimable_sql("this")}
+    AND {_PG_IS_UNCHANGED}
+    AND (expires_at = 0 OR expires_at > {{now}})
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = {{queue_id}} AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
-         WHERE s.queue_id = {queue_id} AND t.paused = 1)
+         WHERE s.queue_id = {{queue_id}} AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
 """
 """Like `_READY_IN_ORDER`, but matches nothing if the queue is deleted or paused, or its topic is
@@ -147,12 +156,12 @@ LEASE_ONE: Final = Sql.write(
     f"""
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = ?, lock_token = ?, delivery_count = delivery_count + 1
-     WHERE seq = (SELECT seq FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1) AND {_stops_claim()} = 0
+     WHERE seq = (SELECT seq FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT 1) AND {_stops_claim()} = 0
     RETURNING {_LEASED_COLUMNS}, {_MORE_READY}
     """,
     postgres=f"""
     WITH batch AS MATERIALIZED (
-        SELECT seq AS batch_seq FROM mqlite_messages WHERE {_PG_READY_TO_LEASE} LIMIT 1 FOR UPDATE SKIP LOCKED)
+        SELECT seq AS batch_seq FROM mqlite_messages AS this WHERE {_PG_READY_TO_LEASE} LIMIT 1 FOR UPDATE SKIP LOCKED)
     UPDATE mqlite_messages
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
      WHERE {_PG_IS_IN_BATCH} AND {_stops_claim()} = 0
@@ -249,7 +258,9 @@ the byte limit."""
 
 # Looking at the ready messages without taking them.
 
-ANY_READY: Final = Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT 1")
+ANY_READY: Final = Sql.no_lock(
+    f"SELECT 1 FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT 1"
+)
 """Selects a row if any message is ready. Parameters: the queue id and the current time."""
 
 SELECT_BATCH_BYTES: Final = Sql.no_lock(f"SELECT coalesce(sum(size), 0) FROM {_BATCH}")
@@ -258,7 +269,7 @@ time, the message limit and the byte limit."""
 
 SELECT_OBSTACLES: Final = Sql.no_lock(f"""
     SELECT (SELECT max(standby) FROM (
-                SELECT standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?) AS candidates),
+                SELECT standby FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT ?) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1), {control_sql.ANY_CONTROL}
 """)
 """Finds out why a claim took nothing. It selects three values:
@@ -271,11 +282,11 @@ Parameters: the queue id, the current time, the message limit, and the current t
 """
 
 LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
-    f"SELECT seq, standby FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?"
+    f"SELECT seq, standby FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT ?"
 )
 """Locks the candidates' rows until the commit, so that the caller can decide whether those on
 standby may run. Parameters: the queue id, the current time and the message limit."""
 SELECT_FRONT_WITH_BYPASSES: Final = Sql.no_lock(f"""
-    SELECT seq, {control_sql.has_bypassed_control("mqlite_messages")}
-      FROM mqlite_messages WHERE {_READY_IN_ORDER} LIMIT ?
+    SELECT seq, {control_sql.has_bypassed_control("this")}
+      FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT ?
 """)

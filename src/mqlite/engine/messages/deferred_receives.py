@@ -25,27 +25,41 @@ from mqlite.engine.sizes import (
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state import lease_tokens
+from mqlite.engine.state import fifo, lease_tokens
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import GET_PROCESS_MARK, GET_TIME, OperationSteps, Statement, operation
+from mqlite.engine.steps import (
+    GET_PROCESS_MARK,
+    GET_TIME,
+    OperationSteps,
+    Row,
+    Statement,
+    operation,
+)
 from mqlite.errors import InvalidArgument
 from mqlite.types.limits import MAX_DEFERRED_BATCH, ReserveMemory
 
 SELECT_DEFERRED: Final = Sql.for_update(f"""
-    SELECT seq, {MESSAGE_SIZE_SQL} FROM mqlite_messages
+    SELECT seq, {MESSAGE_SIZE_SQL}, line, head FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_phases.JOB_PHASE_SQL}, 'open') = 'open'
        AND (SELECT h.task FROM mqlite_held_jobs AS h
              WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
 """)
-"""Locks the rows of deferred messages, and selects their sizes.
+"""Locks the rows of deferred messages, and selects their sizes and places in FIFO groups.
 
 mqlite also uses the state 'deferred' for the message of a job that must not run yet, for example
 because it waits for another job. A receiver must not get such a message. The last condition
 therefore requires that the message has no job, or that its job is free to run ('open'), and is
 not held by a pause.
 """
+SELECT_IN_BUSY_GROUP: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages AS m
+     WHERE seq IN (SELECT value FROM json_each(?)) AND ({fifo.overtaken_seq_sql("m")} IS NOT NULL OR (
+        SELECT h.state FROM mqlite_messages AS h WHERE h.queue_id = m.queue_id AND h.line = m.line
+         ORDER BY h.seq LIMIT 1) = 'locked')
+""")
+"""Selects those of the given messages whose FIFO group has a leased message."""
 
 
 @operation()
@@ -57,7 +71,8 @@ def receive_deferred(
     remote: bool = False,
 ) -> OperationSteps[ClaimedMessages]:
     """Leases deferred messages in the given order, and skips numbers that are not deferred messages
-    of this queue. The batch ends at 32 MiB, and is then marked `truncated`.
+    of this queue, or whose FIFO group has a leased message. The batch ends at 32 MiB, and is then
+    marked `truncated`.
 
     `reserve_memory` is called with the size of the batch before the messages are read. `remote`
     means that the receiver is an HTTP client, so its leases outlive this process.
@@ -73,7 +88,8 @@ def receive_deferred(
     now: int = yield GET_TIME
     unique_seqs = list(dict.fromkeys(seqs))
     rows = yield Statement(SELECT_DEFERRED, (json.dumps(unique_seqs), queue.id))
-    size_by_seq = dict(rows)
+    waiting_seqs = yield from _find_waiting_in_groups(queue.id, rows)
+    size_by_seq = {seq: size for seq, size, _, _ in rows if seq not in waiting_seqs}
     seqs_and_sizes = [(seq, size_by_seq[seq]) for seq in unique_seqs if seq in size_by_seq]
     fitting_count, total_bytes = count_rows_fitting_response(seqs_and_sizes)
     if reserve_memory is not None:
@@ -89,6 +105,19 @@ def receive_deferred(
         yield from count_deliveries(claimed)
     claimed.truncated = fitting_count < len(seqs_and_sizes)
     return claimed
+
+
+def _find_waiting_in_groups(queue_id: int, rows: Sequence[Row]) -> OperationSteps[set[int]]:
+    """Returns the messages that cannot be leased, because a FIFO group runs one at a time. Of several
+    in one group, all but the earliest must wait. `rows` come from `SELECT_DEFERRED`."""
+    group_by_seq = {seq: group for seq, _, group, _ in rows if group is not None}
+    if not group_by_seq:
+        return set()
+    if groups_with_other_head := {group for _, _, group, is_head in rows if not is_head}:
+        yield Statement(fifo.LOCK_HEADS, (queue_id, json.dumps([*groups_with_other_head])))
+    earliest = {group: seq for seq, group in sorted(group_by_seq.items(), reverse=True)}.values()
+    busy = yield Statement(SELECT_IN_BUSY_GROUP, (json.dumps([*earliest]),))
+    return (group_by_seq.keys() - earliest) | {seq for (seq,) in busy}
 
 
 def _lease_by_seq(

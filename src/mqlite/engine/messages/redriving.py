@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
-from mqlite.engine.state import failure_history, fifo, removal, superseded
+from mqlite.engine.state import failure_history, fifo, first_due, removal, superseded
 from mqlite.engine.state.jobs import job_notes, job_phases, job_properties
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
@@ -110,6 +110,7 @@ def redrive_in_place(
         now,  # starts the new time to live
         json.dumps([ref.seq for ref in refs]),
     )
+    yield from first_due.save([ref.seq for ref in refs if not ref.job_id])
     rows = yield Statement(REDRIVE_IN_PLACE, parameters)
     expiry_times = [expires_at for _, expires_at in rows if expires_at]
     if expiry_times:

@@ -10,6 +10,7 @@ from mqlite.engine.messages import job_results
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import (
     failure_history,
+    fifo,
     lease_release,
     message_refs,
     receipts,
@@ -154,10 +155,12 @@ def release(queue_name: str, seq: int, token: str, delay_ms: int = 0) -> Operati
     now: int = yield GET_TIME
     request_digest = receipts.digest(queue.id, seq, token, "released")
     if delay_ms > 0:
-        released = yield from lease_release.release_later(queue, (seq, token), now, delay_ms)
-    else:
-        released = yield from lease_release.release(queue, [(seq, token)], now)
-    if not released:
+        row = yield from lock_leased_row(queue, seq, token, now, request_digest)
+        if row is None:
+            return
+        ref = message_refs.message_ref_from_row(row)
+        yield from lease_release.release_later(queue, ref, now, delay_ms)
+    elif not (yield from lease_release.release(queue, [(seq, token)], now)):
         yield from _require_receipt(seq, request_digest, now)
         return
     yield receipts.final_insert_statement(seq, request_digest, now)
@@ -210,7 +213,9 @@ def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
     if row is None:
         return
     yield ExecuteMany(DEFER, [(seq,)])
-    if message_refs.message_ref_from_row(row).job_id:
+    ref = message_refs.message_ref_from_row(row)
+    yield from fifo.wake_after_leases(queue.id, [ref])
+    if ref.job_id:
         # With debouncing, a newer job replaces an older job that has the same key. Cancel this job
         # if it has been replaced.
         yield from superseded.cancel_if_superseded([seq])

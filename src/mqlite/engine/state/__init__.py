@@ -11,6 +11,7 @@ if not TYPE_CHECKING:
         "delayed",
         "failure_history",
         "finished",
+        "first_due",
         "follow_up_runner",
         "lease_expiry",
         "lease_release",

@@ -9,6 +9,10 @@ A group that has messages normally has exactly one head. But a transaction that 
 next message records a *follow-up*: a row that asks mqlite to promote it after the commit. Until the
 follow-up has run, the group has no head.
 
+An earlier message can return to its group, for example by a redrive, while a later one is leased.
+The returning message becomes the head, and the leased one is then *overtaken*. No receiver may claim
+the head until that lease has ended, so whatever ends it must wake a receiver.
+
 In the table `mqlite_messages`, the column `line` holds the name of a message's group. That is
 normally the `group_id` that the sender gave. A *strict* FIFO queue instead delivers all its
 messages one at a time, so they form a single group, whose name is the empty string.
@@ -28,11 +32,31 @@ from typing import Final
 from mqlite.engine.effects import MessagesReady
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.json_batches import split_into_json_safe_batches
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.state_ranges import (
     INDEX_RANGE_CONDITIONS,
 )
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
+
+
+def overtaken_seq_sql(message: str) -> str:
+    """Returns SQL for the sequence number of the first overtaken message in the group of `message`,
+    which is a table alias. It is NULL if there is none. The expressions are those of the index
+    `mqlite_messages_overtaken`."""
+    return f"""CASE WHEN {message}.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = {message}.queue_id
+           AND coalesce(overtaken.line, '') = coalesce({message}.line, '')
+         ORDER BY overtaken.seq + 0 LIMIT 1) END"""
+
+
+def is_claimable_sql(message: str) -> str:
+    """Returns the SQL condition that a message is active, and that its group does not hold it back.
+    `message` is the alias of the query's only table."""
+    # PostgreSQL would expect few rows to pass a plain IS NULL, and might sort the whole queue.
+    return f"state = 'active' AND head = 1 AND CASE WHEN {overtaken_seq_sql(message)} IS NULL THEN 1 END IS NOT NULL"
+
 
 _PG_PROMOTE: Final = """
     WITH first AS MATERIALIZED (
@@ -137,10 +161,23 @@ SELECT_NONEMPTY_GROUPS: Final = Sql.with_advisory_lock(
 )
 """Like `SELECT_NONEMPTY_GROUP`, for a JSON list of groups. The PostgreSQL version avoids EXISTS,
 because EXISTS can make the query planner scan all messages."""
-COUNT_CLAIMABLE: Final = Sql.no_lock("""
+LOCK_HEADS: Final = Sql.with_advisory_lock(
+    "SELECT ?, ?",
+    key=LockKeySpec(parameter_indexes=(0,), json_list_index=1, kind="engine"),
+    postgres="""
+    UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(
+        SELECT (SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND line = place.name
+                 ORDER BY seq LIMIT 1 FOR UPDATE NOWAIT)
+          FROM jsonb_array_elements_text($2::text::jsonb) AS place (name))) AND head = 1
+    """,
+)
+"""Keeps concurrent claims on PostgreSQL away from groups. Parameters: the queue id and a JSON list of
+groups. It rewrites each head's row, so that a claim that has already started skips it too. NOWAIT
+has the same reason as in `DEMOTE`."""
+COUNT_CLAIMABLE: Final = Sql.no_lock(f"""
     SELECT count(*) FROM (
-        SELECT 1 FROM mqlite_messages
-         WHERE queue_id = ? AND state = 'active' AND head = 1
+        SELECT 1 FROM mqlite_messages AS m
+         WHERE queue_id = ? AND {is_claimable_sql("m")}
          ORDER BY priority DESC, sort_at, seq LIMIT ?
     ) AS ready
 """)
@@ -203,6 +240,19 @@ def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> O
             )
     if claimable_count:
         yield MessagesReady(queue_id, claimable_count)
+
+
+def advance_groups(queue_id: int, removed: Sequence[MessageRef]) -> OperationSteps[None]:
+    """Lets receivers take the next message of each group from which a message was removed."""
+    yield from wake_after_leases(queue_id, removed)
+    yield from make_group_heads_claimable(queue_id, [ref.fifo_group for ref in removed])
+
+
+def wake_after_leases(queue_id: int, refs: Iterable[MessageRef]) -> OperationSteps[None]:
+    """Wakes a receiver for each head that has waited for the lease of one of these messages. `refs`
+    must have been read before the leases ended."""
+    if overtaken_count := sum([1 for ref in refs if ref.locked_until and not ref.is_head]):
+        yield MessagesReady(queue_id, overtaken_count)
 
 
 def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> OperationSteps[list[int]]:

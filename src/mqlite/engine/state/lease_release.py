@@ -12,11 +12,12 @@ from typing import Final, Literal
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, MessagesReady, WorkDue
-from mqlite.engine.state import superseded
+from mqlite.engine.state import fifo, first_due, superseded
 from mqlite.engine.state.jobs import job_phases
+from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease
 
@@ -41,15 +42,14 @@ RELEASE_SEVERAL: Final = Sql.write(f"""
     RETURNING head, seq, job_id
 """)
 """Like `RELEASE`, but for a JSON list of leases."""
-RELEASE_LATER: Final = Sql.write(f"""
+RELEASE_LATER: Final = Sql.write("""
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
            delivery_count = max(delivery_count - 1, 0)
-     WHERE seq = ? AND lock_token = ? AND queue_id = ? AND state = 'locked' AND {lease_is_live_sql()}
-    RETURNING job_id
+     WHERE seq = ?
 """)
-"""Parameters: when the message becomes visible, its position in the queue (`sort_at`), the sequence
-number, the lock token, the queue id and the current time."""
+"""Parameters: when the message becomes visible, its position in the queue (`sort_at`), and the
+sequence number."""
 
 
 def release(
@@ -68,25 +68,24 @@ def release(
         # A newer job with the same debounce key may have replaced a job while that job was leased.
         # The replaced job must not run again.
         yield from superseded.cancel_if_superseded(job_seqs)
-    claimable_count = sum([is_head for is_head, _, _ in released])
-    if claimable_count and state == "active":
+    # A message that is not the head of its FIFO group has kept the head from being claimed.
+    claimable_count = sum([state == "active" or not is_head for is_head, _, _ in released])
+    if claimable_count:
         yield MessagesReady(queue.id, claimable_count)
     return len(released)
 
 
-def release_later(queue: Queue, lease: Lease, now: int, delay_ms: int) -> OperationSteps[int]:
-    """Like `release` for one message, which is scheduled to become visible after the delay."""
+def release_later(queue: Queue, ref: MessageRef, now: int, delay_ms: int) -> OperationSteps[None]:
+    """Like `release` for one message, which is scheduled to become visible after the delay. The
+    caller must have locked its row and checked its lease."""
     visible_at = now + delay_ms
     if visible_at > MAX_MS:
         raise InvalidArgument("after_ms ends beyond the largest time that can be stored")
-    seq, token = lease
-    released = yield Statement(
-        RELEASE_LATER, (visible_at, queue.sort_time_for(visible_at), seq, token, queue.id, now)
-    )
-    for (job_id,) in released:
-        if job_id:
-            yield from job_phases.reset_after_delayed_release(seq)
-            yield from superseded.cancel_if_superseded([seq])
-        yield CountMessageEvent("released", queue.id)
-        yield WorkDue(SCHEDULED_MESSAGE_DUE, visible_at)
-    return len(released)
+    yield from first_due.save([] if ref.job_id else [ref.seq])
+    yield ExecuteMany(RELEASE_LATER, [(visible_at, queue.sort_time_for(visible_at), ref.seq)])
+    if ref.job_id:
+        yield from job_phases.reset_after_delayed_release(ref.seq)
+        yield from superseded.cancel_if_superseded([ref.seq])
+    yield from fifo.wake_after_leases(queue.id, [ref])
+    yield CountMessageEvent("released", queue.id)
+    yield WorkDue(SCHEDULED_MESSAGE_DUE, visible_at)

@@ -22,6 +22,9 @@ class MessageRef(NamedTuple):
     """When the message last became a dead letter, or 0 if it never did."""
     job_id: str
     """The id of the message's job, or "" for a plain message."""
+    is_head: int
+    locked_until: int
+    """The deadline of the message's lease, or 0 if it has none."""
 
     @property
     def may_have_failure_history(self) -> bool:
@@ -30,7 +33,9 @@ class MessageRef(NamedTuple):
         return bool(self.failure_count or self.dead_lettered_at)
 
 
-MESSAGE_REF_COLUMNS: Final = "seq, line, payload_id, failure_count, dead_lettered_at, job_id"
+MESSAGE_REF_COLUMNS: Final = (
+    "seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until"
+)
 MESSAGE_REF_COLUMN_COUNT: Final = len(MessageRef._fields)
 
 

@@ -80,7 +80,7 @@ def dead_letter(
     if description and reason != REASON_MAX_DELIVERIES:
         job_error = f"{reason}: {description}"
     yield from end_jobs(refs, "failed", job_error)
-    yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
+    yield from fifo.advance_groups(queue_id, refs)
 
 
 def finish_messages(
@@ -113,7 +113,7 @@ def finish_messages(
     yield delete_rows_step(refs)
     # The copy of a retained message still needs its history and payload.
     yield from delete_histories_and_payloads(not_retained)
-    yield from fifo.make_group_heads_claimable(queue.id, [ref.fifo_group for ref in refs])
+    yield from fifo.advance_groups(queue.id, refs)
 
 
 def purge_messages_of_deleted_queue(refs: Sequence[MessageRef]) -> OperationSteps[None]:
@@ -169,7 +169,7 @@ def clean_up_after_delete(queue_id: int, refs: Sequence[MessageRef]) -> Operatio
     """Deletes the histories and payloads of messages that were just deleted, and lets receivers
     take the next message of each FIFO group."""
     yield from delete_histories_and_payloads(refs)
-    yield from fifo.make_group_heads_claimable(queue_id, [ref.fifo_group for ref in refs])
+    yield from fifo.advance_groups(queue_id, refs)
 
 
 def delete_histories_and_payloads(refs: Sequence[MessageRef]) -> OperationSteps[None]:

@@ -8,7 +8,7 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import failure_history, removal, superseded
+from mqlite.engine.state import failure_history, fifo, first_due, removal, superseded
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.message_refs import (
     MESSAGE_REF_COLUMN_COUNT,
@@ -22,7 +22,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.types.activity import AttemptReport
 from mqlite.types.queues import QueueConfig
 
-FAILED_MESSAGE_COLUMNS: Final = f"{MESSAGE_REF_COLUMNS}, delivery_count, message_id, head"
+FAILED_MESSAGE_COLUMNS: Final = f"{MESSAGE_REF_COLUMNS}, delivery_count, message_id"
 """The columns of a message that `retry_or_dead_letter` needs."""
 
 REQUEUE_MESSAGE: Final = Sql.write("""
@@ -70,13 +70,14 @@ def retry_or_dead_letter(
     # First decide the fate of each message.
     refs_and_delivery_counts: list[tuple[MessageRef, int]] = []
     to_dead_letter: list[MessageRef] = []
+    requeued: list[MessageRef] = []
     requeue_parameters: list[Row] = []
     due_times: list[int | None] = []  # the return value
     is_due_now_by_job_seq: dict[int, bool] = {}  # only for the requeued messages that are jobs
     receivable_count = 0  # how many of the requeued messages a receiver can take right away
     for row in rows:
         ref = message_ref_from_row(row)
-        delivery_count, message_id, is_head = row[MESSAGE_REF_COLUMN_COUNT:]
+        delivery_count, message_id = row[MESSAGE_REF_COLUMN_COUNT:]
         refs_and_delivery_counts.append((ref, delivery_count))
         if was_last_delivery(queue, delivery_count, ref.failure_count, added_failures):
             to_dead_letter.append(ref)
@@ -96,7 +97,8 @@ def retry_or_dead_letter(
             (state, new_visible_at, queue.sort_time_for(due_at), added_failures, ref.seq)
         )
         due_times.append(due_at)
-        if is_due_now and is_head:
+        requeued.append(ref)
+        if is_due_now and ref.is_head:
             receivable_count += 1
         if ref.job_id:
             is_due_now_by_job_seq[ref.seq] = is_due_now
@@ -105,7 +107,10 @@ def retry_or_dead_letter(
     if not snooze:
         yield from failure_history.record_failures(refs_and_delivery_counts, now, error, report)
     if requeue_parameters:
+        # A message that has failed before has its time saved already.
+        yield from first_due.save([r.seq for r in requeued if not (r.job_id or r.failure_count)])
         yield ExecuteMany(REQUEUE_MESSAGE, requeue_parameters)
+        yield from fifo.wake_after_leases(queue.id, requeued)
     if is_due_now_by_job_seq:
         yield from job_phases.reset_for_retry(is_due_now_by_job_seq, error)
         # A job gets no further attempt if a later job with its debounce key has replaced it.

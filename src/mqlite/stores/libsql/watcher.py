@@ -25,6 +25,7 @@ from typing import Final
 
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.maintenance import due_times
+from mqlite.engine.state import fifo
 from mqlite.engine.steps import Row
 from mqlite.errors import MqliteError
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
@@ -52,11 +53,9 @@ one at its first call that needs maintenance to run on time, such as a receive."
 _PAUSE_AFTER_FAILURE_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 1.0
 
-_IS_CLAIMABLE: Final = "state = 'active' AND head = 1"
-"""The condition for a message that a receiver can take. `head = 1` excludes messages that wait
-behind an earlier one of their FIFO group."""
+_IS_CLAIMABLE: Final = fifo.is_claimable_sql("m")
 _ANY_CLAIMABLE_IN_ID_RANGE: Final = f"""EXISTS (
-                SELECT 1 FROM mqlite_messages WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})"""
+                SELECT 1 FROM mqlite_messages AS m WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})"""
 SELECT_READY_QUEUES: Final = f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE q.id IN (SELECT value FROM json_each(CASE WHEN {_ANY_CLAIMABLE_IN_ID_RANGE}

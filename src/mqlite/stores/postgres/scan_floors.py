@@ -164,7 +164,7 @@ def rewrite_claim_with_floors(sql: str, parameter_count: int, schema: str) -> st
     arrays = ", ".join(f"${parameter_count + number}::bigint[]" for number in range(1, 5))
     return _READY_SCAN.sub(
         rf"""FROM unnest({arrays}) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM "{schema}".mqlite_messages
+            SELECT * FROM "{schema}".mqlite_messages AS this
              WHERE \g<conditions> AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq \g<limit>\g<row_lock>) AS this \g<limit>""",

@@ -40,6 +40,7 @@ _TYPE_RULES: Final = (
 # `(queue_id, line)` uses two different hashes, so that two groups practically never collide.
 _INDEX_RULES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
+    (r"coalesce\(line, ''\)", r"hashtextextended(\g<0>, 0)"),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
     (
         r"\(queue_id, line\)",
@@ -168,7 +169,7 @@ from making this a join again."""
 #     `(hashtextextended(line, 0) = hashtextextended($1, 0) AND line = $1)`.
 _INDEXED_COMPARISON_RULES: Final = (
     (
-        r"((?:\w+\.)?\bline) = (\$\d+|value\b|\w+\.\w+)",
+        r"((?:\w+\.)?\bline|coalesce\(\w+\.line, ''\)) = (\$\d+|value\b|\w+\.\w+|coalesce\(\w+\.line, ''\))",
         r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)",
     ),
     (

@@ -32,7 +32,7 @@ from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.sizes import (
     size_with_dead_letter_text,
 )
-from mqlite.engine.state import failure_causes, removal
+from mqlite.engine.state import failure_causes, fifo, removal
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.state_ranges import index_ranges
 from mqlite.engine.statements import Sql
@@ -61,10 +61,11 @@ _FILTER_SECONDS: Final = 0.2
 """The processor time that a filter expression may spend on one chunk."""
 
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
-    SELECT {columns.PEEK_COLUMNS}, {job_phases.JOB_PHASE_SQL}, head, (
+    SELECT {columns.PEEK_COLUMNS}, {job_phases.JOB_PHASE_SQL},
+           CASE WHEN head = 1 THEN {fifo.overtaken_seq_sql("mqlite_messages")} ELSE (
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
-                  AND h.head = 1),
+                  AND h.head = 1) END,
            dead_lettered_at,
            (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
       FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
@@ -74,8 +75,7 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
 The further columns are:
 
 - the phase of the message's job, such as "blocked" while the job waits for other jobs;
-- `head`, which is 0 if the message waits behind another message of its FIFO group;
-- the sequence number of that group's first message;
+- the sequence number of the message for which it waits in its FIFO group, or NULL;
 - the time at which the message became a dead letter;
 - whether the message's job shows its arguments.
 """
@@ -320,7 +320,7 @@ def read_candidates(
 def _message_from_row(row: Row, queue: Queue, now: int, *, with_diagnostics: bool) -> PeekedMessage:
     message = PeekedMessage(*astuple(columns.message_from_row(row)))
     if with_diagnostics:
-        job_phase, is_head, group_head_seq, dead_lettered_at, keep_arguments = row[
+        job_phase, behind_seq, dead_lettered_at, keep_arguments = row[
             columns.MESSAGE_COLUMN_COUNT :
         ]
         message.sensitive = keep_arguments == 0 or has_marked_secret(message.body)
@@ -330,14 +330,13 @@ def _message_from_row(row: Row, queue: Queue, now: int, *, with_diagnostics: boo
         if job_phase in ("blocked", "limited"):
             message.hold = Hold(job_phase)
         else:
-            behind_seq = None if is_head else group_head_seq
             message.hold = _hold_reason(message, queue, behind_seq, now)
     return message
 
 
 def _hold_reason(message: PeekedMessage, queue: Queue, behind_seq: int | None, now: int) -> Hold:
     """Returns why a message is not being delivered. If it waits in a FIFO group, `behind_seq` is
-    the sequence number of the group's first message."""
+    the sequence number of the message for which it waits."""
     match message.state:
         case "scheduled":
             return Hold("scheduled", until_ms=message.visible_at_ms)

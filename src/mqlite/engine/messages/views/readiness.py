@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.names import check_nonempty_text
-from mqlite.engine.state import control_sql
+from mqlite.engine.state import control_sql, fifo
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
@@ -15,12 +15,12 @@ from mqlite.errors import InvalidArgument
 
 MAX_QUEUES: Final = 10_000
 
-SELECT_NEXT: Final = Sql.no_lock("""
+SELECT_NEXT: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.max_delivery_count, q.paused, (
             SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = q.id), (
             SELECT m.seq || '.' || m.delivery_count FROM mqlite_messages AS m
-             WHERE m.queue_id = q.id AND m.state = 'active' AND m.head = 1
+             WHERE m.queue_id = q.id AND {fifo.is_claimable_sql("m")}
                AND (m.expires_at = 0 OR m.expires_at > ?)
              ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1)
       FROM mqlite_queues AS q

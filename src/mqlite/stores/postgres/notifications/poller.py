@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Any, Final
 
 from mqlite.engine.maintenance import due_times
+from mqlite.engine.state import fifo
 from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.postgres.clock import SYNC_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection
@@ -24,16 +25,15 @@ from mqlite.stores.postgres.notifications.channels import FOLLOW_UP_DUE
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.waiters import Waiters
 
-_QUICK_POLL: Final = """
+_QUICK_POLL: Final = f"""
     SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE (
-                SELECT true FROM mqlite_messages WHERE queue_id = awaited AND state = 'active' AND head = 1
+                SELECT true FROM mqlite_messages AS m WHERE queue_id = awaited AND {fifo.is_claimable_sql("m")}
                  ORDER BY priority DESC, sort_at, seq LIMIT 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
 """Takes the channels that have waiters as `$1`, and selects two values:
 
-- The ids of the queues in `$1` that have a message ready. `head = 1` means that the message does
-  not have to wait for an earlier message of its FIFO group. With EXISTS instead of ORDER BY, the
+- The ids of the queues in `$1` that have a message ready. With EXISTS instead of ORDER BY, the
   server may read the whole backlog.
 - Whether any follow-up should run immediately.
 """
