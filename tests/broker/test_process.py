@@ -48,7 +48,7 @@ class Process:
                 break
         # The request log, which would fill the pipe.
         drain = ThreadPoolExecutor(1)
-        drain.submit(self.popen.stderr.read)
+        self.log = drain.submit(self.popen.stderr.read)
         drain.shutdown(wait=False)
 
     def kill(self) -> None:

@@ -120,7 +120,9 @@ def _hide_arguments_unless_permitted(job: Job, call: ServerCall) -> None:
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:
     """Runs a request that may wait. The wait ends if the client disconnects."""
     run = partial(dispatch_async, call.core, request, call)
-    return call.poll_runner.run(run, call.asgi_receive) if request.wait_time_ms > 0 else run()
+    if request.wait_time_ms > 0:
+        return call.poll_runner.run(run, call.scope, call.asgi_receive)
+    return run()
 
 
 async def _record_heartbeat(call: ServerCall, request: Heartbeat) -> HeartbeatReply:

@@ -28,6 +28,7 @@ from mqlite.cli.parsing.parameters import flag, option
 from mqlite.cli.streams import CommandError
 from mqlite.errors import InvalidArgument
 from mqlite.requests.checks import validate_bearer_token
+from mqlite.runtime import open_files
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.types.keys import generate_token
 
@@ -104,6 +105,7 @@ def serve(
             **config_file.serve_options,
         )
         config_file.configure_logging()
+        open_files.raise_soft_limit()
         with ExitStack() as stack:
             _stop_on_hang_up(stack)
             _open_diagnostic_log(stack, diagnostic_log)

@@ -106,7 +106,7 @@ async def claim_deliveries(request: RestRequest) -> RestReply:
     claimed = ClaimedMessages()
     with suppress(Closed):  # At shutdown, a waiting client gets an empty list instead of an error.
         # The runner cancels the wait if the client disconnects.
-        claimed = await call.poll_runner.run(wait_and_claim, call.asgi_receive)
+        claimed = await call.poll_runner.run(wait_and_claim, call.scope, call.asgi_receive)
     call.log_fields = ("queue", f"{topic}/{subscriber}", "msgs", len(claimed))
     call.log_success_at_debug = not claimed
     return RestReply(

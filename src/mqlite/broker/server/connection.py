@@ -24,7 +24,7 @@ from urllib.parse import unquote
 import httptools
 from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 
-from mqlite.broker.asgi import BUFFERED_BODY_SCOPE_KEY, RESPOND_SCOPE_KEY
+from mqlite.broker.asgi import BUFFERED_BODY_SCOPE_KEY, RESPOND_SCOPE_KEY, SHORT_OF_FILES_SCOPE_KEY
 from mqlite.broker.server.connection_limits import Backpressure, LimitedConnection
 from mqlite.broker.server.fast_path import FastPathCall, FastPathHeader
 from mqlite.broker.server.response_writer import ResponseWriter
@@ -214,6 +214,8 @@ class HttpConnection(LimitedConnection):
         # The fast path keeps the raw URL as the path; `_create_normal_cycle` decodes it.
         scope["path"] = self.url.decode("latin-1")
         scope[RESPOND_SCOPE_KEY] = self.response_writer.respond
+        if not self.try_to_become_lasting():
+            scope[SHORT_OF_FILES_SCOPE_KEY] = True
         # Try the fast path, but not for a pipelined request. Without tasks, each response would
         # start the next pipelined request in a nested call, and the stack would keep growing.
         if no_request_is_running and not self.expect_100_continue:
@@ -313,7 +315,7 @@ class HttpConnection(LimitedConnection):
         """Whether the connection stays open after the response."""
         # A stopping server turns keep-alive off on its existing connections. But this connection
         # may have been accepted just afterwards, so check here too.
-        if self.config.closing_connections or self.config.broker.stopping:
+        if self.config.closing_connections or self.config.broker.stopping or not self.is_lasting:
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
 

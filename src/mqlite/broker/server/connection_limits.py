@@ -40,6 +40,8 @@ class BrokerConfig(Config):
 
     broker: Broker
     timeouts: Timeouts
+    free_lasting_connections: int
+    """How many more connections may stay open, given the limit on open files."""
     closing_connections = False
     """Whether the server is about to stop, so that each response closes its connection."""
     _cached_default_headers: list[Header] | None = None
@@ -91,6 +93,8 @@ class LimitedConnection(HttpToolsProtocol):
     running_cycle: RequestResponseCycle | None = None
     """The request being handled. uvicorn's `cycle` is the newest request, which differs when
     requests are pipelined."""
+    is_lasting = False
+    """Whether the connection may wait in a long poll, and stay open after a response."""
     deadline = 0.0
     """The loop time at which the connection times out, or 0 if it has no deadline."""
     reading_header = False
@@ -118,7 +122,15 @@ class LimitedConnection(HttpToolsProtocol):
         self.logger = _LOGGER
         self.timeouts = config.timeouts
 
+    def try_to_become_lasting(self) -> bool:
+        if not self.is_lasting and self.config.free_lasting_connections > 0:
+            self.config.free_lasting_connections -= 1
+            self.is_lasting = True
+        return self.is_lasting
+
     def connection_lost(self, exc: Exception | None) -> None:
+        if self.is_lasting:
+            self.config.free_lasting_connections += 1
         if self.running_cycle is not None:
             signal_disconnect(self.running_cycle)
         super().connection_lost(exc)

@@ -23,8 +23,12 @@ from mqlite.broker.limits import Timeouts
 from mqlite.broker.server.connection import HttpConnection
 from mqlite.broker.server.connection_limits import BrokerConfig
 from mqlite.errors import InvalidArgument
+from mqlite.runtime import open_files
 
 _BACKLOG: Final = 2048
+_ACCEPTS_PER_ITERATION: Final = 16
+"""asyncio accepts as many connections at a time as its `backlog` says. A larger burst could use up
+the open files before any request is refused."""
 _WIND_DOWN_S: Final = 0.25
 """After a signal, the server waits this long for connections to close after their next response."""
 _CHECK_INTERVAL_S: Final = 0.01
@@ -79,6 +83,8 @@ class BrokerServer(uvicorn.Server):
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets=sockets)
+        for listener in sockets or ():
+            listener.listen(_BACKLOG)  # The event loop has set it to `_ACCEPTS_PER_ITERATION`.
         self._deadline_task = asyncio.create_task(self._enforce_deadlines_periodically())
         LOGGER.info("broker started on %s", ", ".join(map(format_listener_address, sockets or ())))
         if self._on_ready is not None:
@@ -170,10 +176,11 @@ def _build_config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
         proxy_headers=False,
         server_header=False,
         timeout_graceful_shutdown=timeouts.grace,  # type: ignore[arg-type]  # fractions too
-        backlog=_BACKLOG,
+        backlog=_ACCEPTS_PER_ITERATION,
     )
     config.broker = broker
     config.timeouts = timeouts
+    config.free_lasting_connections = open_files.max_lasting_connections()
     return config
 
 
