@@ -23,6 +23,7 @@ from uuid import uuid4
 
 import pytest
 
+import external
 import mqlite
 from docs import pages
 from mqlite import testing
@@ -32,6 +33,9 @@ EXAMPLES = Path(__file__).parents[1] / "examples"
 OUTBOX = "refused: nobody orders nothing\nordered book\nordered pen\norders: 2\n"
 TESTED = {
     "embedded.py": "welcome to ada@example.com\nfailed: 'nobody' is not an address\nfor later: 1\n",
+    "topics.py": "review: order 1\n"
+    + "".join(f"customs: attempt {number} failed\n" for number in (1, 2, 3))
+    + "dead letter: the customs service is down\ncustoms: order 2\n",
     "outbox_sqlite3.py": OUTBOX,
     "outbox_sqlalchemy.py": OUTBOX,
     "outbox_django.py": OUTBOX,
@@ -145,6 +149,26 @@ def test_five_tasks_take_21_lines(start: Start) -> None:
     python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES.parent))
     python("mqlite", "worker", "examples.five_tasks:app")
     assert python("examples.five_tasks").communicate(timeout=PATIENCE_S)[0] == "5\n"
+
+
+def test_the_generated_typescript_client(start: Start, tmp_path: Path) -> None:
+    npm, packages = external.program("npm"), external.CACHE / "typescript/node_modules"
+    if not packages.exists():
+        external.missing("openapi-typescript")
+    for name in ("client.ts", "package.json"):
+        shutil.copy(EXAMPLES / "typescript" / name, tmp_path)
+    (tmp_path / "node_modules").symlink_to(packages)
+    with mqlite.open(tmp_path / "jobs.db") as mq, mq.serving(tokens=["mqk_x"]) as url:
+        python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES.parent))
+        python("mqlite", "worker", "examples.five_tasks:app")
+        eventually(mq.list_workers)
+        for script in ("generate", "start"):
+            command = (npm, "run", "--silent", "--no-update-notifier", script)
+            process = start(*command, MQLITE_ENDPOINT=url, MQLITE_TOKEN="mqk_x")
+            output, _ = process.communicate(timeout=PATIENCE_S)
+            assert process.returncode == 0, output
+        assert output.endswith("received 00fffe80\n2 + 3 = 5, under the limit customer-7\n")
+        assert mq.stats("scans").total == 0
 
 
 def until_said(process: Any, line: str) -> None:

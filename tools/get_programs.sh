@@ -6,6 +6,7 @@ set -u
 scratch=$(mktemp -d) || exit
 trap 'rm -rf "$scratch"' EXIT
 status=0
+typescript_packages=$PWD/examples/typescript/package.json
 
 has() {
     command -v "$1" > /dev/null || ls .cache/*/usr/*bin/"$1" > /dev/null 2>&1
@@ -63,6 +64,10 @@ unpack() { # NAME, into the current directory
             cd usr/bin
             ln -s ../../node_modules/@tursodatabase/cli-*/tursodb tursodb
             ;;
+        typescript)
+            cp "$typescript_packages" .
+            npm install --silent --no-audit --no-fund --ignore-scripts --prefix .
+            ;;
         *) from_debian "$1" ;;
     esac
 }
@@ -88,4 +93,5 @@ has chromium || get chromium
 has pgbouncer || get pgbouncer
 has tursodb || get turso
 [ -f .cache/axe-core/package/axe.min.js ] || get axe-core
+cmp -s "$typescript_packages" .cache/typescript/package.json || get typescript
 exit $status

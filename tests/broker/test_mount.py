@@ -172,3 +172,4 @@ def test_links_of_v1_lead_below_the_prefix(host: str, mq: Embedded) -> None:
     published = api.request("POST", "/mq/v1/topics/orders/messages", b"{}")
     assert published.headers["location"].startswith("/mq/v1/topics/orders/messages/")
     assert api.request("GET", "/mq/openapi.json").json["servers"] == [{"url": "/mq/v1"}]
+    assert api.request("GET", "/mq/mqlite.v1/openapi.json").json["servers"] == [{"url": "/mq"}]

@@ -51,7 +51,9 @@ _GRANTED_BY_KEY_PERMISSION: Final[dict[Permission, GrantedPermissions]] = {
     "manage": ADMINISTRATOR_PERMISSIONS,
 }
 
-PUBLIC_PATHS: Final = frozenset({"/", "/healthz", "/livez", "/readyz", "/openapi.json"})
+PUBLIC_PATHS: Final = frozenset(
+    {"/", "/healthz", "/livez", "/readyz", "/openapi.json", "/mqlite.v1/openapi.json"}
+)
 _DEFAULT_ORIGIN_CHECK: Final = CrossOriginProtection(Cors(None))
 _BEARER_PREFIX: Final = b"Bearer "
 _ACCESS_KEY_TOKEN: Final = re.compile(rb"mqk_[0-9a-f]{64}")

@@ -1,7 +1,7 @@
 """The paths that are not queue operations.
 
 The discovery card (a JSON description of the broker at `/`), the health checks and the OpenAPI
-document need no token. `GET /metrics` needs the "observe" permission.
+documents need no token. `GET /metrics` needs the "observe" permission.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite import __version__
-from mqlite.broker import console
+from mqlite.broker import console, rpc_openapi
 from mqlite.broker.asgi import TEXT_CONTENT_TYPE, Header, mount_prefix
 from mqlite.broker.auth import PUBLIC_PATHS, denial_message
 from mqlite.broker.monitoring import METRICS_CONTENT_TYPE_HEADER, METRICS_PATH
@@ -23,7 +23,10 @@ from mqlite.wire.responses import NO_SUCH_PATH, DiscoveryCard
 HEALTH_PATH: Final = "/healthz"
 LIVE_PATH: Final = "/livez"
 READY_PATH: Final = "/readyz"
-OPENAPI_PATH: Final = "/openapi.json"
+_OPENAPI_BY_PATH: Final = {
+    "/openapi.json": openapi.openapi_json,
+    "/mqlite.v1/openapi.json": rpc_openapi.openapi_json,
+}
 OPENAPI_CONTENT_TYPE: Final[Header] = (
     b"content-type",
     b"application/vnd.oai.openapi+json;version=3.1",
@@ -64,10 +67,8 @@ async def handle(
             raise Closed("the broker is stopping")
         call.core.check_ready()
         return HttpResponse(200, b"", content_type=None)
-    if call.path == OPENAPI_PATH:
-        return HttpResponse(
-            200, openapi.openapi_json(mount_prefix(call.scope)), OPENAPI_CONTENT_TYPE
-        )
+    if build_document := _OPENAPI_BY_PATH.get(call.path):
+        return HttpResponse(200, build_document(mount_prefix(call.scope)), OPENAPI_CONTENT_TYPE)
     raise NotFound(f"{NO_SUCH_PATH}: {call.path}")
 
 

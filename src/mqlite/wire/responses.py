@@ -35,6 +35,9 @@ NO_SUCH_PATH: Final = "no such path"
 """The start of a broker's error for an unknown path. Clients use it to detect a broker that is too
 old for an operation, so it must not change."""
 
+SINGLE_FIELD_NAME: Final = "Holding"
+"""The name of every class that `single_field_response_type` creates."""
+
 _MAX_ERROR_TEXT_LENGTH: Final = 1000
 
 
@@ -55,7 +58,7 @@ class ResponseBody(msgspec.Struct, Generic[T], omit_defaults=True):
 
 def single_field_response_type(field: str, result_type: object) -> type[msgspec.Struct]:
     """Creates a response class whose only field holds the result."""
-    return msgspec.defstruct("Holding", [(field, result_type)], bases=(ResponseBody,))
+    return msgspec.defstruct(SINGLE_FIELD_NAME, [(field, result_type)], bases=(ResponseBody,))
 
 
 class Done(ResponseBody[None]):
