@@ -11,6 +11,7 @@ from contract.ways import RECLAIMED_ON_OPEN, World
 from mqlite import OutMessage
 from mqlite.api.messages import Message
 from mqlite.queue import MQ
+from mqlite.requests.resumable import Park
 from patience import start
 
 MODES = ["standard", "group_fifo"]
@@ -360,14 +361,17 @@ def test_every_end_of_the_running_lease_wakes_a_receiver(world: World) -> None:
         assert bodies(polling.result()) == [b"1"], queue
 
 
-def test_a_retried_job_waits_for_the_running_one_of_its_group(mq: MQ) -> None:
+def test_a_retried_job_waits_for_the_running_one_of_its_group(mq: MQ, world: World) -> None:
     mq.create_queue("q")
     first, _ = (mq.enqueue("q", body, group_id="g") for body in "12")
     one(mq, "q").reject()
     running = one(mq, "q")
     mq.retry_job(first)
     assert mq.receive("q") == []
-    running.complete()
+    lease = {"seq_number": running.seq_number, "lock_token": running.lock_token}
+    with world.wakes("q") as woken:
+        mq.do(Park(queue="q", kind="wait", name="signal", **lease))
+    assert woken == [1]
     assert one(mq, "q").body == b"1"
 
 
