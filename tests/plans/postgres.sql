@@ -15,10 +15,15 @@
 
 -- browse.SELECT_MESSAGES (no_lock, uses_jobs_table)
     SELECT seq, enqueued_at, expires_at, visible_at, locked_until, delivery_count, '', state, coalesce(dead_letter_reason, ''), coalesce(dead_letter_description, ''), message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, (
-    SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0), head, (
+    SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0),
+           CASE WHEN head = 1 THEN CASE WHEN mqlite_messages.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = mqlite_messages.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(mqlite_messages.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(mqlite_messages.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END ELSE (
                SELECT h.seq FROM mqlite_messages AS h
                 WHERE h.queue_id = mqlite_messages.queue_id AND (hashtextextended(h.line, 0) = hashtextextended(mqlite_messages.line, 0) AND h.line = mqlite_messages.line)
-                  AND h.head = 1),
+                  AND h.head = 1) END,
            dead_lettered_at,
            (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
       FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
@@ -28,7 +33,7 @@
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0);
 
 -- bulk_changes.LOCK_MESSAGES (for_update, may_wait_for_row_lock)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, state FROM mqlite_messages
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, state FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
  FOR UPDATE;
 
@@ -103,10 +108,15 @@ SELECT id, name, kind, paused,
 , lock_duration_ms, max_delivery_count, default_ttl_ms, dead_letter_on_expire, dedup_window_ms, ordering_mode, dlq_max_age_ms, dlq_max_count, dlq_max_bytes, retry_initial_delay_ms, retry_max_delay_ms, retry_multiplier, retry_jitter, max_counts, retain_completed_ms, keep_leases, claim_order FROM mqlite_queues WHERE id = $1 AND deleted_at IS NULL;
 
 -- catalog.SELECT_SUBSCRIPTIONS_OF (no_lock)
-SELECT name, queue_id, expr FROM mqlite_subscriptions WHERE topic = $1 ORDER BY name;
+    SELECT s.name, s.queue_id, s.expr,
+           (SELECT q.ordering_mode FROM mqlite_queues AS q WHERE q.id = s.queue_id)
+      FROM mqlite_subscriptions AS s WHERE s.topic = $1 ORDER BY s.name;
 
 -- catalog.SELECT_TOPIC (no_lock)
 SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
+
+-- catalog.SELECT_TOPIC_OF_QUEUE (no_lock)
+SELECT topic FROM mqlite_subscriptions WHERE queue_id = $1;
 
 -- checkpoint_listing.SELECT_CHILDREN (no_lock, uses_jobs_table)
     SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
@@ -281,8 +291,13 @@ UPDATE mqlite_finished SET queue_id = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
 SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432;
 
 -- claim_sql.ANY_READY (no_lock)
-SELECT 1 FROM mqlite_messages WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+SELECT 1 FROM mqlite_messages AS this WHERE
+    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
  LIMIT 1;
 
@@ -304,7 +319,14 @@ SELECT 1 FROM mqlite_messages WHERE
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
          WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $1 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -322,7 +344,7 @@ SELECT 1 FROM mqlite_messages WHERE
         SELECT CAST(json_build_array(
                    p.idempotency_key, upper(encode(p.fingerprint, 'hex')), p.scheduled_at, p.conflicts) AS TEXT)
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
-, seq, line, payload_id, failure_count, dead_lettered_at, job_id,
+, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until,
     (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT $3 + 1) AS ready)
@@ -345,8 +367,15 @@ SELECT 1 FROM mqlite_messages WHERE
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
-             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $1 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -365,10 +394,10 @@ SELECT 1 FROM mqlite_messages WHERE
         SELECT CAST(json_build_array(
                    p.idempotency_key, upper(encode(p.fingerprint, 'hex')), p.scheduled_at, p.conflicts) AS TEXT)
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
-, seq, line, payload_id, failure_count, dead_lettered_at, job_id,
+, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until,
     (SELECT count(*) FROM (
         SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
+            SELECT * FROM mqlite_messages AS this
              WHERE queue_id = $1 AND state = 'active' AND head = 1
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
@@ -387,7 +416,14 @@ SELECT 1 FROM mqlite_messages WHERE
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
          WHERE
-    queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+    queue_id = $3 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -420,8 +456,15 @@ SELECT 1 FROM mqlite_messages WHERE
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
-             WHERE queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = $3 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -441,7 +484,7 @@ SELECT 1 FROM mqlite_messages WHERE
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
         SELECT 1 FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
+            SELECT * FROM mqlite_messages AS this
              WHERE queue_id = $3 AND state = 'active' AND head = 1
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
@@ -457,8 +500,15 @@ SELECT 1 FROM mqlite_messages WHERE
 
 -- claim_sql.LEASE_ONE (write)
     WITH batch AS MATERIALIZED (
-        SELECT seq AS batch_seq FROM mqlite_messages WHERE
-    queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+        SELECT seq AS batch_seq FROM mqlite_messages AS this WHERE
+    queue_id = $3 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -481,8 +531,15 @@ SELECT 1 FROM mqlite_messages WHERE
 -- claim_sql.LEASE_ONE, from floors
     WITH batch AS MATERIALIZED (
         SELECT seq AS batch_seq FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
-             WHERE queue_id = $3 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $4)
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = $3 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $4)
     AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
     AND NOT EXISTS (
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -500,7 +557,7 @@ SELECT 1 FROM mqlite_messages WHERE
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
     (SELECT count(*) FROM (
         SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
+            SELECT * FROM mqlite_messages AS this
              WHERE queue_id = $3 AND state = 'active' AND head = 1
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
@@ -508,8 +565,13 @@ SELECT 1 FROM mqlite_messages WHERE
     > (SELECT count(*) FROM batch);
 
 -- claim_sql.LOCK_NEXT_READY_ROWS (skip_locked)
-SELECT seq, standby FROM mqlite_messages WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+SELECT seq, standby FROM mqlite_messages AS this WHERE
+    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
  LIMIT nullif($3::bigint, -1) FOR UPDATE SKIP LOCKED;
 
@@ -528,7 +590,12 @@ SELECT coalesce(sum(size), 0) FROM (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
                  WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
  LIMIT nullif($3::bigint, -1)) AS candidates
         ) AS with_totals
@@ -548,8 +615,13 @@ SELECT coalesce(sum(size), 0) FROM (
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
-             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
      AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates
@@ -557,20 +629,30 @@ SELECT coalesce(sum(size), 0) FROM (
      WHERE bytes_before < $4 AND any_on_standby = 0) AS batch;
 
 -- claim_sql.SELECT_FRONT_WITH_BYPASSES (no_lock)
-    SELECT seq, mqlite_messages.job_id <> '' AND coalesce(
+    SELECT seq, this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL)
-      FROM mqlite_messages WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL)
+      FROM mqlite_messages AS this WHERE
+    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
  LIMIT nullif($3::bigint, -1);
 
 -- claim_sql.SELECT_OBSTACLES (no_lock)
     SELECT (SELECT max(standby) FROM (
-                SELECT standby FROM mqlite_messages WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+                SELECT standby FROM mqlite_messages AS this WHERE
+    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
  LIMIT nullif($3::bigint, -1)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
@@ -580,8 +662,13 @@ SELECT coalesce(sum(size), 0) FROM (
 -- claim_sql.SELECT_OBSTACLES, from floors
     SELECT (SELECT max(standby) FROM (
                 SELECT standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
-            SELECT * FROM mqlite_messages
-             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND (expires_at = 0 OR expires_at > $2)
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $2)
      AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates),
@@ -628,7 +715,7 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
        AND enqueued_at < $3 ORDER BY +seq LIMIT nullif($4::bigint, -1);
 
 -- deadletters.SELECT_DEAD (skip_locked)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, enqueued_at, group_id FROM mqlite_messages
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, enqueued_at, group_id FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' AND seq > $2 AND seq <= $3
      ORDER BY seq LIMIT nullif($4::bigint, -1)
  FOR UPDATE SKIP LOCKED;
@@ -671,13 +758,23 @@ UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
- FROM mqlite_messages
+, line, head FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'deferred'
        AND coalesce((
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0), 'open') = 'open'
        AND (SELECT h.task FROM mqlite_held_jobs AS h
              WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
  FOR UPDATE;
+
+-- deferred_receives.SELECT_IN_BUSY_GROUP (no_lock)
+    SELECT seq FROM mqlite_messages AS m
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (CASE WHEN m.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = m.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(m.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(m.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NOT NULL OR (
+        SELECT h.state FROM mqlite_messages AS h WHERE h.queue_id = m.queue_id AND (hashtextextended(h.line, 0) = hashtextextended(m.line, 0) AND h.line = m.line)
+         ORDER BY h.seq LIMIT 1) = 'locked');
 
 -- delayed.ACTIVATE (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
@@ -708,7 +805,7 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING locked_until;
 
 -- deliveries.SELECT_HELD (for_update, may_wait_for_row_lock)
-    SELECT message_id, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_count, message_id, head FROM mqlite_messages
+    SELECT message_id, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
      WHERE left(message_id, 100) = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND message_id <> '' AND length(message_id) = 36
        AND queue_id = $2 AND state = 'locked' AND locked_until > $3
  FOR UPDATE;
@@ -723,12 +820,12 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq DESC;
 
 -- delivery_lookup.LOCK_QUEUED_BY_ID (for_update, may_wait_for_row_lock)
-    SELECT seq, state, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+    SELECT seq, state, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE (left(message_id, 100) = left($1, 100) AND message_id = $1) AND message_id <> '' AND length(message_id) = 36 AND queue_id = $2 ORDER BY lock_token IS NOT DISTINCT FROM $3 DESC, seq DESC LIMIT 1
  FOR UPDATE;
 
 -- delivery_lookup.LOCK_QUEUED_BY_SEQ (for_update, may_wait_for_row_lock)
-    SELECT seq, state, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = $1 AND queue_id = $2
+    SELECT seq, state, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = $1 AND queue_id = $2
  FOR UPDATE;
 
 -- delivery_lookup.SELECT_FINISHED_BY_ID (no_lock)
@@ -1238,8 +1335,12 @@ UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = $1 AND state = '
 
 -- fifo.COUNT_CLAIMABLE (no_lock)
     SELECT count(*) FROM (
-        SELECT 1 FROM mqlite_messages
-         WHERE queue_id = $1 AND state = 'active' AND head = 1
+        SELECT 1 FROM mqlite_messages AS m
+         WHERE queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN m.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = m.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(m.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(m.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
          ORDER BY priority DESC, sort_at, seq LIMIT nullif($2::bigint, -1)
     ) AS ready;
 
@@ -1250,6 +1351,12 @@ UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = $1 AND state = '
             SELECT 1 FROM mqlite_messages AS before
              WHERE before.queue_id = $1 AND (hashtextextended(before.line, 0) = hashtextextended($2, 0) AND before.line = $2) AND before.seq < m.seq)
            FOR UPDATE NOWAIT);
+
+-- fifo.LOCK_HEADS (advisory, may_wait_for_row_lock, locks engine)
+    UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(
+        SELECT (SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended(place.name, 0) AND line = place.name)
+                 ORDER BY seq LIMIT 1 FOR UPDATE NOWAIT)
+          FROM jsonb_array_elements_text($2::text::jsonb) AS place (name))) AND head = 1;
 
 -- fifo.PROMOTE (advisory, locks engine)
     WITH first AS MATERIALIZED (
@@ -1351,6 +1458,11 @@ SELECT counted_at, refresh_at, counts FROM mqlite_job_counts WHERE id = 1;
     ON CONFLICT (id) DO UPDATE
        SET counted_at = excluded.counted_at, refresh_at = excluded.refresh_at, counts = excluded.counts
      WHERE mqlite_job_counts.counted_at <= excluded.counted_at;
+
+-- first_due.SAVE (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_first_due (id, due_at)
+    SELECT seq, visible_at FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job_id = ''
+        ON CONFLICT (id) DO NOTHING;
 
 -- follow_up_runner.LOCK_AND_DELETE (advisory, may_wait_for_row_lock, locks named)
     DELETE FROM mqlite_follow_ups
@@ -1475,6 +1587,9 @@ DELETE FROM mqlite_locks WHERE hash = ANY (ARRAY(SELECT jsonb_array_elements_tex
     AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.seq = mqlite_failures.seq)
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq);
 
+-- janitor.DELETE_ORPHANS[mqlite_first_due] (write, may_wait_for_row_lock)
+    DELETE FROM mqlite_first_due WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_first_due.id);
+
 -- janitor.DELETE_ORPHANS[mqlite_job_notes] (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_job_notes WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_job_notes.seq);
 
@@ -1508,6 +1623,9 @@ SELECT 1 FROM mqlite_failures WHERE id > $1 AND id <= $2 AND
     AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_failures.seq)
  LIMIT 1;
 
+-- janitor.SELECT_ANY_ORPHAN[mqlite_first_due] (no_lock)
+SELECT 1 FROM mqlite_first_due WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_first_due.id) LIMIT 1;
+
 -- janitor.SELECT_ANY_ORPHAN[mqlite_job_notes] (no_lock, uses_jobs_table)
 SELECT 1 FROM mqlite_job_notes WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_job_notes.seq) LIMIT 1;
 
@@ -1537,6 +1655,9 @@ SELECT 1 FROM mqlite_runs WHERE id > $1 AND id <= $2 AND
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_failures] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_failures WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
 
+-- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_first_due] (no_lock)
+SELECT max(id) FROM (SELECT id FROM mqlite_first_due WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
+
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_job_notes] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_job_notes WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
 
@@ -1554,11 +1675,11 @@ SELECT max(id) FROM (SELECT id FROM mqlite_runs WHERE id > $1 ORDER BY id LIMIT 
 SELECT hash FROM mqlite_locks ORDER BY hash LIMIT nullif($1::bigint, -1) FOR UPDATE SKIP LOCKED;
 
 -- janitor.SELECT_QUEUE_MESSAGES (no_lock)
-SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
-         WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 LIMIT nullif($2::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
-         WHERE queue_id = $3 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0) LIMIT nullif($4::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
-         WHERE queue_id = $5 AND state = 'deferred' LIMIT nullif($6::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
-         WHERE queue_id = $7 AND state = 'scheduled' LIMIT nullif($8::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
+         WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 LIMIT nullif($2::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
+         WHERE queue_id = $3 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0) LIMIT nullif($4::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
+         WHERE queue_id = $5 AND state = 'deferred' LIMIT nullif($6::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
+         WHERE queue_id = $7 AND state = 'scheduled' LIMIT nullif($8::bigint, -1)) AS of_state UNION ALL SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
          WHERE queue_id = $9 AND state = 'dead_lettered' LIMIT nullif($10::bigint, -1)) AS of_state;
 
 -- janitor.SELECT_RECEIPTS (skip_locked)
@@ -1591,7 +1712,7 @@ SELECT j.seq,
     SELECT min(seq), count(*) FROM (SELECT seq FROM mqlite_jobs WHERE seq < $1 ORDER BY seq DESC LIMIT nullif($2::bigint, -1)) AS chunk;
 
 -- job_dependents.LOCK_MESSAGES (skip_locked)
-SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
+SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
 
 -- job_dependents.SELECT_DEPENDENTS (no_lock, uses_jobs_table)
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.job_id
@@ -1940,7 +2061,7 @@ SELECT value FROM mqlite_checkpoints WHERE job_id = $1 AND name = '' AND kind = 
 UPDATE mqlite_jobs SET former_key = '' WHERE seq = $1 AND phase || '' = 'canceled' RETURNING seq;
 
 -- job_tracking.LOCK_UNFINISHED_MESSAGE (for_update, may_wait_for_row_lock, uses_jobs_table)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, queue_id FROM mqlite_messages
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, queue_id FROM mqlite_messages
      WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = $1 AND j.forget_at = 0)
        AND state <> 'dead_lettered'
  FOR UPDATE;
@@ -2184,13 +2305,13 @@ SELECT id, name, permissions, created_at, expires_at, revoked_at FROM mqlite_key
 UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
 
 -- lease_expiry.SELECT_EXPIRED (skip_locked)
-    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_count, message_id, head FROM mqlite_messages
+    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= $1 AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY locked_until LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
 -- lease_expiry.SELECT_EXPIRED_EXCEPT_WORKERS (skip_locked)
-    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_count, message_id, head FROM mqlite_messages
+    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= $1 AND NOT substr(lock_token, 24, 1) = 'w'
      AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY locked_until LIMIT nullif($2::bigint, -1)
@@ -2200,7 +2321,7 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1;
 
 -- lease_expiry.SELECT_ORPHANED (no_lock)
-    SELECT m.queue_id, m.seq, m.line, m.payload_id, m.failure_count, m.dead_lettered_at, m.job_id, m.delivery_count, m.message_id, m.head
+    SELECT m.queue_id, m.seq, m.line, m.payload_id, m.failure_count, m.dead_lettered_at, m.job_id, m.head, m.locked_until, m.delivery_count, m.message_id
       FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
      WHERE m.state = 'locked' AND m.lock_token LIKE $1 AND q.keep_leases = 0
      LIMIT nullif($2::bigint, -1);
@@ -2216,8 +2337,7 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
     UPDATE mqlite_messages
        SET state = 'scheduled', visible_at = $1, sort_at = $2, lock_token = NULL, locked_until = 0,
            delivery_count = greatest(delivery_count - 1, 0)
-     WHERE seq = $3 AND lock_token = $4 AND queue_id = $5 AND state || '' = 'locked' AND (locked_until > $6 OR substr(lock_token, 24, 1) = 'w')
-    RETURNING job_id;
+     WHERE seq = $3;
 
 -- lease_release.RELEASE_SEVERAL (write, may_wait_for_row_lock)
     UPDATE mqlite_messages AS m
@@ -2592,7 +2712,11 @@ UPDATE mqlite_queues SET paused = $1, updated_at = $2 WHERE id = $3;
             SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = q.id), (
             SELECT m.seq || '.' || m.delivery_count FROM mqlite_messages AS m
-             WHERE m.queue_id = q.id AND m.state = 'active' AND m.head = 1
+             WHERE m.queue_id = q.id AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN m.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = m.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(m.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(m.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
                AND (m.expires_at = 0 OR m.expires_at > $1)
              ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1)
       FROM mqlite_queues AS q
@@ -2660,7 +2784,7 @@ DELETE FROM mqlite_attempts WHERE queue_id = $1 AND attempt_id = $2;
     RETURNING job_id, seq;
 
 -- redriving.LOCK_CHOSEN_DEAD (for_update, may_wait_for_row_lock)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, enqueued_at, group_id FROM mqlite_messages
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, enqueued_at, group_id FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'dead_lettered'
  FOR UPDATE;
 
@@ -2734,8 +2858,10 @@ DELETE FROM mqlite_messages WHERE seq = $1;
     VALUES ($1, $2, 'active', $3, $4, $5, $6, $7, $8, $9, $10, $11, nullif($12, ''), $13, $14, $15, $16, $17, $18, $19, nullif($20, 0), $21, $22);
 
 -- retention.SELECT_DEAD_UP_TO (skip_locked)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
-     WHERE queue_id = $1 AND state = 'dead_lettered' AND seq <= $2 AND (job_id = '' OR dead_lettered_at < $3)
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
+     WHERE queue_id = $1 AND state = 'dead_lettered' AND seq <= $2 AND
+    CASE WHEN job_id = '' THEN coalesce(
+    (SELECT due_at FROM mqlite_first_due WHERE id = mqlite_messages.seq), visible_at) ELSE dead_lettered_at END < $3
      ORDER BY seq LIMIT nullif($4::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
@@ -2746,7 +2872,9 @@ DELETE FROM mqlite_messages WHERE seq = $1;
 -- retention.SELECT_LAST_TOO_OLD (no_lock)
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'dead_lettered' AND seq < $2 AND enqueued_at < $3
-       AND (job_id = '' OR dead_lettered_at < $4)
+       AND
+    CASE WHEN job_id = '' THEN coalesce(
+    (SELECT due_at FROM mqlite_first_due WHERE id = mqlite_messages.seq), visible_at) ELSE dead_lettered_at END < $4
      ORDER BY seq DESC LIMIT 1;
 
 -- retention.SELECT_NEWEST_OVER_BYTES (no_lock)
@@ -2917,7 +3045,7 @@ SELECT id, target, version, paused, created_at,
      WHERE id = $12;
 
 -- send.SELECT_CANCELABLE (for_update, may_wait_for_row_lock)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE seq = $1 AND queue_id = $2 AND state || '' = 'scheduled' AND delivery_count = 0
  FOR UPDATE;
 
@@ -2932,7 +3060,7 @@ DELETE FROM mqlite_messages WHERE
      WHERE seq = $1;
 
 -- settle.SELECT_LEASED (for_update, may_wait_for_row_lock)
-SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_count, message_id, head FROM mqlite_messages WHERE
+SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages WHERE
     seq = $1 AND queue_id = $2 AND state || '' = 'locked' AND lock_token = $3 AND (locked_until > $4 OR substr(lock_token, 24, 1) = 'w')
  FOR UPDATE;
 
@@ -2953,7 +3081,7 @@ SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, delivery_
 SELECT 1;
 
 -- settle_batch.SELECT_LEASED (for_update, may_wait_for_row_lock)
-    SELECT lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+    SELECT lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked'
        AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w')
  FOR UPDATE;
@@ -3017,6 +3145,198 @@ SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jo
 -- slot_queries.SELECT_WAITING_IN_QUEUE (no_lock, uses_jobs_table)
 SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' AND queue_id = $2 ORDER BY priority DESC, seq LIMIT nullif($3::bigint, -1);
 
+-- space.COUNT_ROWS[active] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 GROUP BY queue_id;
+
+-- space.COUNT_ROWS[aside] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0) GROUP BY queue_id;
+
+-- space.COUNT_ROWS[dead_lettered] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'dead_lettered' GROUP BY queue_id;
+
+-- space.COUNT_ROWS[deferred] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'deferred' GROUP BY queue_id;
+
+-- space.COUNT_ROWS[jobs] (no_lock, uses_jobs_table)
+SELECT queue_name, count(*) FROM mqlite_jobs WHERE 1 = 1 GROUP BY queue_name;
+
+-- space.COUNT_ROWS[locked] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id;
+
+-- space.COUNT_ROWS[retained] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_finished WHERE 1 = 1 GROUP BY queue_id;
+
+-- space.COUNT_ROWS[scheduled] (no_lock)
+SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'scheduled' GROUP BY queue_id;
+
+-- space.SELECT_SIZES[active ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[active DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[aside ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[aside DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[dead_lettered ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'dead_lettered'
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[dead_lettered DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'dead_lettered'
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[deferred ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'deferred'
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[deferred DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'deferred'
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[jobs ASC] (no_lock, uses_jobs_table)
+        SELECT CAST(
+    coalesce(length(result), 0) + coalesce(length(arguments), 0) + octet_length(error) +
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0)
+    + coalesce((SELECT sum(length(c.value)) FROM mqlite_checkpoints AS c WHERE c.job_id = r.job_id), 0)
+    + coalesce((SELECT sum(length(n.data)) FROM mqlite_job_notes AS n WHERE n.seq = r.seq), 0) AS BIGINT) FROM mqlite_jobs AS r
+         WHERE queue_name = $1 AND 1 = 1
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[jobs DESC] (no_lock, uses_jobs_table)
+        SELECT CAST(
+    coalesce(length(result), 0) + coalesce(length(arguments), 0) + octet_length(error) +
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0)
+    + coalesce((SELECT sum(length(c.value)) FROM mqlite_checkpoints AS c WHERE c.job_id = r.job_id), 0)
+    + coalesce((SELECT sum(length(n.data)) FROM mqlite_job_notes AS n WHERE n.seq = r.seq), 0) AS BIGINT) FROM mqlite_jobs AS r
+         WHERE queue_name = $1 AND 1 = 1
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[locked ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'locked'
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[locked DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'locked'
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[retained ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END AS BIGINT) FROM mqlite_finished AS r
+         WHERE queue_id = $1 AND 1 = 1
+         ORDER BY finished_at ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[retained DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END AS BIGINT) FROM mqlite_finished AS r
+         WHERE queue_id = $1 AND 1 = 1
+         ORDER BY finished_at DESC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[scheduled ASC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'scheduled'
+         ORDER BY seq ASC LIMIT nullif($2::bigint, -1);
+
+-- space.SELECT_SIZES[scheduled DESC] (no_lock)
+        SELECT CAST(
+    body_size + octet_length(properties || subject || message_id)
+    + CASE WHEN body_size > 16384 THEN 0 ELSE coalesce((SELECT octet_length(p.properties)
+        FROM mqlite_payloads AS p WHERE p.id = r.payload_id), 0) END + coalesce(octet_length(dead_letter_description), 0)
+    + CASE WHEN job_id = '' THEN
+    coalesce((SELECT sum(octet_length(f.error || f.traceback))
+                FROM mqlite_failures AS f WHERE f.seq = r.seq), 0) ELSE 0 END AS BIGINT) FROM mqlite_messages AS r
+         WHERE queue_id = $1 AND state = 'scheduled'
+         ORDER BY seq DESC LIMIT nullif($2::bigint, -1);
+
 -- standbys.SELECT_LIMIT_KEYS (no_lock, uses_jobs_table)
 SELECT seq, limit_key, phase FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
@@ -3067,7 +3387,7 @@ SELECT key, version, data, items, expires_at FROM mqlite_values WHERE key = ANY 
 -- superseded.LOCK_MESSAGES (skip_locked)
     SELECT queue_id, state, delivery_count > 0 OR (
     SELECT c.id FROM mqlite_checkpoints AS c
-     WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+     WHERE c.job_id = mqlite_messages.job_id AND c.kind <> 'signal' LIMIT 1) IS NOT NULL, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
  FOR UPDATE SKIP LOCKED;
 
@@ -3220,9 +3540,6 @@ DELETE FROM mqlite_topics WHERE name = $1;
 -- topics.SELECT_TOPICS (no_lock)
     SELECT name, uuid, paused, created_at FROM mqlite_topics WHERE name > $1 ORDER BY name LIMIT nullif($2::bigint, -1);
 
--- topics.SELECT_TOPIC_OF_QUEUE (no_lock)
-SELECT topic FROM mqlite_subscriptions WHERE queue_id = $1;
-
 -- topics.SET_TOPIC_PAUSED (write, may_wait_for_row_lock)
 UPDATE mqlite_topics SET paused = $1 WHERE name = $2;
 
@@ -3258,14 +3575,14 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
     RETURNING seq;
 
 -- ttl_expiry.SELECT_EXPIRED (skip_locked)
-    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' AND expires_at <= $1
      AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY expires_at LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
 -- ttl_expiry.SELECT_EXPIRED_ACTIVE (skip_locked)
-    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages
+    SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'active' AND expires_at > 0 AND expires_at <= $2
      AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY expires_at LIMIT nullif($3::bigint, -1)
@@ -3304,7 +3621,7 @@ UPDATE mqlite_messages SET state = 'deferred', visible_at = $1, sort_at = 0 WHER
         SELECT job.seq FROM mqlite_jobs AS job WHERE job.job_id = mqlite_checkpoints.job_id) IS NULL;
 
 -- waits.LOCK_MESSAGES (skip_locked)
-SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered_at, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
+SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
 
 -- waits.SELECT_CHILDREN_OF_CANCELED (no_lock, uses_jobs_table)
     SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent
