@@ -17,8 +17,8 @@ NEWEST_FAST_SAMPLE := tests/runtime tests/tasks tests/joins tests/receiver/test_
 NEWEST_SLOW_SAMPLE := tests/interrupts/test_signals.py tests/processes/test_forks.py tests/supervisor/test_hosting.py
 ON_NEWEST = python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
 	PYTHON=$$python $(MAKE) test test-slow VENV=$(VENV)/python$(NEWEST_PYTHON)
-# Many tests wait for the disk or for other processes, so three at a time keep two cores busy.
-PYTEST_OPTIONS := -n 3 --dist worksteal -q --durations=15
+# Many tests wait for the disk or for other processes, so four at a time keep two cores busy.
+PYTEST_OPTIONS := -n 4 --dist worksteal -q --durations=15
 PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
 # Tests with short real timeouts follow the others, with a core each. Status 5 means "no such test".
 IN_TWO_PHASES = { $(PYTEST) -m '$(1) and not realtime' $(SLOW) || [ $$? = 5 ]; } && \

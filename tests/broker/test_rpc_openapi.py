@@ -55,6 +55,8 @@ def test_the_document_has_every_operation_and_allows_new_fields(url: str, docume
     for name in ("Job", "OutMessage", "Limit", "ErrorBody"):
         assert "additionalProperties" not in schemas[name]
     assert schemas["MessageData"]["properties"]["body"]["contentEncoding"] == "base64"
+    fields = [field for schema in schemas.values() for field in schema["properties"].values()]
+    assert all("items" in field for field in fields if field.get("type") == "array")
 
 
 @pytest.mark.slow

@@ -100,6 +100,8 @@ def _adapt_to_generators(schema: dict[str, Any]) -> None:
         schema["type"] = "string"
     if schema.get("type") == "object" and "properties" not in schema:
         schema.setdefault("additionalProperties", True)
+    if schema.get("type") == "array":
+        schema.setdefault("items", {})
     for part in (
         *schema.get("properties", {}).values(),
         *schema.get("anyOf", ()),
