@@ -16,7 +16,7 @@ INTERPRETER_TESTS := tests/interrupts tests/processes tests/supervisor
 NEWEST_FAST_SAMPLE := tests/runtime tests/tasks tests/joins tests/receiver/test_values.py tests/contract/test_send_batching.py
 NEWEST_SLOW_SAMPLE := tests/interrupts/test_signals.py tests/processes/test_forks.py tests/supervisor/test_hosting.py
 ON_NEWEST = python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
-	PYTHON=$$python $(MAKE) test test-slow VENV=$(VENV)/python$(NEWEST_PYTHON)
+	PYTHON=$$python $(MAKE) VENV=$(VENV)/python$(NEWEST_PYTHON)
 # Many tests wait for the disk or for other processes, so four at a time keep two cores busy.
 PYTEST_OPTIONS := -n 4 --dist worksteal -q --durations=15
 PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
@@ -31,7 +31,7 @@ MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-newest test-newest-sample test-slow test-release test-previous test-repeats programs test-libsql test-lowest check format sql bench fuzz chaos soak docs dist clean
+.PHONY: help serve test test-newest test-newest-sample test-slow test-release test-previous test-repeats programs newest-programs test-libsql test-lowest check format sql bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
@@ -61,10 +61,13 @@ test: $(READY)
 	$(PYTEST) -m 'not slow' $(FAST)
 
 test-newest:
-	$(ON_NEWEST) SLOW='$(INTERPRETER_TESTS)'
+	$(ON_NEWEST) test test-slow SLOW='$(INTERPRETER_TESTS)'
 
 test-newest-sample:
-	$(ON_NEWEST) FAST='$(NEWEST_FAST_SAMPLE)' SLOW='$(NEWEST_SLOW_SAMPLE)'
+	$(ON_NEWEST) test test-slow FAST='$(NEWEST_FAST_SAMPLE)' SLOW='$(NEWEST_SLOW_SAMPLE)'
+
+newest-programs:
+	$(ON_NEWEST) programs
 
 # A program that cannot be had skips its tests; with CI=true it fails them.
 programs: $(READY)

@@ -116,8 +116,10 @@ def test_an_undone_receive_and_delete_restores_the_fifo_order(world: World) -> N
     mq.send("q", b"2")
     follower = one(mq, "q")
     world.core.claimer.undo_claim(taken)
-    assert one(mq, "q", wait="20s").body == b"1"
+    eventually(lambda: mq.stats("q").total == 2)
+    assert mq.receive("q") == []
     follower.abandon()
+    assert one(mq, "q").body == b"1"
     assert mq.receive("q") == []
 
 

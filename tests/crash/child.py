@@ -15,6 +15,7 @@ import os
 import sqlite3
 import sys
 import threading
+import time
 from collections.abc import Callable
 from typing import Any
 
@@ -113,6 +114,8 @@ def take_orders_elsewhere(path: str) -> None:
             hold("before the commit")
         connection.execute("COMMIT")
         say("ordered", f"{os.getpid()} {i}")
+        # SQLite's lock is unfair. Without a pause, the other writers can time out on a busy machine.
+        time.sleep(0.005)
 
 
 def take_orders_joined(path: str) -> None:
@@ -192,10 +195,10 @@ def run_schedules_when_told(database: str) -> None:
     clock = mqlite.ManualClock()
     mq = mqlite.open(database, clock=clock)
     say("ready")
-    for time in map(int, sys.stdin):
-        clock.set(time)
+    for now in map(int, sys.stdin):
+        clock.set(now)
         mq.maintain()
-        say("ran", time)
+        say("ran", now)
 
 
 if __name__ == "__main__":
