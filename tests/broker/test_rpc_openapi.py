@@ -11,7 +11,7 @@ import requests
 import mqlite
 from patience import PATIENCE_S
 
-TOKEN = "administrator"
+TOKEN = "openapi-test-token"
 MESSAGE = {"body": "AP8=", "subject": "task", "properties": {"k": "v"}}
 
 

@@ -19,7 +19,7 @@ _ACTIVE: Final = [
     "mqlite_messages_ready (queue_id=? AND priority=? AND sort_at=?)",
     "mqlite_messages_aside (queue_id=?)",
 ]
-_OVERTAKEN: Final = "mqlite_messages_overtaken (queue_id=? AND <expr>=?)"
+_OVERTAKEN: Final = "mqlite_messages_overtaken (queue_id=? AND line=? AND head=? AND state=?)"
 _JOB: Final = "mqlite_jobs_id (job_id=?)"
 _STEPS: Final = "mqlite_checkpoints_name (job_id=?)"
 _STEP: Final = "mqlite_checkpoints_name (job_id=? AND name=? AND kind=?)"

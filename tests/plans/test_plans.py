@@ -33,7 +33,7 @@ DIGESTS = {
     "0020_schedule_indexes.sql": "247474cf7cefb301c8b48e3b9e58e5cc157f1ab3d423854aafb5c5f2591c738a",
     "0021_job_notes.sql": "24a868eac3dbbde9e6ac2e8dbe694da7c73d9c6902ba63be6ae16a5133fe1b4b",
     "0022_job_counts.sql": "d4886f415cd2f2ee7035ace87be267415d5c4ed0360cf996a78e565be08f3a17",
-    "0023_returning_messages.sql": "94d2a8337b7af3650d9cd56730fd0e16cd498d430974ebbc18678683b4e2b357",
+    "0023_returning_messages.sql": "8bf2d928244a4f530920b4d5d84a82ba3042ee717575a365b6972d1a98405f32",
 }
 
 

@@ -42,13 +42,13 @@ from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps,
 
 def overtaken_seq_sql(message: str) -> str:
     """Returns SQL for the sequence number of the first overtaken message in the group of `message`,
-    which is a table alias. It is NULL if there is none. The expressions are those of the index
+    which is a table alias. It is NULL if there is none. It reads the index
     `mqlite_messages_overtaken`."""
     return f"""CASE WHEN {message}.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = {message}.queue_id
-           AND coalesce(overtaken.line, '') = coalesce({message}.line, '')
-         ORDER BY overtaken.seq + 0 LIMIT 1) END"""
+           AND overtaken.line = {message}.line
+         ORDER BY overtaken.seq LIMIT 1) END"""
 
 
 def is_claimable_sql(message: str) -> str:

@@ -40,7 +40,12 @@ _TYPE_RULES: Final = (
 # `(queue_id, line)` uses two different hashes, so that two groups practically never collide.
 _INDEX_RULES: Final = (
     (r"\(message_id, queue_id\)", "(left(message_id, 100), queue_id)"),
-    (r"coalesce\(line, ''\)", r"hashtextextended(\g<0>, 0)"),
+    # No other index has these expressions, so even with stale statistics a query that uses them
+    # reads neither a whole group nor all leases. SQLAlchemy would warn of them in a SQLite file.
+    (
+        r"\(queue_id, line, head, state\)",
+        "(queue_id, hashtextextended(coalesce(line, ''), 0), (seq + 0))",
+    ),
     (r"\(queue_id, line, seq\)", "(queue_id, hashtextextended(line, 0), seq)"),
     (
         r"\(queue_id, line\)",
@@ -168,6 +173,10 @@ from making this a join again."""
 # wherever a statement compares one of the two columns. For example, `line = $1` becomes:
 #     `(hashtextextended(line, 0) = hashtextextended($1, 0) AND line = $1)`.
 _INDEXED_COMPARISON_RULES: Final = (
+    (
+        r"(overtaken\.line) = (\w+\.line)(\s+ORDER BY overtaken\.seq)",
+        r"coalesce(\1, '') = coalesce(\2, '')\3 + 0",
+    ),
     (
         r"((?:\w+\.)?\bline|coalesce\(\w+\.line, ''\)) = (\$\d+|value\b|\w+\.\w+|coalesce\(\w+\.line, ''\))",
         r"(hashtextextended(\1, 0) = hashtextextended(\2, 0) AND \1 = \2)",

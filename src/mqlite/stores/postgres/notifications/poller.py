@@ -23,11 +23,13 @@ from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import FOLLOW_UP_DUE
 from mqlite.stores.postgres.statements import qualify_tables
+from mqlite.stores.postgres.translation import translate_statement
 from mqlite.stores.waiters import Waiters
 
+_IS_CLAIMABLE: Final = translate_statement(fifo.is_claimable_sql("m"))
 _QUICK_POLL: Final = f"""
     SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE (
-                SELECT true FROM mqlite_messages AS m WHERE queue_id = awaited AND {fifo.is_claimable_sql("m")}
+                SELECT true FROM mqlite_messages AS m WHERE queue_id = awaited AND {_IS_CLAIMABLE}
                  ORDER BY priority DESC, sort_at, seq LIMIT 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
