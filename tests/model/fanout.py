@@ -74,7 +74,7 @@ class Fanout(Acting):
             [_message(draft) for draft in drafts],
             max_bytes=MAX_BYTES,
             all_or_none=all_or_none,
-            caller_waits=all_or_none,
+            is_acknowledged=not all_or_none,
         )
 
         def real() -> Any:

@@ -59,13 +59,15 @@ def publish(
             answer.append((message_id, made.scheduled_at, False))
             conflicts.append(index)
             disputed += [] if message_id in new else [known]
-    for queue in queues:
-        if queue.ordering_mode == "group_fifo" and not all(d["group"] for d in drafted.values()):
-            raise Refused("GroupRequired")
+    grouped = {message_id: draft for message_id, draft in drafted.items() if draft["group"]}
+    taken = [grouped if queue.ordering_mode == "group_fifo" else drafted for queue in queues]
+    # Acknowledged messages can no longer be refused, so each queue gets those that it can take.
+    if together and any(each != drafted for each in taken):
+        raise Refused("GroupRequired")
     for known in disputed:
         known.conflicts += 1
-    for queue in queues:
-        _deliver(world, queue, new, drafted)
+    for queue, each in zip(queues, taken, strict=True):
+        _deliver(world, queue, new, each)
     return answer, conflicts
 
 
