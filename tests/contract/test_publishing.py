@@ -380,7 +380,9 @@ def test_the_publish_buffer_is_bounded(make_world: Callable[..., World]) -> None
             publish_soon(mq, b"3", b"4")
         assert (refused.value.reason, refused.value.retry_after) == ("overloaded", 1)
         publish_soon(mq, b"5")
-    eventually(lambda: counts(mq, "a") == {"active": 4})
+    # The messages are visible before the buffer has learned of their commit.
+    eventually(lambda: not world.core.publish_buffer.pending_messages)
+    assert counts(mq, "a") == {"active": 4}
     publish_soon(mq, b"6", b"7")
     eventually(lambda: counts(mq, "a") == {"active": 6})
 
