@@ -29,9 +29,10 @@ def programs() -> Path | None:
 
 
 class Cluster:
-    """A running server with the given settings. It listens only on a socket in its data folder."""
+    """A running server with the given settings, which is a standby if it has a `primary`. It listens
+    only on a socket in its data folder."""
 
-    def __init__(self, **settings: object) -> None:
+    def __init__(self, primary: Cluster | None = None, **settings: object) -> None:
         found = programs()
         if found is None:
             raise FileNotFoundError("PostgreSQL is not here; get it with: sh tools/get_programs.sh")
@@ -42,7 +43,11 @@ class Cluster:
         self._process: dict[str, Any] = {"env": libraries(), "cwd": self.folder}
         if hasattr(os, "geteuid") and os.geteuid() == 0:
             self._drop_root()
-        self._run("initdb", "--no-sync", "--auth=trust", "-U", "postgres", "-EUTF8", "--locale=C")
+        if primary is None:
+            self._run("initdb", "--no-sync", "--auth=trust", "-Upostgres", "-EUTF8", "--locale=C")
+        else:
+            self._run("pg_basebackup", "--no-sync", "-R", "--checkpoint=fast", "-d", primary.url)
+            (self.folder / ".s.PGSQL.5432.lock").unlink()  # It belongs to the primary's socket.
         listen = {"listen_addresses": "", "port": 5432, "unix_socket_directories": self.folder}
         with (self.folder / "postgresql.conf").open("a") as file:
             file.writelines(f"{name} = '{value}'\n" for name, value in (listen | settings).items())
@@ -62,6 +67,9 @@ class Cluster:
 
     def restart(self, mode: Literal["fast", "immediate"]) -> None:
         self._run("pg_ctl", "restart", "-w", "-m", mode, "-l", self.log)
+
+    def promote(self) -> None:
+        self._run("pg_ctl", "promote", "-w")
 
     def _drop_root(self) -> None:
         """PostgreSQL refuses to run as root, so `nobody` must reach its data and its programs."""

@@ -659,6 +659,19 @@ def test_large_deliveries_are_listed_in_several_responses(mq: mqlite.Embedded) -
     assert [each.message.seq_number for each in listed] == sent[::-1]
 
 
+@pytest.mark.slow
+def test_an_enqueue_is_retried_after_a_silence_that_outlasts_its_timeout(server, mq, monkeypatch):
+    def stay_silent(_):
+        ended.wait(PATIENCE_S)
+
+    ended = threading.Event()
+    monkeypatch.setattr("mqlite.stores.libsql.hrana.RESPONSE_TIMEOUT_S", 5.1)
+    once(server, stay_silent)
+    job = mq.enqueue("q", json=1)
+    ended.set()
+    assert [each.id for each in mq.list_jobs()] == [job.id]
+
+
 def test_receivers_wake_for_a_send_whose_response_was_lost(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:

@@ -208,6 +208,9 @@ class MarkSafeToRetry(_Step, frozen=True):
     `Operation.is_safe_to_retry` is false.
     """
 
+    period_s: float = float("inf")
+    """How long after the operation's start the store may begin that retry."""
+
 
 class FinalStatement(_Step, frozen=True):
     """Wraps the operation's last statement, so that the store can save work in two ways:

@@ -89,9 +89,9 @@ class Driver(ABC):
         and returns the time at which that maintenance must next run."""
         self.effects: list[Effect] = [] if effects is None else effects
         """The effects collected so far. Several drivers can share this list."""
-        self.is_safe_to_retry = False
-        """Whether the operation has declared that running it twice is harmless. The store may then
-        run the operation again if the store cannot tell whether the commit succeeded."""
+        self.retry_period_s = 0.0
+        """For how long running the operation twice is harmless, or 0 if it never is. The store may
+        then run the operation again if it cannot tell whether the commit succeeded."""
         self.has_disk_space: Callable[[int], bool] = lambda size: True
         """Takes a number of bytes, and returns whether the disk has space for them. A store that
         monitors the free space replaces this function."""
@@ -211,7 +211,7 @@ class Driver(ABC):
         return step_result
 
     def _mark_safe_to_retry(self, step: MarkSafeToRetry) -> None:
-        self.is_safe_to_retry = True
+        self.retry_period_s = step.period_s
 
     def _resolve_name(self, step: ResolveName) -> Queue | Topic | None:
         """Looks up a queue or topic by name, in the cache and then in the database."""

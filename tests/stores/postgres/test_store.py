@@ -318,7 +318,7 @@ def test_a_plan_for_a_small_table_does_not_last(
     def claim_scans() -> bool:
         mq.receive("q")
         with mq.transaction() as tx:
-            claim = "SELECT name FROM pg_prepared_statements WHERE statement ~ '^\\s*WITH batch'"
+            claim = "SELECT name FROM pg_prepared_statements WHERE statement ~ '/\\s*WITH batch'"
             [(name,)] = tx.execute(claim).fetchall()
             plan = tx.execute(f"EXPLAIN EXECUTE {name} (0, '', 1, 0)").fetchall()
         return "Seq Scan on mqlite_messages" in str(plan)

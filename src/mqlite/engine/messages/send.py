@@ -38,10 +38,10 @@ from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
-    MARK_SAFE_TO_RETRY,
     MAX_ROWS_PER_INSERT,
     RUNS_WITHOUT_WRITE_LOCK,
     GetQueueById,
+    MarkSafeToRetry,
     Operation,
     OperationSteps,
     ResolveName,
@@ -58,8 +58,7 @@ from mqlite.types.limits import (
 )
 from mqlite.types.messages import OutMessage
 
-_RETRY_PERIOD_MS: Final = 10_000
-"""The longest time for which a store keeps retrying a failed operation."""
+_MIN_WINDOW_FOR_RETRY_MS: Final = 10_000
 _SHORT_METADATA_CHARS: Final = MAX_TEXT_BYTES // 4
 """Metadata of this many characters is within every size limit, even at four bytes per character."""
 ESTIMATED_ROW_BYTES: Final = 512
@@ -182,10 +181,10 @@ def _send(
 def _send_with_deduplication(
     queue: Queue, messages: Sequence[OutMessage], times: SendTimes
 ) -> OperationSteps[SequenceNumbers]:
-    if queue.config.dedup_window_ms >= _RETRY_PERIOD_MS:
-        # If a commit's outcome is unknown, the store may safely run this send again. The store's
-        # retries all fall within the deduplication window, so the queue would drop a second copy.
-        yield MARK_SAFE_TO_RETRY
+    if queue.config.dedup_window_ms >= _MIN_WINDOW_FOR_RETRY_MS:
+        # If a commit's outcome is unknown, the store may run this send again, because the queue
+        # would drop a second copy. The other half of the window is for the retry's own duration.
+        yield MarkSafeToRetry(queue.config.dedup_window_ms / 1000 / 2)
     all_indexes = range(len(messages))
     dedup_result = yield from dedup.find_duplicates(queue, messages, all_indexes, times.now)
     return (yield from _insert_new_messages([(queue, dedup_result)], messages, times))

@@ -12,10 +12,11 @@ from typing import Final, NoReturn, TypeVar
 
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.observation.faults import ServerFailure
-from mqlite.stores import sqlite_codes
+from mqlite.stores import retries, sqlite_codes
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR
 from mqlite.stores.retries import CommitUnacknowledged, call_with_retries
 from mqlite.stores.sqlite.failures import as_unavailable_error, is_busy
+from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 T = TypeVar("T")
 
@@ -60,6 +61,9 @@ class NoDatabase(Refused):
 
 TRANSACTION_LOST_ERRORS: Final = (Unreachable, ResponseLost, Refused)
 """After these errors, our transaction on the server has ended or will soon time out."""
+LATE_RETRY: Final = retries.LateRetry(
+    lambda error: isinstance(error, ResponseLost | CommitUnacknowledged), DEFAULT_LOCK_TIMEOUT_S
+)
 
 
 def statement_error(code: str, message: str) -> sqlite3.Error:
@@ -111,7 +115,7 @@ def open_with_retries(
         return retry_delay_s(error)
 
     try:
-        return call_with_retries(work, deadline, on_retry, get_retry_delay_s)
+        return call_with_retries(lambda _: work(), deadline, on_retry, get_retry_delay_s)
     except NoDatabase as error:
         # A 404 normally means that the address is wrong. But a running sqld always has the database
         # `default`, so a 404 for that database means that the server is restarting.
@@ -180,11 +184,11 @@ def translate_error(error: BaseException) -> MqliteError | None:
     return Unavailable(f"the database server refuses the request ({error})", reason="storage")
 
 
-def unknown_outcome_error(error: ResponseLost, *, is_safe_to_retry: bool) -> OutcomeUnknown:
+def unknown_outcome_error(error: ResponseLost, retry_period_s: float) -> OutcomeUnknown:
     """Returns the error for a commit whose response was lost. If a retry is safe, the error is
     CommitUnacknowledged, which makes `retry_delay_s` allow the retry."""
-    error_type = CommitUnacknowledged if is_safe_to_retry else OutcomeUnknown
-    return error_type(
+    return retries.unknown_outcome_error(
         "the database's response was lost during the commit: the operation may have been "
-        f"carried out ({error})"
+        f"carried out ({error})",
+        retry_period_s,
     )

@@ -149,6 +149,8 @@ class HranaClient:
             result = connection.read_response()
             if not isinstance(result, Response):
                 connection.close()
+                with self._lock:  # The others may be silent too, and each would cost a timeout.
+                    self._idle_by_base_url[base_url].close()
             return result
         except BaseException:
             connection.close()

@@ -9,6 +9,7 @@ runs the operation again.
 
 from __future__ import annotations
 
+import math
 import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -86,7 +87,7 @@ class LibsqlRunner(Driver):
         )
         super().__init__(clock, self.catalog_cache, get_due_time)
         self._handlers[GetProcessMark] = lambda _: get_lease_holder_id()
-        self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
+        self.retry_period_s = math.inf if operation and operation.is_safe_to_retry else 0
         self._is_app_transaction = operation is None
         self._has_sent_request = False
         self._effect_count_at_commit = 0
@@ -246,7 +247,7 @@ class LibsqlRunner(Driver):
                 [*queries, *commit_queries], begin=begin, on_error_sql=_ROLLBACK, close_stream=True
             )
         except ResponseLost as error:
-            raise unknown_outcome_error(error, is_safe_to_retry=self.is_safe_to_retry) from None
+            raise unknown_outcome_error(error, self.retry_period_s) from None
         return results[: len(queries)]
 
     def _send(

@@ -24,6 +24,7 @@ from mqlite.observation.schema import Pool
 from mqlite.stores.libsql import schema
 from mqlite.stores.libsql.clock import LibsqlClock
 from mqlite.stores.libsql.failures import (
+    LATE_RETRY,
     TRANSACTION_LOST_ERRORS,
     open_with_retries,
     raise_translated,
@@ -159,7 +160,7 @@ class LibsqlStore(RemoteStore):
         """Runs the operation in its own transaction, and retries it when that is safe.
         `may_wait_long` is ignored; only the PostgreSQL store uses it."""
 
-        def run() -> T:
+        def run(deadline: float) -> T:
             self._sync_clock(deadline)
             if operation.read_only:
                 return self._run_and_commit(operation, deadline)
@@ -167,7 +168,9 @@ class LibsqlStore(RemoteStore):
                 return self._run_and_commit(operation, deadline)
 
         try:
-            return call_with_retries(run, deadline, self._storage_meter.record_retry, retry_delay_s)
+            return call_with_retries(
+                run, deadline, self._storage_meter.record_retry, retry_delay_s, LATE_RETRY
+            )
         except Exception as error:
             raise_translated(error)
 
@@ -250,7 +253,7 @@ class LibsqlStore(RemoteStore):
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
         lock_handle = TransactionLockHandle(self._write_lock.lock)
 
-        def begin() -> LibsqlRunner:
+        def begin(deadline: float) -> LibsqlRunner:
             self._sync_clock(deadline)
             runner = LibsqlRunner(
                 self.server,
@@ -269,7 +272,7 @@ class LibsqlStore(RemoteStore):
         try:
             self._write_lock.acquire_exclusive(lock_handle, deadline)
             runner = call_with_retries(
-                begin, deadline, self._storage_meter.record_retry, retry_delay_s
+                begin, deadline, self._storage_meter.record_retry, retry_delay_s, LATE_RETRY
             )
         except BaseException as error:
             lock_handle.undo_and_release()

@@ -17,12 +17,11 @@ from typing import Final
 from mqlite.engine import doctor
 from mqlite.engine.steps import Row
 from mqlite.errors import Unavailable
-from mqlite.stores.postgres import settings
+from mqlite.stores.postgres import settings, silent_clients
 from mqlite.stores.postgres.locking import catalog_lock
 from mqlite.stores.postgres.statements import qualify_tables
 
 _SELECT_VERSION: Final = "SELECT version FROM mqlite_catalogue"
-_SELECT_AND_LOCK_VERSION: Final = f"{_SELECT_VERSION} FOR NO KEY UPDATE"
 SELECT_VERSION_AND_ISOLATION: Final = (
     f"SELECT version, {settings.IS_READ_COMMITTED_SQL} FROM mqlite_catalogue"
 )
@@ -46,6 +45,8 @@ def build_begin_sql(
     read_only: bool,
     exclude_other_writers: bool,
     block_catalog_changes: bool,
+    for_application: bool,
+    is_client_slow: bool,
 ) -> str:
     """Returns the statements that begin a transaction. The last one selects the version.
 
@@ -55,6 +56,7 @@ def build_begin_sql(
       a queue or topic until this one ends.
     - A `lock_timeout_ms` of 0 leaves the session's timeout in place. With `exclude_other_writers`,
       it turns the timeout off instead.
+    - The server ends the transaction if its client goes silent, unless it is `for_application`.
     """
     commands = ["BEGIN ISOLATION LEVEL READ COMMITTED"]
     if exclude_other_writers:
@@ -66,7 +68,13 @@ def build_begin_sql(
         commands.append(f"SET LOCAL lock_timeout = {lock_timeout_ms}")
     if not (exclude_other_writers or read_only):
         commands.append(qualify_tables(schema, catalog_lock.LOCK_SHARED))
-    select_version = _SELECT_AND_LOCK_VERSION if block_catalog_changes else _SELECT_VERSION
+    columns = "version"
+    if for_application:
+        commands.append(silent_clients.LIFT_TCP_LIMITS)
+    else:
+        columns += f", {silent_clients.limit_idle_time_sql(is_client_slow=is_client_slow)}"
+    row_lock = " FOR NO KEY UPDATE" if block_catalog_changes else ""
+    select_version = f"SELECT {columns} FROM mqlite_catalogue{row_lock}"
     return "; ".join([*commands, qualify_tables(schema, select_version)])
 
 

@@ -13,6 +13,7 @@ from functools import cache, partial
 from importlib import reload
 from math import ceil
 from socket import gethostname
+from time import monotonic
 from typing import Any, Final
 
 import psycopg
@@ -22,7 +23,6 @@ from psycopg.adapt import AdaptersMap, Dumper, Loader
 from psycopg.pq import TransactionStatus
 from psycopg.types.numeric import Int8Dumper
 
-from mqlite.engine.steps import Row
 from mqlite.runtime import forks
 from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores.postgres.location import (
@@ -42,7 +42,7 @@ idle connection, for which the operating system would otherwise wait two hours. 
 covers a connection whose sent data is not acknowledged, for which it would otherwise wait 15
 minutes."""
 
-Connection = psycopg.Connection[Row]
+Connection = WatchedConnection
 
 
 class _BoolDumper(Dumper):
@@ -98,6 +98,11 @@ def connect(
     # find out, `WatchedConnection` opens a second connection with this function, and queries the
     # state of the first.
     connection.open_check_connection = partial(_open_same_server, location)
+    info = connection.info
+    connection.address = info.hostaddr or info.host, str(info.port)
+    connection.opened_at = monotonic()
+    connection.history = location.history
+    location.history.record_success(connection.address)
     return connection
 
 
@@ -111,7 +116,9 @@ def _open_same_server(
     fail_fast = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
     parameters = location.parameters | same_server | fail_fast
     server_location = replace(location, parameters=parameters, supports_prepared_statements=False)
-    return _open(server_location, timeout, synchronous_commit=True)
+    checker = _open(server_location, timeout, synchronous_commit=True)
+    checker.check_timeout_s = timeout
+    return checker
 
 
 @hides_locals
@@ -133,7 +140,7 @@ def _open(
     parameters.update(location.parameters, client_encoding="UTF8")
     connection_class = WatchedConnection if synchronous_commit else _AsyncCommitConnection
     opened = connection_class.connect(
-        **parameters,
+        **location.history.in_order(parameters),
         autocommit=True,
         context=ADAPTERS,
         # psycopg prepares a statement once it has run this often. None means never.

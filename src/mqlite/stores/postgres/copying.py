@@ -20,13 +20,14 @@ from psycopg import RawServerCursor
 from mqlite.clock import SystemClock
 from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, unfinished_copy_error
 from mqlite.engine.steps import Row
-from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch
+from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.copied_tables import POSTGRES_TYPES
 from mqlite.stores.examining import Findings, find_broken_invariants
 from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.connections import Connection, connect
 from mqlite.stores.postgres.failures import raise_translated
 from mqlite.stores.postgres.location import PostgresLocation, parse_location
+from mqlite.stores.postgres.locking import blockers
 from mqlite.stores.postgres.schema import indexes, migrating, privileges, restores, vacuuming
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import translate_statement
@@ -175,18 +176,33 @@ def open_target(database: str) -> Iterator[PostgresCopyDatabase]:
 def examine(database: str) -> Findings:
     """Checks a snapshot of a schema of this or an earlier release. The schema may be in use."""
     with _connected(database, read_only=True) as (location, connection):
-        schema = location.schema
-        connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
-        settings.disable_timeouts(connection, for_session=False)
-        _require_queue_tables(connection, location)
-        problems, can_read = privileges.find_problems(connection, schema)
-        warnings = []
-        if can_read:
-            problems += find_broken_invariants(PostgresCopyDatabase(location, connection))
-            problems += restores.find_problems(connection, schema)
-            for find in (privileges.find_warnings, indexes.find_warnings, restores.find_unchecked):
-                warnings += find(connection, schema)
-        return Findings(problems, warnings)
+        long_holders = blockers.find_warnings(connection, location.schema)
+        try:
+            problems, warnings = _examine_snapshot(connection, location)
+        except psycopg.errors.LockNotAvailable:
+            connection.rollback()
+            holders = blockers.of_tables(connection, location.schema)
+            raise Unavailable(
+                f"the queue cannot be read, because it is locked by {holders}",
+                reason="database_locked",
+            ) from None
+        return Findings(problems, [*long_holders, *warnings])
+
+
+def _examine_snapshot(connection: Connection, location: PostgresLocation) -> Findings:
+    schema = location.schema
+    connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY")
+    settings.disable_timeouts(connection, for_session=False)
+    connection.execute(f"SET LOCAL lock_timeout = '{blockers.LONG_HOLD_S}s'")
+    _require_queue_tables(connection, location)
+    problems, can_read = privileges.find_problems(connection, schema)
+    warnings = []
+    if can_read:
+        problems += find_broken_invariants(PostgresCopyDatabase(location, connection))
+        problems += restores.find_problems(connection, schema)
+        for find in (privileges.find_warnings, indexes.find_warnings, restores.find_unchecked):
+            warnings += find(connection, schema)
+    return Findings(problems, warnings)
 
 
 def _require_queue_tables(connection: Connection, location: PostgresLocation) -> list[str]:

@@ -10,16 +10,15 @@ import psycopg
 from psycopg import errors
 
 from mqlite.engine import doctor
+from mqlite.engine.steps import Row
 from mqlite.errors import (
     InvalidArgument,
     MqliteError,
-    OutcomeUnknown,
     TransactionNotWritable,
     Unavailable,
 )
 from mqlite.stores import retries
 from mqlite.stores.copied_tables import tables_to_copy
-from mqlite.stores.postgres.connections import Connection
 
 T = TypeVar("T")
 
@@ -27,6 +26,9 @@ _SHORT_PAUSE_S: Final = 0.007
 """The pause before retrying after a conflict or a dropped connection."""
 _LONG_PAUSE_S: Final = 0.2
 """The pause before retrying a server that could not be reached, or after `CatalogLockBusy`."""
+_LATE_RETRY_S: Final = 12.0
+"""How long a call is retried after a silent connection. That outlasts a quick failover, and the
+locks of the silent session."""
 
 CONFLICT_ERRORS: Final = (
     errors.DeadlockDetected,
@@ -101,14 +103,16 @@ class CatalogLockBusy(errors.LockNotAvailable):
     """
 
 
-def with_retries(work: Callable[[], T], deadline: float, on_retry: Callable[[], None]) -> T:
-    """Calls `work`, and retries it until the deadline after lock conflicts and connection failures.
+def with_retries(work: Callable[[float], T], deadline: float, on_retry: Callable[[], None]) -> T:
+    """Calls `work` with the current deadline, and retries it until then after lock conflicts and
+    connection failures.
 
     A retry must be safe, so `work` may raise a psycopg error only if it has written nothing. An
     error that is not retried is translated by `raise_translated`.
     """
+    late_retry = retries.LateRetry(_is_connection_lost, _LATE_RETRY_S)
     try:
-        return retries.call_with_retries(work, deadline, on_retry, _retry_pause)
+        return retries.call_with_retries(work, deadline, on_retry, _retry_pause, late_retry)
     except psycopg.Error as error:
         raise_translated(error)
 
@@ -123,7 +127,7 @@ def retry_while_catalog_lock_busy(work: Callable[[], T], deadline: float) -> T:
     def ignore_retry() -> None:
         pass
 
-    return retries.call_with_retries(work, deadline, ignore_retry, retry_pause)
+    return retries.call_with_retries(lambda _: work(), deadline, ignore_retry, retry_pause)
 
 
 def _retry_pause(error: Exception) -> float | None:
@@ -150,6 +154,15 @@ def _retry_pause(error: Exception) -> float | None:
     return _LONG_PAUSE_S if text.startswith("connection") else _SHORT_PAUSE_S
 
 
+def _is_connection_lost(error: Exception) -> bool:
+    """Whether an open connection has ended, as opposed to a failure to connect."""
+    if not isinstance(error, psycopg.Error):
+        return isinstance(error, retries.CommitUnacknowledged)
+    if error.sqlstate is None:
+        return _retry_pause(error) == _SHORT_PAUSE_S
+    return error.sqlstate in _DISCONNECT_CODES
+
+
 def is_reused_number(error: BaseException) -> bool:
     """Whether a sequence has assigned a number that one of mqlite's rows already has."""
     if not isinstance(error, errors.UniqueViolation) or "_pkey" not in _first_line(error):
@@ -169,13 +182,15 @@ def is_lost_insert_race(error: BaseException) -> bool:
 
 
 @contextmanager
-def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Iterator[None]:
+def classify_commit_errors(
+    connection: psycopg.Connection[Row], retry_period_s: float = 0
+) -> Iterator[None]:
     """Wraps the call that commits, and classifies its errors.
 
     If the commit certainly failed, psycopg's error propagates. If the connection was lost and the
     commit may have succeeded, this function raises OutcomeUnknown.
 
-    `repeatable` means that the operation is safe to run twice. The error is then
+    A `retry_period_s` means that the operation is safe to run twice. The error is then
     CommitUnacknowledged, a subclass of OutcomeUnknown that `with_retries` retries.
     """
     try:
@@ -185,10 +200,10 @@ def classify_commit_errors(connection: Connection, *, repeatable: bool) -> Itera
         is_disconnected = connection.closed or error.sqlstate in _DISCONNECT_CODES
         if was_closed_before_commit or not is_disconnected:
             raise  # the commit never arrived, or the server has reported its failure
-        error_class = retries.CommitUnacknowledged if repeatable else OutcomeUnknown
-        raise error_class(
+        raise retries.unknown_outcome_error(
             "the connection to the database was lost while it committed: the operation may"
-            " have been carried out"
+            " have been carried out",
+            retry_period_s,
         ) from error
 
 

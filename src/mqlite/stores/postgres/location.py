@@ -12,6 +12,7 @@ from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq import Conninfo
 
 from mqlite.errors import InvalidArgument
+from mqlite.stores.postgres.host_history import HostHistory
 
 DEFAULT_POOL_SIZE: Final = 8
 _OWN_PARAMETERS: Final = ("schema", "connections")
@@ -34,6 +35,7 @@ class PostgresLocation:
     pool_size: int
     supports_prepared_statements: bool = True
     """False if the connections go through a pooler that cannot handle prepared statements."""
+    history: HostHistory = field(default_factory=HostHistory, compare=False)
 
     def __str__(self) -> str:
         hosts = str(self.parameters.get("host", "")).split(",")

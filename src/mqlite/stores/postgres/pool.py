@@ -177,9 +177,8 @@ class ConnectionPool:
         unusable. That function is C code, so a signal handler cannot stop it halfway.
         """
         now = monotonic()
-        # `went_silent` means that the server stopped responding on this connection. The idle
-        # connections are then probably dead too. Close them all, to avoid a timeout on each.
-        self.close_idle(0 if getattr(connection, "went_silent", False) else None)
+        self.close_idle()
+        connection.is_patient = False
         if connection.pgconn.transaction_status != TransactionStatus.IDLE:
             with suppress(psycopg.Error):
                 connection.rollback()
@@ -188,9 +187,9 @@ class ConnectionPool:
             return None
         return partial(self._idle.append, (now, connection))
 
-    def close_idle(self, idle_s: float | None = None) -> None:
-        """Closes the connections that have been idle for `idle_s`, or by default for too long."""
-        cutoff = monotonic() - (_MAX_IDLE_S if idle_s is None else idle_s)
+    def close_idle(self) -> None:
+        """Closes the connections that have been idle for too long."""
+        cutoff = monotonic() - _MAX_IDLE_S
         with suppress(IndexError):
             while self._idle and self._idle[0][_LAST_USED_AT] < cutoff:
                 self._idle.popleft()[_CONNECTION].close()
@@ -210,6 +209,9 @@ def _ignore_notification(notification: psycopg.Notify) -> None:
 def _is_alive(connection: Connection) -> bool:
     """Whether the connection is still open, as far as that can be seen without a round trip.
     Closes a connection that is dead."""
+    if connection.is_suspect:
+        connection.close()
+        return False
     try:
         connection.pgconn.consume_input()  # reads the server's final error message, if any
         connection.pgconn.consume_input()  # reads the end of the stream, and raises

@@ -28,7 +28,12 @@ changes could restart a long one indefinitely.
 
 
 def run_with_restarts(
-    runner: PostgresRunner, connection: Connection, operation: Operation[T], lock_timeout_s: float
+    runner: PostgresRunner,
+    connection: Connection,
+    operation: Operation[T],
+    lock_timeout_s: float,
+    *,
+    is_client_slow: bool,
 ) -> T:
     """Returns the operation's result. If a transaction is then open, the caller must commit it."""
     exclude_other_writers = False
@@ -43,6 +48,7 @@ def run_with_restarts(
             exclude_other_writers=exclude_other_writers,
             block_catalog_changes=catalog_conflict_count >= _MAX_CATALOG_CONFLICTS,
             allow_autocommit_send=allow_autocommit_send,
+            is_client_slow=is_client_slow,
         )
         try:
             result = runner.run(operation)

@@ -34,7 +34,14 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import MqliteError
 from mqlite.stores.driver import Driver, unknown_due_time
-from mqlite.stores.postgres import autocommit_send, catalog_version, columns, settings, statements
+from mqlite.stores.postgres import (
+    autocommit_send,
+    catalog_version,
+    columns,
+    settings,
+    silent_clients,
+    statements,
+)
 from mqlite.stores.postgres.catalog_version import CHECK_VERSION
 from mqlite.stores.postgres.catalog_view import CatalogView, RestartOperation
 from mqlite.stores.postgres.columns import Columns
@@ -119,6 +126,7 @@ class PostgresRunner(Driver):
         exclude_other_writers: bool = False,
         block_catalog_changes: bool = False,
         allow_autocommit_send: bool = False,
+        is_client_slow: bool = False,
     ) -> None:
         """Prepares to run one `operation`, without sending anything to the server. Pass None to
         prepare for a transaction that the application controls, which can hold many operations.
@@ -130,19 +138,22 @@ class PostgresRunner(Driver):
         - `block_catalog_changes` keeps other transactions from changing the catalog.
 
         `allow_autocommit_send` lets an operation that sends a message try to do so without a
-        transaction.
+        transaction. `is_client_slow` relaxes the limits in `silent_clients.py`.
         """
         self.effects.clear()
         # `Driver` passes this flag to the operation. If it is set, a send may yield the step
         # `InsertSingleMessage`, which autocommits. The flag stays set if a transaction begins.
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
         self.in_application_transaction = operation is None
-        self.is_safe_to_retry = operation is not None and operation.is_safe_to_retry
+        self.retry_period_s = math.inf if operation and operation.is_safe_to_retry else 0
         self._read_only = operation is not None and operation.read_only
         self._lease_commit_skips_disk_wait = (
             operation is not None and not self._leases_wait_for_disk
         )
         """Whether a commit that only changes leases may return before it is on the disk."""
+        self._is_client_slow = is_client_slow
+        may_be_ended = operation is not None and not (operation.read_only or is_client_slow)
+        self._statement_mark = silent_clients.STATEMENT_MARK if may_be_ended else ""
         self._exclude_other_writers = exclude_other_writers
         self._block_catalog_changes = block_catalog_changes
         self._lock_timeout_ms = math.ceil(lock_timeout_s * 1000)
@@ -192,6 +203,8 @@ class PostgresRunner(Driver):
             read_only=self._read_only,
             exclude_other_writers=self._exclude_other_writers,
             block_catalog_changes=self._block_catalog_changes,
+            for_application=self.in_application_transaction,
+            is_client_slow=self._is_client_slow,
         )
         try:
             self._cursor.execute(begin_sql, prepare=False)
@@ -203,7 +216,7 @@ class PostgresRunner(Driver):
             raise
         while self._cursor.nextset():  # the last statement of `begin_sql` returns the version
             pass
-        (version,) = catalog_version.only_row(self._cursor.fetchall())
+        version, *_ = catalog_version.only_row(self._cursor.fetchall())
         self._has_contacted_server = True
         return int(version)
 
@@ -236,11 +249,13 @@ class PostgresRunner(Driver):
     def _query_in_transaction(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if not self.in_transaction:
             self.begin_transaction()
-        return self._query_raw(sql, parameters)
+        return self._query_raw(self._statement_mark + sql, parameters)
 
     def _query_autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+        if self.retry_period_s:  # Otherwise ending its session would leave the outcome unknown.
+            sql = self._statement_mark + sql
         try:
-            with classify_commit_errors(self._connection, repeatable=self.is_safe_to_retry):
+            with classify_commit_errors(self._connection, self.retry_period_s):
                 return self._query_raw(sql, parameters)
         except SerializationFailure:
             # This error shows that the session's default level is stricter than READ COMMITTED.
@@ -399,7 +414,7 @@ class PostgresRunner(Driver):
         elif insert is None:  # the statement is not an `INSERT ... VALUES`
             if not self.in_transaction:
                 self.begin_transaction()
-            self._cursor.executemany(rendered.sql, rows)
+            self._cursor.executemany(self._statement_mark + rendered.sql, rows)
         else:
             column_types, parameters = Columns.from_rows(rows)
             sql = columns.build_insert_sql(insert.before_values, insert.placeholders, column_types)

@@ -16,16 +16,18 @@ from typing import Any, Final, TypeVar
 import psycopg
 
 from mqlite.engine.steps import Row
+from mqlite.stores.postgres.host_history import Address, HostHistory
 
 T = TypeVar("T")
 
-SILENCE_BEFORE_CHECK_S = 10.0
-"""How long a call may go without a response before the server is checked."""
-_MAX_UNREACHABLE_CHECKS: Final = 2
-"""The call fails after this many checks that could not connect."""
-_MAX_INCONCLUSIVE_CHECKS: Final = 60
-"""The call fails after this many checks in a row that could not learn the statement's state. The
-number is high, because a server that refuses the check's login may still be running the call."""
+SILENCE_BEFORE_CHECK_S = 3.0
+"""How long a call may go without a response before the server is checked, and the interval between
+checks. A dead server is noticed after three intervals, which leaves time to renew a default lease
+on its successor."""
+_PATIENT_FACTOR: Final = 3
+_MAX_INCONCLUSIVE_S: Final = 600.0
+"""The call fails if the checks cannot learn the statement's state for this long. The time is long,
+because a server that refuses the check's login may still be running the call."""
 
 _IS_WORKING: Final = """
     (state IS NULL OR state = 'disabled' OR (
@@ -58,11 +60,6 @@ _END_SESSION: Final = f"""
 transaction."""
 
 
-def _check_timeout_s() -> float:
-    """Returns how long a check may wait to connect, or for the response to its query."""
-    return SILENCE_BEFORE_CHECK_S / 2
-
-
 class _Finding(Enum):
     """The result of one check. The values appear in the error message."""
 
@@ -80,8 +77,20 @@ class WatchedConnection(psycopg.Connection[Row]):
     """Opens the *check connection*: a second connection to the same server, with the given timeout.
     A check connection is never checked itself, so this attribute is None there. If a check
     connection goes silent, its call simply times out."""
-    went_silent = False
-    """Whether this connection was closed because a call got no response."""
+    is_patient = True
+    """Whether checks are less frequent. That suits work that mqlite cannot retry, such as an
+    application's transaction or a migration."""
+    check_timeout_s = 0.0
+    """How long a check connection waits for a response."""
+    history: HostHistory
+    address: Address
+    opened_at: float
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether another connection to this server has gone silent since this one was opened. This
+        one is then probably dead too."""
+        return self.history.went_silent_at(self.address) >= self.opened_at
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         return super().wait(self._watched(gen), *args, **kwargs)
@@ -115,11 +124,13 @@ class _Silence:
     def __init__(self, connection: WatchedConnection) -> None:
         self._connection = connection
         self._began = monotonic()
-        is_check_connection = connection.open_check_connection is None
-        delay_s = _check_timeout_s() if is_check_connection else SILENCE_BEFORE_CHECK_S
-        self._next_check_at = self._began + delay_s
-        self._findings: list[_Finding] = []
-        """The results of the checks since the statement was last found running."""
+        self._interval_s = SILENCE_BEFORE_CHECK_S * (
+            _PATIENT_FACTOR if connection.is_patient else 1
+        )
+        self._check_timeout_s = 2 * self._interval_s
+        self._next_check_at = self._began + (connection.check_timeout_s or self._interval_s)
+        self._first_found_at: dict[_Finding, float] = {}
+        """When each result first occurred, since the statement was last found running."""
         self._reason_to_give_up: _Finding | None = None
         """The result of the check that made us give up, or None while we keep waiting."""
 
@@ -131,36 +142,41 @@ class _Silence:
         """
         if self._reason_to_give_up is not None:
             self._give_up(self._reason_to_give_up)
-        if monotonic() < self._next_check_at:
+        if (started := monotonic()) < self._next_check_at:
+            return
+        if self._connection.open_check_connection is None:
+            # This is itself a check connection. Make its call fail, without opening a third one.
+            self._reason_to_give_up = _Finding.NOT_RUNNING
             return
         finding = self._check_server()
-        self._findings = [] if finding is _Finding.WORKING else [*self._findings, finding]
-        if (
-            finding is _Finding.NOT_RUNNING
-            or self._findings.count(_Finding.UNREACHABLE) >= _MAX_UNREACHABLE_CHECKS
-            or len(self._findings) >= _MAX_INCONCLUSIVE_CHECKS
-        ):
+        self._next_check_at = started + self._interval_s
+        if finding is _Finding.WORKING:
+            self._first_found_at.clear()
+            return
+        tolerated_s = {
+            _Finding.NOT_RUNNING: self._interval_s,
+            _Finding.UNREACHABLE: self._check_timeout_s,
+            _Finding.INCONCLUSIVE: _MAX_INCONCLUSIVE_S,
+        }[finding]
+        # A timeout can end slightly early, which must not cost a further check.
+        if monotonic() - self._first_found_at.setdefault(finding, started) >= 0.9 * tolerated_s:
             self._reason_to_give_up = finding
-        pause_s = _check_timeout_s() if finding is _Finding.UNREACHABLE else SILENCE_BEFORE_CHECK_S
-        self._next_check_at = monotonic() + pause_s
 
     def _check_server(self) -> _Finding:
         connection = self._connection
-        if connection.open_check_connection is None:
-            # This is itself a check connection. Make its call fail, without opening a third one.
-            return _Finding.NOT_RUNNING
+        assert connection.open_check_connection is not None
         try:
-            checker = connection.open_check_connection(connection, _check_timeout_s())
+            checker = connection.open_check_connection(connection, self._check_timeout_s)
         except psycopg.Error as error:
             # "FATAL:" marks a refusal by the server itself, which is therefore still alive.
             return _Finding.INCONCLUSIVE if "FATAL:" in str(error) else _Finding.UNREACHABLE
         try:
             if is_direct_connection(checker):
-                max_transit_s = SILENCE_BEFORE_CHECK_S / 2
+                max_transit_s = self._interval_s / 2
                 pid = connection.info.backend_pid
                 rows = checker.execute(_SELECT_SESSION_IS_WORKING, (max_transit_s, pid))
             else:
-                min_statement_age_s = SILENCE_BEFORE_CHECK_S / 2
+                min_statement_age_s = self._interval_s / 2
                 rows = checker.execute(_SELECT_ANY_WORKING_SESSION, (min_statement_age_s,))
             return (
                 _Finding.WORKING
@@ -181,10 +197,11 @@ class _Silence:
             application_name = connection.info.parameter_status("application_name")
             with (
                 suppress(psycopg.Error),
-                connection.open_check_connection(connection, _check_timeout_s()) as checker,
+                connection.open_check_connection(connection, self._check_timeout_s) as checker,
             ):
                 checker.execute(_END_SESSION, (pid, application_name))
-        connection.went_silent = True
+        if connection.open_check_connection is not None:
+            connection.history.record_silence(connection.address)
         connection.pgconn.finish()
         seconds = monotonic() - self._began
         raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {reason.value}")

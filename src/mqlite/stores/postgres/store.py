@@ -34,12 +34,13 @@ from mqlite.runtime import forks
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.maintenance import Maintenance
-from mqlite.stores.postgres import failures, joined, settings
+from mqlite.stores.postgres import failures, joined, settings, silent_clients
 from mqlite.stores.postgres.autocommit_send import may_be_single_insert
 from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.connections import Connection, connect, probe_prepared_statements
 from mqlite.stores.postgres.failures import classify_commit_errors, raise_translated
 from mqlite.stores.postgres.location import PostgresLocation, parse_location
+from mqlite.stores.postgres.locking import blockers
 from mqlite.stores.postgres.locking.timeouts import run_with_lock_timeout
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.poller import Poller
@@ -119,7 +120,7 @@ class PostgresStore(RemoteStore):
         )
         self._synchronous = parse_synchronous(synchronous)
         try:
-            with self._connect(DEFAULT_LOCK_TIMEOUT_S) as connection:
+            with self._open_connection(DEFAULT_LOCK_TIMEOUT_S) as connection:
                 self._check_server_and_migrate(connection)
                 self._encoding = connection.info.parameter_status("server_encoding") or "UTF8"
         except psycopg.Error as error:
@@ -176,7 +177,15 @@ class PostgresStore(RemoteStore):
         super()._start_threads()
 
     def _connect(self, timeout: float) -> Connection:
+        """Opens a connection for short operations, on which both sides notice silence quickly."""
+        # The timeout applies to each host, and a dead one must leave time to try the others again.
+        connection = self._open_connection(min(timeout, DEFAULT_LOCK_TIMEOUT_S), is_patient=False)
+        silent_clients.limit_tcp_silence(connection)
+        return connection
+
+    def _open_connection(self, timeout: float, *, is_patient: bool = True) -> Connection:
         connection = connect(self.location, timeout, synchronous_commit=self._synchronous != "OFF")
+        connection.is_patient = is_patient
         if self._auto_maintenance:  # no `clock` was given, so the store uses the server's time
             self._server_clock.measure(connection)
         # After a failover the new connection leads to another server, whose queues and topics may
@@ -239,23 +248,37 @@ class PostgresStore(RemoteStore):
     def _run_with_retries(self, operation: Operation[T], deadline: float, may_wait_long: bool) -> T:
         """Runs the operation on a pooled connection, and retries it after conflicts. Unless
         `may_wait_long` is set, it raises LockContended after a short wait for a database lock."""
+        began = monotonic()
 
-        def work(connection: Connection) -> T:
-            run = partial(self._run_and_commit, connection, operation)
+        def work(connection: Connection, current_deadline: float) -> T:
+            # A late retry follows a slowly lost connection. If a slow network or a pause of this
+            # process was mistaken for silence, the retry must not meet the same limits again.
+            is_late = connection.is_patient = current_deadline > deadline
+            is_slow = is_late and monotonic() - began >= silent_clients.shortest_limit_s()
             return run_with_lock_timeout(
-                run, deadline, may_wait_long=may_wait_long, fails_fast=operation.fail_fast_if_locked
+                partial(self._run_and_commit, connection, operation, is_slow),
+                current_deadline,
+                may_wait_long=may_wait_long or is_late,  # its ticket has expired
+                fails_fast=operation.fail_fast_if_locked,
             )
 
-        def try_once() -> T:
+        def try_once(current_deadline: float) -> T:
             pool = self._main_connections
             if operation.is_settlement and pool.in_use_count == pool.size:
                 pool = self._settlement_connections
-            return pool.run(work, deadline - monotonic())
+            return pool.run(
+                lambda connection: work(connection, current_deadline),
+                current_deadline - monotonic(),
+            )
 
         return failures.with_retries(try_once, deadline, self._storage_meter.record_retry)
 
     def _run_and_commit(
-        self, connection: Connection, operation: Operation[T], lock_timeout_s: float
+        self,
+        connection: Connection,
+        operation: Operation[T],
+        is_client_slow: bool,
+        lock_timeout_s: float,
     ) -> T:
         """Runs and commits the operation on this connection, and publishes its effects."""
         runner = self.runner_for(connection)
@@ -264,11 +287,13 @@ class PostgresStore(RemoteStore):
             runner.busy_s_since_plan_reset = 0
             connection.execute("DISCARD PLANS", prepare=False)
         started = monotonic()
-        result = run_with_restarts(runner, connection, operation, lock_timeout_s)
+        result = run_with_restarts(
+            runner, connection, operation, lock_timeout_s, is_client_slow=is_client_slow
+        )
         runner.busy_s_since_plan_reset += monotonic() - started
 
         if runner.in_transaction:
-            with classify_commit_errors(connection, repeatable=runner.is_safe_to_retry):
+            with classify_commit_errors(connection, runner.retry_period_s):
                 connection.commit()
         runner.catalog.invalidate_cache_after_commit()
         self.publish_effects(runner.take_effects())
@@ -312,7 +337,7 @@ class PostgresStore(RemoteStore):
     def _begin(self) -> PostgresTransaction:
         deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
 
-        def begin() -> PostgresTransaction:
+        def begin(deadline: float) -> PostgresTransaction:
             connection = self._main_connections.getconn(deadline - monotonic())
             try:
                 return PostgresTransaction(
@@ -381,6 +406,7 @@ class PostgresStore(RemoteStore):
     def _warnings(self) -> list[str]:
         def find_warnings(connection: Connection) -> list[str]:
             return [
+                *blockers.find_warnings(connection, self.location.schema),
                 *vacuuming.vacuum_warnings(connection, self.location),
                 *privileges.find_warnings(connection, self.location.schema),
                 *indexes.find_warnings(connection, self.location.schema),

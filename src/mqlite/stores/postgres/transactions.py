@@ -70,6 +70,7 @@ class PostgresTransaction(BackendTransaction):
         cancel a statement of the connection's next user."""
         runner.reset()
         runner.begin_transaction()
+        connection.is_patient = True
 
     @property
     def is_open(self) -> bool:
@@ -138,7 +139,7 @@ class PostgresTransaction(BackendTransaction):
         # Other processes cache queues and topics too. If this transaction has changed any, bump
         # a version number in the database, so that those processes drop their stale copies.
         self._runner.catalog.increment_version_if_changed()
-        with classify_commit_errors(self._connection, repeatable=False):
+        with classify_commit_errors(self._connection):
             self._connection.commit()
         self._runner.catalog.invalidate_cache_after_commit()
         return self._runner.take_effects()

@@ -1,4 +1,4 @@
-"""Names the sessions that a change of the schema waits for. A description never includes a session's
+"""Names the sessions that other work waits for. A description never includes a session's
 query, which may contain secrets."""
 
 from __future__ import annotations
@@ -21,6 +21,42 @@ _LOCKS_ON_TABLES: Final = f"""{_LOCKS_IN_DATABASE} AND relation IN (
 SELECT_INDEX_BUILDERS: Final = f"""
     SELECT pid FROM {_LOCKS_ON_TABLES} AND pid IN (SELECT pid FROM pg_stat_progress_create_index)"""
 """Selects the sessions that are building an index on one of mqlite's tables in the schema `$1`."""
+
+LONG_HOLD_S = 10.0
+_LOCKS_OF_WRITERS: Final = f"""{_LOCKS_IN_DATABASE} AND granted
+    AND mode NOT IN ('AccessShareLock', 'ShareUpdateExclusiveLock')
+    AND coalesce(relation, classid) IN (
+        SELECT oid FROM pg_class WHERE relnamespace = to_regnamespace($1) AND starts_with(relname, 'mqlite_'))"""
+"""The locks that can block the queue, unlike those of a reader, a vacuum or an index build. An
+advisory lock of mqlite has a table's id as its class."""
+# If the start of another role's transaction is hidden, a session that has to wait for it shows that
+# it is not a short one.
+_SELECT_LONG_HOLDERS: Final = f"""
+    SELECT pid FROM pg_stat_activity
+     WHERE pid IN (SELECT pid FROM {_LOCKS_OF_WRITERS}) AND (
+           coalesce(xact_start, state_change) < clock_timestamp() - make_interval(secs => {{seconds}})
+        OR state_change IS NULL AND pid IN (
+           SELECT unnest(pg_blocking_pids(waiter.pid)) FROM pg_stat_activity AS waiter
+            WHERE wait_event_type = 'Lock' AND query_start < clock_timestamp() - interval '1 s'))"""
+_SELECT_PREPARED_HOLDERS: Final = f"""
+    SELECT gid FROM pg_prepared_xacts JOIN pg_locks ON transactionid = transaction AND granted
+     WHERE prepared < clock_timestamp() - make_interval(secs => $2)
+       AND virtualtransaction IN (SELECT virtualtransaction FROM {_LOCKS_OF_WRITERS})
+     ORDER BY prepared LIMIT 3"""
+
+
+def find_warnings(connection: Connection, schema: str) -> list[str]:
+    """Names the oldest transactions that have held locks on the queue for long."""
+    problem = "the queue can be blocked by the long-held locks of"
+    warnings = [
+        f"{problem} the prepared transaction {gid!r}: commit it, or roll it back"
+        for (gid,) in connection.execute(_SELECT_PREPARED_HOLDERS, (schema, LONG_HOLD_S))
+    ]
+    if sessions := _describe(connection, _SELECT_LONG_HOLDERS.format(seconds=LONG_HOLD_S), schema):
+        warnings.append(
+            f"{problem} {sessions}: if its client is gone, end it with pg_terminate_backend"
+        )
+    return warnings
 
 
 def of_tables(connection: Connection, schema: str) -> str:

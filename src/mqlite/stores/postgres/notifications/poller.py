@@ -22,6 +22,7 @@ from mqlite.stores.postgres.clock import SYNC_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import FOLLOW_UP_DUE
+from mqlite.stores.postgres.silent_clients import StalledSessionCheck
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import translate_statement
 from mqlite.stores.waiters import Waiters
@@ -71,6 +72,7 @@ class Poller:
         self._maintenance_due_times = maintenance_due_times
         self._waiters = waiters
         self._last_full_poll_at = self._clock_synced_at = monotonic()
+        self._stalled_session_check = StalledSessionCheck()
 
     @property
     def seconds_since_clock_sync(self) -> float:
@@ -113,3 +115,4 @@ class Poller:
         if self.seconds_since_clock_sync >= SYNC_EVERY_S:
             self._clock_synced_at = monotonic()
             self._clock.measure(connection)
+        self._stalled_session_check.run_if_due(connection)

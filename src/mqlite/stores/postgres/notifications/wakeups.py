@@ -50,7 +50,7 @@ _FALLBACK_POLL_S: Final = 0.1
 _IDLE_CLOCK_SYNC_S: Final = 300.0
 """How often a process that does not poll reads the server's time. It needs no connection between."""
 _TEST_NOTIFICATION_TIMEOUT_S: Final = 1.0
-_CONNECT_TIMEOUT_S: Final = 10.0
+_CONNECT_TIMEOUT_S: Final = 5.0
 
 _DISABLE_IDLE_TIMEOUT: Final = """
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name = 'idle_session_timeout'

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from mqlite.engine import doctor
+from mqlite.stores.postgres import silent_clients
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.locking import catalog_lock
 from mqlite.stores.postgres.statements import qualify_tables
@@ -53,6 +54,7 @@ def repair(connection: Connection, schema: str) -> None:
         return
     with connection.transaction():
         connection.execute(f"SET LOCAL lock_timeout = '{DEFAULT_LOCK_TIMEOUT_S:g}s'")
+        connection.execute(f"SELECT {silent_clients.limit_idle_time_sql()}")
         connection.execute(qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE))
         connection.execute(qualify_tables(schema, _RESET_CATALOG))
         for _, sequence, highest in _lagging(connection, schema):

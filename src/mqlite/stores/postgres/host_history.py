@@ -1,0 +1,57 @@
+"""Remembers which of a URL's servers have worked, so that a new connection tries those first.
+
+A dead server would otherwise cost every new connection a timeout.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from time import monotonic
+from typing import Any
+
+from psycopg.conninfo import conninfo_attempts
+
+Address = tuple[str, str]
+"""A server's IP address or socket directory, and its port."""
+
+
+class HostHistory:
+    def __init__(self) -> None:
+        self._last_working: Address | None = None
+        self._silent_at: dict[Address, float] = {}
+
+    def record_success(self, address: Address) -> None:
+        self._last_working = address
+
+    def record_silence(self, address: Address) -> None:
+        self._silent_at[address] = monotonic()
+        if address == self._last_working:
+            self._last_working = None
+
+    def went_silent_at(self, address: Address) -> float:
+        return self._silent_at.get(address, -math.inf)
+
+    def in_order(self, parameters: dict[str, Any]) -> dict[str, Any]:
+        """Returns libpq's parameters with the last working server first, and those that have gone
+        silent last. A host name can stand for several servers, so this resolves the names."""
+        by_address = {_address_of(each): each for each in conninfo_attempts(parameters)}
+        addresses = sorted(
+            by_address, key=lambda each: (each != self._last_working, self.went_silent_at(each))
+        )
+        ordered = dict(parameters)
+        # If PGHOST has several addresses, libpq needs its name once for each.
+        defaults = {"host": os.environ.get("PGHOST")} if len(addresses) > 1 else {}
+        for name in ("host", "hostaddr", "port"):
+            values = [
+                str(by_address[each].get(name, defaults.get(name)) or "") for each in addresses
+            ]
+            if any(values):
+                ordered[name] = ",".join(values)
+        return ordered
+
+
+def _address_of(attempt: Mapping[str, Any]) -> Address:
+    port = attempt.get("port") or os.environ.get("PGPORT") or 5432
+    return str(attempt.get("hostaddr") or attempt.get("host")), str(port)

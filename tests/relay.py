@@ -1,0 +1,98 @@
+"""A relay before PostgreSQL that can go silent. Like a proxy whose client has died, it then passes
+nothing on and closes nothing, and its own machine still acknowledges the server's packets."""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Literal
+from urllib.parse import urlencode
+
+from mqlite.stores.postgres.connections import connect
+from mqlite.stores.postgres.location import parse_location
+from patience import start
+
+Loss = Literal["request", "end of request", "response"]
+_SYNC = b"S\0\0\0\4"
+
+
+class Relay:
+    def __init__(self, url: str) -> None:
+        location = parse_location(url)
+        with connect(location) as connection:
+            self._server = connection.info.host, connection.info.port
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.port = self._listener.getsockname()[1]
+        # Without TLS, the relay can read the requests.
+        place = {"host": "127.0.0.1", "port": self.port, "sslmode": "disable"}
+        self.url = "postgresql:///?" + urlencode(
+            location.parameters | place | {"schema": location.schema}
+        )
+        self.accepted = 0
+        self.carries_new = True
+        self.went_silent = threading.Event()
+        self._sockets: list[socket.socket] = []
+        self._silent_up_to = 0
+        self._is_fatal: Callable[[bytes], bool] = lambda _: False
+        self._loss: Loss = "request"
+        self._for_good = False
+        start(self._accept)
+
+    def __enter__(self) -> Relay:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for each in [self._listener, *self._sockets]:
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+            each.close()
+
+    def go_silent(self, *, for_good: bool = False) -> None:
+        """Silences the open connections, and with `for_good` also the later ones."""
+        self.carries_new = not for_good
+        self._silent_up_to = self.accepted
+        self.went_silent.set()
+
+    def go_silent_at(
+        self, is_fatal: Callable[[bytes], bool], loss: Loss, *, for_good: bool = False
+    ) -> None:
+        """Goes silent at the first request for which `is_fatal` returns true."""
+        self._loss, self._for_good, self._is_fatal = loss, for_good, is_fatal
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                self._sockets.append(client := self._listener.accept()[0])
+                self.accepted += 1
+                if self.carries_new:
+                    start(self._pump, client, self._connect(), self.accepted)
+
+    def _connect(self) -> socket.socket:
+        host, port = self._server
+        is_local = host.startswith("/")
+        self._sockets.append(
+            server := socket.socket(socket.AF_UNIX if is_local else socket.AF_INET)
+        )
+        server.connect(f"{host}/.s.PGSQL.{port}" if is_local else self._server)
+        return server
+
+    def _pump(self, client: socket.socket, server: socket.socket, number: int) -> None:
+        poll = select.poll()
+        poll.register(client, select.POLLIN)
+        poll.register(server, select.POLLIN)
+        while True:
+            is_request = poll.poll()[0][0] == client.fileno()
+            source, target = (client, server) if is_request else (server, client)
+            if number <= self._silent_up_to:
+                return
+            if not (data := source.recv(65536)):
+                return target.shutdown(socket.SHUT_RDWR)
+            if is_request and self._is_fatal(data):
+                self._is_fatal = lambda _: False
+                if self._loss != "request":
+                    server.sendall(data if self._loss == "response" else data.removesuffix(_SYNC))
+                return self.go_silent(for_good=self._for_good)
+            target.sendall(data)
