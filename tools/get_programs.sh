@@ -91,6 +91,7 @@ has_postgresql || get postgresql
 has promtool || get prometheus
 has chromium || get chromium
 has pgbouncer || get pgbouncer
+has nginx || get nginx
 has tursodb || get turso
 [ -f .cache/axe-core/package/axe.min.js ] || get axe-core
 cmp -s "$typescript_packages" .cache/typescript/package.json || get typescript

@@ -271,6 +271,11 @@ def error_from_code(code: str, message: str, status: int = 0) -> MqliteError:
     return MqliteError(f"{message} (code {code or 'none'}{status_text})")
 
 
+def is_error_code(code: str) -> bool:
+    """Whether a broker of this version has errors with this code."""
+    return code in _BY_CODE or code in (MqliteError.code, Unavailable.code)
+
+
 _BY_CODE = {
     kind.code: kind
     for kind in MqliteError.__subclasses__()

@@ -3,13 +3,16 @@
 import asyncio
 import ctypes
 import json
+import mmap
 import os
 import signal
 import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 import time
+from contextlib import suppress
 from pathlib import Path
 
 import mqlite
@@ -48,8 +51,13 @@ def hold_write_lock(message, name, complete):
     connection.close()
 
 
+def reset_signals():
+    for number in (signal.SIGTERM, signal.SIGPIPE):
+        signal.signal(number, signal.SIG_DFL)
+
+
 def work(message):
-    action, name = message.json()
+    action, name, *_ = message.json()
     note("began", name)
     match action:
         case "wait":
@@ -105,6 +113,23 @@ def work(message):
         case "devour":
             kept.append(b"x" * 300_000_000)
             time.sleep(600)
+        case "map-file":
+            with tempfile.TemporaryFile(dir=SETTINGS["disk"]) as file:
+                file.truncate(200_000_000)
+                kept.append(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
+            kept[-1].find(b"x")
+        case "map-memory":
+            kept.append(mmap.mmap(-1, 200_000_000))
+            for _ in range(200):
+                kept[-1].write(b"x" * 1_000_000)
+        case "compute":
+            while not Path(f"open-{name}").exists():
+                ctypes.PyDLL(None).usleep(SETTINGS["gil_ms"] * 1000)
+        case "break-pipe":
+            read_end, write_end = os.pipe()
+            os.close(read_end)
+            with suppress(BrokenPipeError):
+                os.write(write_end, b"x")
         case "lock" | "lock-and-complete":
             hold_write_lock(message, name, action != "lock")
         case "lock-and-hang":
@@ -119,6 +144,8 @@ def work(message):
             gate(name)
         case "raise":
             raise ValueError("no good")
+        case "reset-signals":
+            reset_signals()
         case "stop":
             workers.stop()
     note("ended", name)
@@ -137,6 +164,8 @@ async def work_async(message):
             time.sleep(600)  # noqa: ASYNC251
         elif action == "wait":
             await asyncio.to_thread(gate, name)
+        elif action == "reset-signals":
+            reset_signals()
     finally:
         note("ended", name)
 

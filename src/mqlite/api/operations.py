@@ -171,6 +171,11 @@ class BaseHandle(ABC):
         """Whether this is a client of a broker, whose responses can be lost."""
         return True
 
+    def _serve_worker(self, *, has_reached_broker: bool = False) -> None:  # noqa: B027
+        """Tells a broker's client, and its copies, that a worker uses it. Once the client has
+        reached the broker, it treats a proxy's own page as an outage. `has_reached_broker` says
+        that the worker has already done so through another client."""
+
     @property
     @abstractmethod
     def clock(self) -> Clock:

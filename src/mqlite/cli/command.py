@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import click
 
@@ -34,9 +34,13 @@ from mqlite.cli.streams import CommandError, command_error_from_refusal
 from mqlite.errors import InvalidArgument, MqliteError
 from mqlite.stores import migration_policy
 
+if TYPE_CHECKING:
+    from mqlite.client.target import ClientOptions
+
 _OUTPUT_FORMAT: Final = OneOf(*OUTPUT_FORMATS)
 _CREATING_COMMANDS: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
 """The commands that create the database if it does not exist."""
+_CLIENT_OPTIONS_KEY: Final = "mqlite.client_options"
 _LISTING_COMMANDS: Final = (
     *("list", "list-subscriptions", "topics list", "jobs list", "schedules list", "key list"),
     *("status", "observe"),
@@ -118,9 +122,9 @@ def with_location_options(function: CommandFunction) -> CommandFunction:
         check_one_location(app=app, db=db, endpoint=params.get("endpoint") or None)
         variables: dict[str, str | None] = {}
         if app is not None:
-            from mqlite.cli.application.location import env_vars_for_app
+            from mqlite.cli.application.location import locate_app
 
-            variables = env_vars_for_app(app)
+            variables, click.get_current_context().meta[_CLIENT_OPTIONS_KEY] = locate_app(app)
         elif db is not None:
             variables = {"MQLITE_DB": db, "MQLITE_ENDPOINT": None}
         with override_env_vars(variables):
@@ -148,6 +152,12 @@ def check_one_location(**options: str | None) -> None:
             raise CommandError(f"--{name} is blank")
 
 
+def app_client_options() -> ClientOptions:
+    """Returns the options with which the application of `--app` connects to its broker."""
+    options: ClientOptions = click.get_current_context().meta.get(_CLIENT_OPTIONS_KEY, {})
+    return options
+
+
 def has_location_option() -> bool:
     """Whether the running command was given `--app` or `--db`."""
     params = click.get_current_context().params
@@ -168,7 +178,9 @@ def session_command(
         @wraps(function)
         def wrapper(*, endpoint: str | None, token: str | None, output: str, **params: Any) -> None:
             broker_address = choose_broker_address(endpoint, token)
-            session = CommandSession(broker_address, Output(output), _missing_file_policy(name))
+            session = CommandSession(
+                broker_address, Output(output), _missing_file_policy(name), app_client_options()
+            )
             function(session, **params)
 
         callback = with_location_options(wrapper) if add_location_options else wrapper

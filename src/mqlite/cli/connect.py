@@ -30,6 +30,7 @@ from mqlite.runtime.safe_logging import LineHandler
 from mqlite.transport.endpoint import holds_token, is_same_endpoint, without_credentials
 
 if TYPE_CHECKING:
+    from mqlite.client.target import ClientOptions
     from mqlite.embedded import AsyncEmbedded, Embedded
     from mqlite.embedded.open_options import OpenOptions
 
@@ -66,6 +67,7 @@ class CommandSession(NamedTuple):
     broker_address: BrokerAddress
     out: Output
     missing_file_policy: MissingFilePolicy = "create"
+    client_options: ClientOptions | None = None
 
     @property
     def uses_broker(self) -> bool:
@@ -104,12 +106,18 @@ class CommandSession(NamedTuple):
             sync_handle = open_embedded(self._database_to_open())
             return AsyncEmbedded(sync_handle.opened)  # Both handles share the open database.
         return await mqlite.connect_async(
-            self.broker_address.endpoint, token=self.broker_address.token
+            self.broker_address.endpoint,
+            token=self.broker_address.token,
+            **(self.client_options or {}),
         )
 
     def open_client(self) -> mqlite.Client:
         """Returns a client of the broker. The caller must close it."""
-        return mqlite.Client(self.broker_address.endpoint, token=self.broker_address.token)
+        return mqlite.Client(
+            self.broker_address.endpoint,
+            token=self.broker_address.token,
+            **(self.client_options or {}),
+        )
 
     def _database_to_open(self) -> str:
         """Returns the database's path or URL, after applying `missing_file_policy`."""

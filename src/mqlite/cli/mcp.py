@@ -7,7 +7,12 @@ import sys
 from contextlib import ExitStack
 
 from mqlite import cli
-from mqlite.cli.command import command, has_location_option, with_location_options
+from mqlite.cli.command import (
+    app_client_options,
+    command,
+    has_location_option,
+    with_location_options,
+)
 from mqlite.cli.connect import open_existing_database, validate_optional_token
 from mqlite.cli.environment import read_env_var
 from mqlite.cli.streams import CommandError
@@ -45,7 +50,7 @@ def mcp() -> None:
         else:
             endpoint = validate_endpoint_setting(read_env_var("MQLITE_ENDPOINT") or "")
             token = validate_optional_token(read_env_var("MQLITE_TOKEN") or "", "MQLITE_TOKEN")
-        broker = BrokerClient(ClientConfig(endpoint, token, options={}))
+        broker = BrokerClient(ClientConfig(endpoint, token, app_client_options()))
         # The thread that reads standard input cannot be interrupted, so let a signal end the
         # process.
         for signal_number in (signal.SIGINT, signal.SIGTERM):

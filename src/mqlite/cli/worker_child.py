@@ -79,6 +79,7 @@ def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     set_up_logging(arguments)
     workers = application.workers
     mq = open_application_mq(application, arguments)
+    mq._serve_worker(has_reached_broker=link.launch.joins_running_worker)
     if link.launch.max_memory:
         _check_memory_at_start(link.launch.max_memory)
     if core := getattr(mq, "core", None):  # A broker's client has no `core`.

@@ -113,7 +113,12 @@ class AsyncClient(BaseBrokerClient, AsyncMQ):
         """Sends and sleeps as `plan_attempts` directs, until the call has a result."""
         config = self._target
         steps = plan_attempts(
-            call, config.timeouts, config.clock, config.broker_description, config.unknown_fields
+            call,
+            config.timeouts,
+            config.clock,
+            config.broker_description,
+            config.unknown_fields,
+            config.proxy_policy,
         )
         step_result: Any = None
         try:

@@ -7,16 +7,27 @@ broker's own errors have a JSON body with a `code`.
 from __future__ import annotations
 
 import re
+from functools import cache
 from typing import Final
 
 import msgspec
 
-from mqlite.errors import MqliteError, Unavailable, Unsupported, error_from_code
+from mqlite.errors import (
+    MessageTooLarge,
+    MqliteError,
+    Unavailable,
+    Unsupported,
+    error_from_code,
+    is_error_code,
+)
+from mqlite.serialization.unknown_fields import field_types
 from mqlite.transport.http import Response
 from mqlite.wire.responses import NO_SUCH_PATH
 
 _RETRY_AFTER_SECONDS: Final = re.compile(r"[0-9]{1,9}")
 _UNKNOWN_FIELD_MESSAGE: Final = re.compile(r"[\w :]*unknown field [`'\"](\w+)[`'\"]")
+_GATEWAY_FIELDS: Final = frozenset({"code", "detail", "error", "message", "msg", "status", "title"})
+"""The fields in which gateways explain their own responses, in lower case."""
 
 
 class BrokerErrorBody(msgspec.Struct):
@@ -29,6 +40,8 @@ class BrokerErrorBody(msgspec.Struct):
 
 
 _error_body_decoder: Final = msgspec.json.Decoder(BrokerErrorBody)
+_object_decoder: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_field_types: Final = cache(field_types)
 
 
 class UnknownField(Unsupported):
@@ -52,6 +65,11 @@ def error_from_response(operation_name: str, response: Response) -> MqliteError:
     """Returns the exception for an error response. Its text may quote `operation_name`."""
     status = response.status
     error_body = decode_error_body(response)
+    if status == MessageTooLarge.status and not is_broker_error(response):
+        return MessageTooLarge(
+            f"a proxy refused the request {operation_name} as too large (HTTP status 413); raise"
+            " its limit, such as nginx's client_max_body_size"
+        )
     if error_body is None:
         return not_a_broker_error(status)
     code, message = error_body.code, error_body.message
@@ -87,6 +105,25 @@ def is_gateway_error(response: Response) -> bool:
         return False
     error_body = decode_error_body(response)
     return error_body is None or not error_body.code
+
+
+def is_broker_error(response: Response) -> bool:
+    """Whether an error response has one of the broker's codes. Some gateways use the same format,
+    with codes of their own."""
+    error_body = decode_error_body(response)
+    return error_body is not None and is_error_code(error_body.code)
+
+
+def is_foreign_result(body: bytes, response_type: type[msgspec.Struct]) -> bool:
+    """Whether the body of a successful response is another server's JSON, although it decodes as
+    `response_type` because all fields of that type have defaults."""
+    fields = _object_decoder.decode(body).keys()
+    if not fields or not fields.isdisjoint(_field_types(response_type)):
+        return False
+    if not response_type.__struct_config__.omit_defaults:
+        return True
+    # A newer broker may have omitted every field that we know, and added another one.
+    return any(field.lower() in _GATEWAY_FIELDS for field in fields)
 
 
 def not_a_broker_error(status: int) -> MqliteError:

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Generator
+from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -23,11 +24,13 @@ from mqlite.client.call import ClientCall
 from mqlite.client.error_responses import (
     UnknownField,
     error_from_response,
+    is_broker_error,
+    is_foreign_result,
     is_gateway_error,
     not_a_broker_error,
 )
 from mqlite.clock import Clock
-from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import Closed, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests.jobs import GetJob
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety
@@ -44,7 +47,12 @@ FIRST_PAUSE_S: Final = 0.1
 """The seconds before the first retry. The pause doubles with each failure, up to
 `LONGEST_PAUSE_S`."""
 LONGEST_PAUSE_S: Final = 2.0
+_LEASE_PAUSE_S: Final = 0.5
+"""The longest pause after a proxy's page, for a call that must succeed before its lease ends."""
+_MAX_LEASE_ATTEMPTS: Final = 30
+"""Replaces `MAX_ATTEMPTS_AFTER_LOSS` for such a call, so that it does not give up sooner."""
 _UNDO_TIMEOUT_S: Final = 2.0
+_HTTP_REQUEST_TIMEOUT: Final = 408
 
 
 class ClientTimeouts(NamedTuple):
@@ -55,6 +63,22 @@ class ClientTimeouts(NamedTuple):
     """How long to keep retrying after a response was lost."""
     connect_ms: int
     """How long to keep trying to connect."""
+
+
+class ProxyPolicy:
+    """Decides what a response means that is not a broker's, such as a proxy's 404 or 429 page.
+
+    To most clients it is an error, because their address may be wrong. A worker that has reached
+    its broker knows better, and treats the page as a lost response.
+    """
+
+    def __init__(self) -> None:
+        self.serves_worker = False
+        self.has_reached_broker = False
+
+    @property
+    def retries_pages(self) -> bool:
+        return self.serves_worker and self.has_reached_broker
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -84,6 +108,7 @@ def plan_attempts(
     clock: Clock,
     broker_description: str,
     unknown_fields: set[str],
+    proxy_policy: ProxyPolicy | None = None,
 ) -> CallSteps[T]:
     """Yields the attempts and pauses of one call, and returns the call's result.
 
@@ -94,6 +119,7 @@ def plan_attempts(
     Raises the broker's error, OutcomeUnknown or Closed. Raises Unavailable if the broker was not
     reached or a read got no response.
     """
+    proxy_policy = proxy_policy or ProxyPolicy()
     started_at_ms = clock.elapsed()
     give_up_at_ms = started_at_ms + timeouts.connect_ms
     failure_count = 0
@@ -108,16 +134,33 @@ def plan_attempts(
             call.rpc.path, body, timeout_s, call.is_aborted_by_close
         )
 
-        if isinstance(outcome, Response):
-            if outcome.status == 200:
-                return _result_or_raise(call, outcome, sent_at_ms, lost_response)
+        pause_limit_s, max_attempts = LONGEST_PAUSE_S, MAX_ATTEMPTS_AFTER_LOSS
+        if isinstance(outcome, Response) and outcome.status == 200:
+            with suppress(msgspec.DecodeError, RecursionError):
+                result = call.decode_result(outcome.body, _timing(outcome, sent_at_ms))
+                if not (
+                    proxy_policy.serves_worker
+                    and is_foreign_result(outcome.body, call.rpc.response_type)
+                ):
+                    proxy_policy.has_reached_broker = True
+                    return result
+            if not proxy_policy.retries_pages:
+                raise not_a_broker_error(outcome.status)
+
+        if isinstance(outcome, Response) and proxy_policy.retries_pages and _is_page(outcome):
+            outcome = ResponseNotReceived(f"a proxy returned HTTP status {outcome.status}")
+            if call.rpc.settles:
+                pause_limit_s, max_attempts = _LEASE_PAUSE_S, _MAX_LEASE_ATTEMPTS
+        elif isinstance(outcome, Response):
+            if is_broker_error(outcome):
+                proxy_policy.has_reached_broker = True
             if dropped_field := _drop_rejected_field(call, outcome):
                 unknown_fields.add(dropped_field)
                 continue
             # Some errors, such as a gateway's, are retried as if no response had arrived.
             equivalent_loss = _treat_error_as_lost(call, outcome, lost_response)
             if equivalent_loss is None:
-                return _result_or_raise(call, outcome, sent_at_ms, lost_response)
+                return _raise_unless_done(call, outcome, sent_at_ms, lost_response)
             outcome = equivalent_loss
 
         if isinstance(outcome, ResponseNotReceived):
@@ -128,15 +171,24 @@ def plan_attempts(
                 failure_count = 0
             lost_response = outcome
         failure_count += 1
-        if not _should_retry(call, lost_response, failure_count, give_up_at_ms - clock.elapsed()):
+        is_late = clock.elapsed() >= give_up_at_ms
+        if is_late or not _should_retry(call, lost_response, failure_count, max_attempts):
             raise _give_up_error(call, lost_response, outcome, broker_description)
 
-        closed_error = yield Sleep(_backoff_seconds(failure_count))
+        closed_error = yield Sleep(_backoff_seconds(failure_count, pause_limit_s))
         if closed_error is not None:
             if lost_response is None:
                 raise closed_error
             # Do not raise `Closed`: the application must learn that the call may have taken effect.
             raise _give_up_error(call, lost_response, outcome, broker_description)
+
+
+def _is_page(response: Response) -> bool:
+    """Whether a response without a result says nothing about the request itself. A 413 does, even
+    from a proxy. A 408 only says that the request arrived too slowly, even from the broker."""
+    if response.status in (200, _HTTP_REQUEST_TIMEOUT):
+        return True
+    return response.status != MessageTooLarge.status and not is_broker_error(response)
 
 
 def _drop_rejected_field(call: ClientCall[Any], response: Response) -> str | None:
@@ -175,43 +227,36 @@ def _should_retry(
     call: ClientCall[Any],
     lost_response: ResponseNotReceived | None,
     failure_count: int,
-    remaining_ms: int,
+    max_attempts: int,
 ) -> bool:
-    if remaining_ms <= 0:
-        return False
     if lost_response is None:  # No attempt has taken effect, so any call is safe to retry.
         return failure_count < MAX_CONNECT_ATTEMPTS
-    return call.rpc.safety is not RetrySafety.UNSAFE and failure_count < MAX_ATTEMPTS_AFTER_LOSS
+    return call.rpc.safety is not RetrySafety.UNSAFE and failure_count < max_attempts
 
 
-def _backoff_seconds(failure_count: int) -> float:
+def _backoff_seconds(failure_count: int, limit_s: float) -> float:
     """Returns an exponential backoff with jitter, so that the clients of a restarting broker do not
     all retry together."""
-    pause_s = min(FIRST_PAUSE_S * 2.0 ** (failure_count - 1), LONGEST_PAUSE_S)
+    pause_s = min(FIRST_PAUSE_S * 2.0 ** (failure_count - 1), limit_s)
     return pause_s * (0.5 + random.random() / 2)
 
 
-def _result_or_raise(
+def _raise_unless_done(
     call: ClientCall[T],
     response: Response,
     sent_at_ms: int,
     earlier_loss: ResponseNotReceived | None,
 ) -> T:
-    """Decodes a final response, or raises its error."""
-    body = response.body
-    if response.status != 200:
-        error = error_from_response(call.operation_name, response)
-        if earlier_loss is None or not isinstance(error, call.rpc.already_done_errors):
-            raise error
-        # The error shows that the lost attempt succeeded: for example, a repeated deletion raises
-        # NotFound. Treat it as a successful response without fields.
-        body = b"{}"
-    try:
-        return call.decode_result(
-            body, ResponseTiming(sent_at_ms, response.headers.get("date", ""))
-        )
-    except (msgspec.DecodeError, RecursionError):
-        raise not_a_broker_error(response.status) from None
+    """Raises the error of a final error response, unless it shows that a lost attempt succeeded.
+    For example, a repeated deletion raises NotFound."""
+    error = error_from_response(call.operation_name, response)
+    if earlier_loss is None or not isinstance(error, call.rpc.already_done_errors):
+        raise error
+    return call.decode_result(b"{}", _timing(response, sent_at_ms))
+
+
+def _timing(response: Response, sent_at_ms: int) -> ResponseTiming:
+    return ResponseTiming(sent_at_ms, response.headers.get("date", ""))
 
 
 def _give_up_error(

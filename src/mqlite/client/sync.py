@@ -103,7 +103,12 @@ class Client(BaseBrokerClient, MQ):
         """Runs the call, with retries, and returns its result."""
         config = self._target
         steps = plan_attempts(
-            call, config.timeouts, config.clock, config.broker_description, config.unknown_fields
+            call,
+            config.timeouts,
+            config.clock,
+            config.broker_description,
+            config.unknown_fields,
+            config.proxy_policy,
         )
         step_result: Any = None
         try:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, TypedDict
 from urllib.parse import urlsplit
 
 from mqlite import __version__
-from mqlite.client.retries import ClientTimeouts
+from mqlite.client.retries import ClientTimeouts, ProxyPolicy
 from mqlite.clock import Clock, SystemClock
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unauthenticated
@@ -61,6 +61,7 @@ class ClientConfig:
         self.unknown_fields: set[str] = set()
         """The optional request fields that the broker has rejected because it does not know them.
         The client omits these fields from later requests."""
+        self.proxy_policy = ProxyPolicy()
         self.clock = options.get("clock") or SystemClock()
         with_defaults = _DEFAULTS | options
         self.timeouts = ClientTimeouts(
@@ -101,6 +102,12 @@ class BaseBrokerClient:
     def base_url(self) -> str:
         """The broker's address, without a credential."""
         return self._target.base_url
+
+    def _serve_worker(self, *, has_reached_broker: bool = False) -> None:
+        policy = self._target.proxy_policy
+        policy.serves_worker = True
+        if has_reached_broker:
+            policy.has_reached_broker = True
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.base_url!r}>"

@@ -105,6 +105,8 @@ class Child:
                 await exit_requested.wait()
 
     def _create_executor(self, sync_mq: Any, async_mq: Any) -> None:
+        # A job arrives only after the supervisor has reached the broker.
+        sync_mq._serve_worker(has_reached_broker=True)
         handlers = [*self._handlers_by_queue.values()]
         self._executor = ChildExecutor(
             handlers, self._workers.pool, sync_mq, async_mq, claim_type=ChildClaim
@@ -116,6 +118,7 @@ class Child:
         """Reports to the supervisor that this child is ready, and starts the threads that handle
         its frames."""
         self._workers.attach(self)
+        self._signal_handlers = processes.SignalHandlers()
         # The reconciler writes the application's cron schedules to the database. A child that joins
         # a running worker suspends it while loading the application, so as not to overwrite the
         # schedules of a newer release. Loading is now over.
@@ -316,6 +319,7 @@ class Child:
     def end_attempt(self, batch: Batch) -> bool:
         """Records the handler's end. Returns True, so that `submit_outcomes` is called next."""
         batch.ended_at = _clock.elapsed()
+        self._signal_handlers.restore()
         timed_out = batch.timeout_error is not None
         if timed_out:
             # The executor is about to log the timeout and pass it to `on_error`, but it skips lost

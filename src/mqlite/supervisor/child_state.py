@@ -69,6 +69,7 @@ class ChildLifecycle:
         self.started_at = now
         self.last_heard_at = now
         """When the child last sent a sign of life, or when it stalled, whichever is later."""
+        self.last_stalled_at = 0
         self.ready_at: int | None = None
         """When the child reported that it is ready; None until then."""
         self.connected = True
@@ -130,7 +131,7 @@ class ChildLifecycle:
     def record_stall(self, now: int) -> None:
         """Records that the child has failed to start a job in time. `UNRESPONSIVE_MS` counts from
         now."""
-        self.last_heard_at = now
+        self.last_heard_at = self.last_stalled_at = now
         self._transition("stall")
 
     def record_tracing(self, now: int, *, is_finished: bool) -> None:

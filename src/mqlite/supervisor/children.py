@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -19,6 +19,9 @@ from mqlite.supervisor.encoding import READ_BYTES, FrameDecoder, encode_frame
 from mqlite.supervisor.processes import Process
 from mqlite.supervisor.protocol import ToChild, ToSupervisor
 from mqlite.supervisor.slots import SharedBatchSlots
+
+START_TIMEOUT_MS: Final = 1000
+"""An assignment that a child has not started within this time returns to its queue."""
 
 
 class ChildOptions(NamedTuple):
@@ -153,6 +156,10 @@ class ChildHandle(ChildLifecycle):
         self.last_batch_ended_at_ms = 0
         self.unsent_bytes = bytearray()
         """The bytes that did not fit into the socket's buffer yet."""
+        self.last_transfer_at_ms = 0
+        """When the child last made room for some of the `unsent_bytes`."""
+        self.start_timeout_ms = START_TIMEOUT_MS
+        """How long the child may take to start an assignment that it has received."""
         self._frame_decoder: FrameDecoder[ToSupervisor] = FrameDecoder(ToSupervisor)
         self.send(
             protocol.Launch(
@@ -175,8 +182,10 @@ class ChildHandle(ChildLifecycle):
         """Sends a frame without blocking, because a child in a long C call does not read. Data that
         does not fit stays in `unsent_bytes` until `flush` is called."""
         if self.connected:
+            is_behind = bool(self.unsent_bytes)
             self.unsent_bytes += encode_frame(frame)
-            self.flush()
+            if not is_behind:  # Otherwise the monitor is already waiting to flush.
+                self.flush()
 
     def flush(self) -> None:
         try:

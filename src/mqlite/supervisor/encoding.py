@@ -46,6 +46,14 @@ class FrameDecoder(Generic[T]):
         self._decode = msgspec.msgpack.Decoder(frame_type).decode
         self._buffer = bytearray()
 
+    @property
+    def missing_bytes(self) -> int:
+        """How many more bytes the current frame needs, or 0 if its length is not known yet."""
+        buffer = self._buffer
+        if len(buffer) < _HEADER_BYTES:
+            return 0
+        return _HEADER_BYTES + int.from_bytes(buffer[:_HEADER_BYTES]) - len(buffer)
+
     def feed(self, data: bytes) -> Iterator[T]:
         """Adds data, and yields the frames that are now complete. Raises msgspec.DecodeError."""
         buffer = self._buffer

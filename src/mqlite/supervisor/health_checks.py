@@ -19,7 +19,9 @@ from typing import Final
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.reports import log
 from mqlite.supervisor import protocol
+from mqlite.supervisor.child_state import ChildState
 from mqlite.supervisor.children import (
+    START_TIMEOUT_MS,
     Assignment,
     ChildHandle,
     is_canceled_or_expired,
@@ -32,8 +34,6 @@ from mqlite.supervisor.pool_context import ChildControl
 _MIN_AGE_TO_CHECK_MS: Final = 25
 """An assignment counts as *old* from this age. Most checks skip the younger ones, because quick
 jobs end before they get old."""
-_START_TIMEOUT_MS: Final = 1000
-"""An assignment that the child has not started within this time returns to its queue."""
 _ISOLATED_IDLE_TIMEOUT_MS: Final = 1000
 """A job that is suspected of crashing its process runs alone, in an *isolated* child. Such a child
 is retired after this long without work."""
@@ -111,14 +111,29 @@ class ChildHealthChecker:
         self, child: ChildHandle, assignments: list[Assignment], now: int
     ) -> None:
         """Returns messages to their queue if the child has not started them in time, so that other
-        workers can run them. A child can be late because a running job holds the GIL."""
+        workers can run them. A child can be late because a running job holds the GIL.
+
+        The time does not count while the messages are still being transferred. It doubles after
+        each release until the child has run out of work, so that a slow child does start them.
+        """
+        if not child.assignments and child.last_batch_ended_at_ms > child.last_stalled_at:
+            child.start_timeout_ms = START_TIMEOUT_MS
+        timeout_ms = child.start_timeout_ms
         late = [
             assignment
             for assignment in assignments
-            if now - assignment.sent_at_ms > _START_TIMEOUT_MS
+            if now - max(assignment.sent_at_ms, child.last_transfer_at_ms) > timeout_ms
             and assignment.slot_index in child.assignments  # `retire` has not taken it back
         ]
         if batches := self._pool.revoke_unstarted(late):
+            if child.state is not ChildState.STALLED:
+                child.start_timeout_ms *= 2
+                log.warning(
+                    "process %d has not started a job within %d s, so its waiting jobs return to"
+                    " their queue; a running job may be holding the GIL or blocking the event loop",
+                    child.process.pid,
+                    timeout_ms // 1000,
+                )
             child.record_stall(now)  # the child gets no new work until it responds
             self._child_control.update_receive_pause()  # stop receiving messages for it
             self._pool.dispatcher.release_batches(batches)

@@ -169,11 +169,16 @@ class Monitor:
     def _on_socket_ready(self, child: ChildHandle) -> None:
         """Writes to and reads from a child, on the loop thread."""
         with self._pool.lock:
-            if child.unsent_bytes:
-                child.flush()
-                self._selector.request_update()
+            self._continue_transfer(child)
             self._report_reader.read(child, detect_close=False)
             self._send_waiting_work()
+
+    def _continue_transfer(self, child: ChildHandle) -> None:
+        if unsent_count := len(child.unsent_bytes):
+            child.flush()
+            if len(child.unsent_bytes) < unsent_count:
+                child.last_transfer_at_ms = self._now()
+                self._selector.request_update()
 
     def _on_check_timer(self, now: int) -> int:
         """Checks the children, on the watchdog thread. Returns the time of the next check."""
@@ -209,6 +214,7 @@ class Monitor:
             exit_code = child.process.poll()
             self._report_reader.read(child)
             if exit_code is None:
+                self._continue_transfer(child)  # The loop thread may be waiting for the database.
                 self._health_checker.check(child, now)
             else:
                 self._reap(child, exit_code, now)

@@ -9,7 +9,9 @@ closed.
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -25,6 +27,7 @@ from mqlite.runtime.locks import new_lock
 
 SOCKET_ENV_VAR: Final = "MQLITE_CHILD_SOCKET"
 """Tells a child which descriptor is its socket to the supervisor."""
+_NON_FILE_MEMORY: Final = re.compile(rb"\nRss(?:Anon|Shmem):\s*(\d+) kB")
 _SYS_PATH_ENV_VAR: Final = "MQLITE_CHILD_PATH"
 _BOOTSTRAP_CODE: Final = (
     f"import os, sys; sys.path[:] = os.environ.pop({_SYS_PATH_ENV_VAR!r}).split(os.pathsep); "
@@ -132,10 +135,60 @@ def reap_orphans() -> None:
 
 
 def resident_memory_bytes(pid: int) -> int:
-    """Returns the resident memory of a process in bytes, or 0 if it has ended."""
+    """Returns the resident memory of a process in bytes, or 0 if it has ended. Mapped files do not
+    count, because the system can drop their pages at any time."""
+    if sys.platform == "linux":
+        # psutil cannot tell files from shared memory, which does count.
+        with suppress(OSError), open(f"/proc/{pid}/status", "rb") as status:
+            if sizes_kib := _NON_FILE_MEMORY.findall(status.read()):
+                return 1024 * sum(map(int, sizes_kib))
     with suppress(psutil.Error):
-        return int(psutil.Process(pid).memory_info().rss)
+        memory = psutil.Process(pid).memory_info()
+        if sys.platform == "win32":
+            return int(min(memory.rss, memory.private))
+        if sys.platform == "darwin":
+            return int(min(memory.rss, _footprint_bytes(pid) or memory.rss))
+        return int(memory.rss)
     return 0
+
+
+if sys.platform == "darwin":
+    import ctypes
+
+    _libc: Final = ctypes.CDLL(None)
+    # For the struct rusage_info_v0: its size, and the position of `ri_phys_footprint`, in 64-bit
+    # words.
+    _USAGE_WORDS: Final = 12
+    _FOOTPRINT_INDEX: Final = 9
+
+    def _footprint_bytes(pid: int) -> int:
+        """Returns the memory that macOS charges to a process, or 0 if that is unknown."""
+        usage = (ctypes.c_uint64 * _USAGE_WORDS)()
+        has_failed = _libc.proc_pid_rusage(pid, 0, usage)
+        return 0 if has_failed else int(usage[_FOOTPRINT_INDEX])
+
+
+class SignalHandlers:
+    """The signal handlers that this process has now. A job on the main thread can replace them.
+
+    Signals with the default action are left out, because a library that a job imports may install
+    its handler only once.
+    """
+
+    def __init__(self) -> None:
+        handlers = {number: _signal.getsignal(number) for number in _signal.valid_signals()}
+        self._handlers = [
+            (number, handler)
+            for number, handler in handlers.items()
+            if handler not in (None, signal.SIG_DFL)
+        ]
+
+    def restore(self) -> None:
+        # This runs after each job, and `signal` would spend microseconds on converting to enums.
+        for number, handler in self._handlers:
+            if _signal.getsignal(number) != handler:
+                with suppress(ValueError):  # This job has not run on the main thread.
+                    _signal.signal(number, handler)
 
 
 def describe_exit(code: int) -> str:

@@ -7,12 +7,15 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import cast
+from typing import Final, cast
 
 from mqlite.runtime.locks import new_lock
 from mqlite.supervisor import processes, protocol
 from mqlite.supervisor.encoding import READ_BYTES, FrameDecoder, encode_frame
 from mqlite.supervisor.protocol import ToChild, ToSupervisor
+
+_MAX_READ_BYTES: Final = 4 << 20
+_WAIT_FOR_ALL: Final[int] = getattr(socket, "MSG_WAITALL", 0)
 
 
 class SupervisorLink:
@@ -66,6 +69,13 @@ class SupervisorLink:
     def _read_frames(self) -> Iterator[ToChild]:
         decoder: FrameDecoder[ToChild] = FrameDecoder(ToChild)
         with suppress(OSError):
-            while data := self._socket.recv(READ_BYTES):
+            while data := self._receive(decoder.missing_bytes):
                 yield from decoder.feed(data)
         processes.kill_own_process_group()
+
+    def _receive(self, missing_bytes: int) -> bytes:
+        # After each read, this thread waits for the GIL behind the running jobs. So it reads the
+        # rest of a large frame in few calls, however small the socket's buffer is.
+        if missing_bytes:
+            return self._socket.recv(min(missing_bytes, _MAX_READ_BYTES), _WAIT_FOR_ALL)
+        return self._socket.recv(READ_BYTES)

@@ -122,6 +122,7 @@ class AppConnection:
         """
         if self._mq is None:
             self._mq = handle.blocking()
+        self._mq._serve_worker()
 
     async def async_handle(self) -> AsyncMQ:
         """Returns an async handle for the running event loop. If the sync handle is not open yet,

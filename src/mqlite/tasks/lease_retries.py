@@ -16,6 +16,8 @@ T = TypeVar("T")
 
 _FIRST_PAUSE_S: Final = 0.01
 _MAX_PAUSE_S: Final = 0.5
+_NO_RESPONSE: Final = ("", "unreachable")
+"""The reasons of the errors that report a missing response. OutcomeUnknown has no reason."""
 _LOCK_WAIT_S: Final = 60
 """Leases do not expire while SQLite's write lock is held, and the task itself may hold that lock.
 So a wait for it ends after this time, or after the length of a lease if that is longer."""
@@ -32,7 +34,10 @@ class _Outage:
 
     def pause_or_raise(self, request: Request[Any], error: Exception) -> float:
         """Returns how many seconds to wait before the next try. Raises LockLost."""
-        if isinstance(error, Closed) or isinstance(request, ReportProgress):
+        if isinstance(error, Closed):
+            raise error
+        # Progress is not worth waiting for a database that refuses it, as when its disk is full.
+        if isinstance(request, ReportProgress) and getattr(error, "reason", "") not in _NO_RESPONSE:
             raise error
         claim = self._claim
         claim.raise_if_lost()

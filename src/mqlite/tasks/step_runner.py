@@ -10,7 +10,16 @@ from inspect import isawaitable
 from time import monotonic
 from typing import Any, Final
 
-from mqlite.errors import Closed, InvalidArgument, LockLost, MqliteError
+from mqlite.errors import (
+    InvalidArgument,
+    LockLost,
+    MqliteError,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
@@ -173,7 +182,7 @@ class StepCall:
             data = ErrorData(self._name, _describe(self._fn), position=self._position)
             if isinstance(exception, Exception):
                 data.exception = encode_exception(exception)
-                if self._must_not_repeat and not isinstance(exception, LockLost | Closed):
+                if self._must_not_repeat and not _may_store_next_time(exception):
                     data.kind = "unstorable"
             elif isinstance(exception, asyncio.CancelledError):
                 data.kind, data.after_s = "canceled", monotonic() - self._run.began_at
@@ -183,6 +192,15 @@ class StepCall:
             if self._transaction is not None:
                 self._run.track_transaction(self._transaction, has_written=False)
             raise
+
+
+def _may_store_next_time(error: Exception) -> bool:
+    """Whether storing a result failed for a reason that has nothing to do with the step."""
+    if isinstance(error, Unavailable):
+        return error.reason != "database_locked"  # The task itself may hold the lock.
+    return isinstance(
+        error, LockLost | OutcomeUnknown | NotFound | Unauthenticated | PermissionDenied
+    )
 
 
 def _describe(fn: Callable[..., Any]) -> str:

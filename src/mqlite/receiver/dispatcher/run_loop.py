@@ -83,6 +83,7 @@ class Dispatcher:
         login_refusals: LoginRefusalTracker | None = None,
         wakeup_event: ThreadWakeupEvent | None = None,
     ) -> None:
+        mq._serve_worker()
         self.error: BaseException | None = None
         """The first error that stopped the dispatcher."""
         self.groups = groups

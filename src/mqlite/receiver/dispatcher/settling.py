@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from mqlite.errors import (
     InvalidArgument,
     LockLost,
+    MessageTooLarge,
     MqliteError,
     OutcomeUnknown,
     Unavailable,
@@ -37,11 +38,12 @@ from mqlite.receiver.dispatcher.slots import has_prefetched
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.execution.tracing import delivery_limit_error
 from mqlite.receiver.outcome_settlement import settle
-from mqlite.receiver.outcomes import Complete, Release
+from mqlite.receiver.outcomes import Complete, Reject, Release
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.state import Claim
 from mqlite.requests.base import run_requests
 from mqlite.requests.settling import ReleaseBatch, release_batch
+from mqlite.serialization.encoders import encode_json
 from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_TEXT_BYTES
 from mqlite.types.messages import SettleResult
 
@@ -230,7 +232,8 @@ class Settler:
         try:
             send_replies(self._mq, claims)
             results = send_batch(claims)
-        except Unsupported:  # an older broker has no batch release
+        # An older broker has no batch release, and a proxy may limit the size of a request.
+        except (Unsupported, MessageTooLarge):
             for claim in claims:
                 self._settle_one(claim)
             return
@@ -270,6 +273,8 @@ class Settler:
         except Exception as error:
             if isinstance(error, Unsupported) and claim.attempt_report is not None:
                 claim.attempt_report = None  # an older broker does not accept reports
+                return self._settle_one(claim)
+            if isinstance(error, MessageTooLarge) and _shrink_settlement(claim, error):
                 return self._settle_one(claim)
             self._on_failure([claim], error)
         else:
@@ -335,3 +340,18 @@ class Settler:
         if permanent and not isinstance(error, InvalidArgument):
             self._stop_with_error(error)
         self._inflight.forget_claims(given_up)
+
+
+def _shrink_settlement(claim: Claim, error: MessageTooLarge) -> bool:
+    """Drops the largest part of a settlement that was refused as too large. Returns False if
+    nothing is left to drop."""
+    report = claim.attempt_report
+    if claim.result is not None and len(claim.result) > len(encode_json(report)):
+        # Another attempt would only repeat the job's effects.
+        claim.outcome, claim.result = Reject("InvalidResult", str(error)), None
+    elif report is not None:
+        claim.attempt_report = None
+        claim.lane.reporter.report_message_error("attempt not recorded", error, claim.message)
+    else:
+        return False
+    return True
