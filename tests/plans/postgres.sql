@@ -28,6 +28,9 @@
            (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
       FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- bulk_actions.LOCK_CHUNK (for_update, may_wait_for_row_lock)
+SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE;
+
 -- bulk_actions.SELECT_HIGHEST_SEQS (no_lock, uses_jobs_table)
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0);
@@ -675,6 +678,21 @@ SELECT coalesce(sum(size), 0) FROM (
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
+
+-- cleanup_records.DELETE_UNUSED (write, may_wait_for_row_lock)
+DELETE FROM mqlite_cleanups WHERE finished_at < $1 AND claimed_until < $2;
+
+-- cleanup_records.SELECT_RECORD (no_lock)
+SELECT finished_at, claimed_until FROM mqlite_cleanups WHERE name = $1;
+
+-- cleanup_records.STORE (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_cleanups (name, finished_at, claimed_until) VALUES ($1, $2, $3)
+    ON CONFLICT (name) DO UPDATE SET finished_at = excluded.finished_at, claimed_until = excluded.claimed_until;
+
+-- cleanup_records.STORE_IF_UNCHANGED (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_cleanups (name, finished_at, claimed_until) VALUES ($1, $2, $3)
+    ON CONFLICT (name) DO UPDATE SET finished_at = excluded.finished_at, claimed_until = excluded.claimed_until
+     WHERE mqlite_cleanups.finished_at = $4 AND mqlite_cleanups.claimed_until = $5 RETURNING name;
 
 -- completion_counts.SELECT_RECEIPTS (no_lock, uses_jobs_table)
     SELECT queue_id_digits,
@@ -3083,7 +3101,7 @@ SELECT 1;
 -- settle_batch.SELECT_LEASED (for_update, may_wait_for_row_lock)
     SELECT lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked'
-       AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w')
+       AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w') ORDER BY seq
  FOR UPDATE;
 
 -- slot_changes.ACTIVATE (write, may_wait_for_row_lock)

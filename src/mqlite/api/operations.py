@@ -299,6 +299,11 @@ class BaseMQ(TransactionOperations, BaseHandle):
         """Whether each request crosses the network, to a broker or to a database server."""
         return True
 
+    def _finish_cleanups(self) -> bool:
+        """Starts the database's overdue cleanups, and returns whether they have finished. Raises
+        the error of a failed one. A broker runs its own cleanups."""
+        return True
+
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[BaseMQ, QueueWatcher]:
         """Returns a handle to claim messages with, and a watcher that calls `wake` when new
         messages may have arrived. A broker's client does not support this."""

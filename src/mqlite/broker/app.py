@@ -144,7 +144,9 @@ class Broker:
             token_owner=self._token_owner,
         )
         """Creates the `ServerCall` that holds the state of one request."""
+        core.store.backlog_limits.are_enforced = True
         core.store.start(prefer_for_maintenance=True)
+        core.store.check_cleanups_early(is_script=False)
         core.start_stats_sampling()
         self.core = core
 

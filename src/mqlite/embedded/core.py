@@ -42,6 +42,7 @@ from mqlite.requests.sending import Send
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores import migration_policy
 from mqlite.stores.factory import open_store
 from mqlite.stores.plan_driver import StopRequest, run_plan, run_plan_async
 from mqlite.stores.store import Store
@@ -57,6 +58,9 @@ class OpenDatabase:
 
     def __init__(self, store: Store, settings: OpenSettings) -> None:
         self.store = store
+        # A caller in this process holds its request in memory whether it waits or not, so a refusal
+        # would save nothing. A broker enforces the limits again.
+        store.backlog_limits.are_enforced = False
         self.clock = store.clock
         self.max_message_bytes = settings.max_message_bytes
         self.send_builder = SendOperationBuilder(
@@ -86,6 +90,8 @@ class OpenDatabase:
             store.install_maintenance_passes(
                 sweeps.build_passes(settings.dead_letter_limits, settings.retain_runs_ms)
             )
+            if not settings.is_short_lived and migration_policy.current.get() != "inspect":
+                store.check_cleanups_early(is_script=True)
 
     @classmethod
     def open(cls, database: str | os.PathLike[str], options: OpenOptions) -> OpenDatabase:

@@ -138,6 +138,9 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         """Whether the database is on a server."""
         return self.opened.database.store.is_on_server
 
+    def _finish_cleanups(self) -> bool:
+        return self.opened.database.store.finish_cleanups()
+
     def _watch_queues(self, wake: Callable[[], object]) -> tuple[Embedded, StoreWakeups]:
         """Arranges for `wake` to be called when one of a worker's queues may have new messages.
 

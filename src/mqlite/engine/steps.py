@@ -394,3 +394,9 @@ class MaintenancePass(NamedTuple):
     """If set, the store also runs the plan as soon as this kind of work is due. If work remains
     after a run, one of the plan's operations must announce its due time with a `WorkDue` effect.
     Without that effect, the store assumes that no work remains."""
+    is_cleanup: bool = False
+    """Whether one run in each interval is enough for all processes; see `stores/cleanups.py`."""
+    settings: str = ""
+    """The process's settings that a cleanup applies. Only processes with equal ones share it."""
+    skipped_by_scripts: bool = False
+    """Whether a process other than a worker or broker waits a whole interval before the first run."""

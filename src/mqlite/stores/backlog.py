@@ -12,7 +12,7 @@ from typing import Final
 
 from mqlite.errors import Closed, Unavailable
 from mqlite.runtime.locks import new_lock
-from mqlite.stores.tickets import Ticket
+from mqlite.stores.tickets import QueueProgress, Ticket
 
 MAX_PENDING: Final = 16_384
 MAX_PENDING_BYTES: Final = 64 * 1024 * 1024
@@ -24,6 +24,7 @@ Refusing those would cause the messages to be processed again."""
 
 class BacklogLimits:
     def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
+        self.are_enforced = True
         self._full_limits = (max_pending, max_bytes)
         self._ordinary_limits = (
             int(max_pending * _ORDINARY_SHARE),
@@ -35,7 +36,7 @@ class BacklogLimits:
         max_count, max_bytes = self._full_limits if ticket.is_urgent else self._ordinary_limits
         # An empty backlog accepts any size, or an oversized operation could never run.
         exceeds_max_bytes = waiting_count > 0 and waiting_bytes + ticket.size_bytes > max_bytes
-        if waiting_count >= max_count or exceeds_max_bytes:
+        if self.are_enforced and (waiting_count >= max_count or exceeds_max_bytes):
             raise Unavailable(
                 f"{waiting_count} operations ({waiting_bytes} bytes) are already waiting for the database",
                 reason="overloaded",
@@ -46,8 +47,9 @@ class BacklogLimits:
 class Backlog:
     """The FIFO queue of tickets that wait for the store's thread. Thread-safe."""
 
-    def __init__(self, max_pending: int = MAX_PENDING, max_bytes: int = MAX_PENDING_BYTES) -> None:
-        self._limits = BacklogLimits(max_pending, max_bytes)
+    def __init__(self, limits: BacklogLimits) -> None:
+        self._limits = limits
+        self.progress = QueueProgress()
         self.wait_count = 0
         """The number of tickets that have waited and then started."""
         self.waited_s = 0.0
@@ -141,6 +143,7 @@ class Backlog:
                 self._wakeup.release()
 
     def _append(self, ticket: Ticket) -> None:
+        ticket.follow(self.progress)
         now = monotonic()
         # Call no function between adding the ticket and `release`. Python can run a signal handler
         # at any call, and if the handler raised, the store's thread would stay asleep.

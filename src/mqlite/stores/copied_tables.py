@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from mqlite.engine.migrations import load_migrations
 from mqlite.engine.steps import Row
 
-_TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks")
-"""Tables that the migrations create, but that must not be copied. They hold pending notifications
-and locks, which matter only to the processes that use the source database."""
+_TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks", "mqlite_cleanups")
+"""Tables that the migrations create, but that must not be copied. They hold pending notifications,
+locks and the times of cleanups, which matter only to the processes that use the source database."""
 BOOKKEEPING_TABLES: Final = (
     *_TRANSIENT_TABLES,
     "mqlite_ledger",
@@ -81,13 +81,18 @@ class CopiedTable(NamedTuple):
 @cache
 def tables_to_copy() -> Sequence[CopiedTable]:
     """Returns the tables to copy, in creation order."""
+    return [table for table in migrated_tables() if table.name not in _TRANSIENT_TABLES]
+
+
+@cache
+def migrated_tables() -> Sequence[CopiedTable]:
+    """Returns all tables that the migrations create, in creation order."""
     with closing(sqlite3.Connection(":memory:")) as connection:
         for migration in load_migrations():
             connection.executescript(migration.script)
         return [
             _read_table_schema(connection, name, bool(has_autoincrement))
             for name, has_autoincrement in connection.execute(_SELECT_TABLES).fetchall()
-            if name not in _TRANSIENT_TABLES
         ]
 
 

@@ -1,6 +1,7 @@
 """Schedules the background work that a database needs, such as deleting old rows.
 
-Each pass runs at a fixed interval.
+Each pass runs at a fixed interval. For a *cleanup*, the interval belongs to the database: a process
+checks soon after its start whether the cleanup is overdue, and skips what another has done.
 
 Some work should not wait for the interval. For example, a message's lease should expire as soon as
 its deadline arrives. The pass for such work is *timed*: it also runs whenever its work becomes due.
@@ -21,6 +22,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final
@@ -33,6 +35,7 @@ from mqlite.runtime.interrupts import InterruptibleEvent
 from mqlite.runtime.lazy_imports import import_lazy_modules
 from mqlite.runtime.locks import new_rlock
 from mqlite.runtime.threads import new_daemon_thread
+from mqlite.stores.cleanups import EARLY_FRACTION, SharedCleanup
 from mqlite.stores.due_times import NEVER, UNKNOWN_DUE_TIME, MaintenanceDueTimes
 from mqlite.stores.plan_driver import StopRequest, run_plan
 
@@ -42,9 +45,10 @@ OperationRunner = Callable[[Operation[Any]], Any]
 _MIN_GAP_S: Final = 0.005
 """The minimum pause between two runs of a pass. Without it, a pass that leaves due work undone
 would run in a tight loop."""
-_EARLY_FRACTION: Final = 0.95
-"""A pass may run slightly early, after this fraction of its interval. The thread can then run
-passes with equal intervals together, instead of waking up for each."""
+FIRST_CLEANUP_MS: Final = 5000
+"""A process checks for overdue cleanups this long after opening, so a short script runs none."""
+_CLAIM_POLL_MS: Final = 250
+"""How often a process that awaits a cleanup checks on another process's claim."""
 _RUN_DUE_TIME_LIMIT_S: Final = 1.0
 """The time limit of `Maintenance.run_due`, which blocks an application's thread. After this many
 seconds, that method starts no further operation."""
@@ -58,6 +62,10 @@ _LOW_PRIORITY_INTERVAL_FACTOR: Final = 5
 """A process with low priority multiplies each interval by this factor, except short intervals."""
 _MAX_SHORT_INTERVAL_MS: Final = 1000
 """An interval up to this length counts as short."""
+
+
+def _is_urgent(pass_: MaintenancePass) -> bool:
+    return bool(pass_.due_kind) or pass_.interval_ms <= _MAX_SHORT_INTERVAL_MS
 
 
 class Maintenance:
@@ -74,6 +82,7 @@ class Maintenance:
         clock: Clock,
         due_times: MaintenanceDueTimes,
         meter: MaintenanceMeter,
+        quick_cleanup_s: float = 0,
     ) -> None:
         self._passes = passes
         self._default_runner = runner
@@ -92,6 +101,16 @@ class Maintenance:
         """The monotonic time at which each pass last ended. For a timed pass, the initial value is
         minus infinity, so that the pass runs immediately and finds out when its work is due."""
         self._requested_passes: set[str] = set()
+        self._cleanups = {
+            pass_.name: SharedCleanup(pass_, runner, clock, quick_cleanup_s)
+            for pass_ in passes
+            if pass_.is_cleanup
+        }
+        self._early_cleanups: set[str] = set()
+        """The cleanups whose first check is planned for `FIRST_CLEANUP_MS` after opening."""
+        self._awaited_passes: set[str] | None = None
+        """The passes that `finish_cleanups` still waits for; None until its first call."""
+        self._awaited_error: Exception | None = None
         self.runs_at_intervals = True
         """If false, a pass runs only when its work is known to be due."""
         self.other_process_has_priority: Callable[[], bool] = lambda: False
@@ -111,7 +130,28 @@ class Maintenance:
     def run_all(self) -> None:
         """Runs every pass once, in order."""
         for pass_ in self._passes:
-            self._run_pass(pass_)
+            self._run_pass(pass_, even_if_done=True)
+
+    def check_cleanups_early(self, *, is_script: bool) -> None:
+        """Plans the first check for overdue cleanups, which otherwise waits for up to a minute."""
+        self._early_cleanups |= {
+            pass_.name
+            for pass_ in self._passes
+            if pass_.is_cleanup and not (is_script and pass_.skipped_by_scripts)
+        }
+        self._wakeup.set()
+
+    def finish_cleanups(self) -> bool:
+        """Has the thread run the overdue cleanups, without waiting for it. Call this until it returns
+        True: this or another process has then finished each. Raises a failed one's error."""
+        if self._awaited_passes is None:
+            names = {pass_.name for pass_ in self._passes if not _is_urgent(pass_)}
+            self._awaited_passes = names if self._thread is not None else set()
+            self._requested_passes |= names
+            self._wakeup.set()
+        if not self._awaited_passes and self._awaited_error is not None:
+            raise self._awaited_error
+        return not self._awaited_passes
 
     def run_due(self, runner: OperationRunner | None = None) -> None:
         """Runs the timed passes whose work may be due, on the calling thread.
@@ -143,11 +183,7 @@ class Maintenance:
             self._thread.join()
 
     def _loop(self) -> None:
-        urgent = [
-            pass_
-            for pass_ in self._passes
-            if pass_.due_kind or pass_.interval_ms <= _MAX_SHORT_INTERVAL_MS
-        ]
+        urgent = [*filter(_is_urgent, self._passes)]
         while not self._stop.requested:
             for pass_ in self._passes:
                 if self._ms_until_next_run(pass_) <= 0 and not self._stop.requested:
@@ -165,7 +201,7 @@ class Maintenance:
             return 0
         has_low_priority = self.other_process_has_priority()
         interval_ms = self._interval_ms(pass_, has_low_priority)
-        if since_last_run_s >= interval_ms * _EARLY_FRACTION / 1000:
+        if since_last_run_s >= interval_ms * EARLY_FRACTION / 1000:
             return 0
         interval_left_ms = int(interval_ms - since_last_run_s * 1000) + 1
         if pass_.due_kind is None:
@@ -177,9 +213,15 @@ class Maintenance:
         """Returns how often the pass runs when no work is known to be due."""
         if not self.runs_at_intervals:
             return NEVER
-        if has_low_priority and pass_.interval_ms > _MAX_SHORT_INTERVAL_MS:
-            return pass_.interval_ms * _LOW_PRIORITY_INTERVAL_FACTOR
-        return pass_.interval_ms
+        if pass_.name in (self._awaited_passes or ()):
+            return _CLAIM_POLL_MS
+        if pass_.name in self._early_cleanups:
+            return FIRST_CLEANUP_MS
+        cleanup = self._cleanups.get(pass_.name)
+        interval_ms = pass_.interval_ms if cleanup is None else cleanup.next_check_ms
+        if has_low_priority and interval_ms > _MAX_SHORT_INTERVAL_MS:
+            return interval_ms * _LOW_PRIORITY_INTERVAL_FACTOR
+        return interval_ms
 
     def _ms_until_work_is_due(
         self, kind: str, since_last_run_s: float, has_low_priority: bool
@@ -198,10 +240,14 @@ class Maintenance:
         pass_: MaintenancePass,
         urgent: Sequence[MaintenancePass] = (),
         runner: OperationRunner | None = None,
+        *,
+        even_if_done: bool = False,
     ) -> None:
         """Runs one pass. Once it has taken `_SLOW_PASS_S`, any `urgent` pass that becomes due runs
         between its operations. `runner` replaces the store's default runner."""
         self._requested_passes.discard(pass_.name)
+        self._early_cleanups.discard(pass_.name)
+        cleanup = self._cleanups.get(pass_.name)
         other_urgent = [other for other in urgent if other is not pass_]
         becomes_slow_at = monotonic() + _SLOW_PASS_S
 
@@ -219,14 +265,32 @@ class Maintenance:
         # The meter measures the duration of the pass. If the pass raises an error, the meter logs
         # and suppresses the error.
         with self._run_lock, self._meter.measure_pass(pass_.name) as measurement:
+            run = measurement.with_error_recording(run_after_urgent_passes)
             try:
                 with refreshing_due_time:
-                    # The plan is a generator that yields the pass's operations one by one.
-                    run_plan(
-                        pass_.create_plan(),
-                        measurement.with_error_recording(run_after_urgent_passes),
-                        self._clock,
-                        self._stop,
-                    )
+                    if cleanup is None:
+                        self._run_plan(pass_, run)
+                    elif even_if_done:
+                        cleanup.run_now(partial(self._run_plan, pass_, run))
+                    else:
+                        cleanup.run_if_due(partial(self._run_plan, pass_, run))
+            except Exception as error:
+                if pass_.name in (self._awaited_passes or ()):
+                    self._awaited_error = error
+                raise
             finally:
                 self._last_ended_at[pass_.name] = monotonic()
+                if self._awaited_passes and not (cleanup and cleanup.is_claimed_elsewhere):
+                    self._awaited_passes.discard(pass_.name)
+
+    def _run_plan(
+        self,
+        pass_: MaintenancePass,
+        run: OperationRunner,
+        before_each: Callable[[], None] = lambda: None,
+    ) -> None:
+        def run_operation(operation: Operation[Any]) -> Any:
+            before_each()
+            return run(operation)
+
+        run_plan(pass_.create_plan(), run_operation, self._clock, self._stop)

@@ -28,7 +28,7 @@ from mqlite.engine.steps import (
     Step,
 )
 from mqlite.errors import SchemaMismatch
-from mqlite.stores.copied_tables import POSTGRES_TYPES, tables_to_copy
+from mqlite.stores.copied_tables import POSTGRES_TYPES, migrated_tables
 
 T = TypeVar("T")
 
@@ -122,7 +122,7 @@ def _run_without(step: Any, missing: frozenset[str]) -> OperationSteps[Any]:
 def _with_empty_tables(sql: Sql, missing: frozenset[str]) -> Sql:
     """Returns the statement with an empty common table expression for each missing table."""
     definitions = []
-    for table in tables_to_copy():
+    for table in migrated_tables():
         if table.name in missing:
             # SQLite accepts any type name, and PostgreSQL needs the right one.
             columns = ", ".join(

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 from mqlite.clock import Clock
@@ -24,6 +25,7 @@ from mqlite.observation.schema import Pool
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptSafeLogger
 from mqlite.runtime.locks import new_lock
+from mqlite.stores.backlog import BacklogLimits
 from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.effects import EffectPublisher
 from mqlite.stores.maintenance import Maintenance
@@ -86,6 +88,9 @@ class Store(ABC):
     """Whether the database is on a server, so that each operation needs a round trip."""
     short_lived_process_skips_maintenance: ClassVar[bool] = False
     """Whether a process that exits soon, such as a CLI command, installs no maintenance passes."""
+    quick_cleanup_s: ClassVar[float] = 0.25
+    """A frequent cleanup that takes less time is not recorded, so that an idle database with a
+    single writer gets no writes."""
     keeps_leases_on_close = False
     """Whether `close` must let this process's leases expire normally, instead of ending them."""
     counts_in_background: ClassVar[bool] = True
@@ -115,6 +120,8 @@ class Store(ABC):
         """Whether new work is refused."""
         self.waiters = Waiters(self.clock)
         """The receivers in this process that wait for messages."""
+        self.backlog_limits = BacklogLimits()
+        """How many operations may wait for the database before further ones are refused."""
         self.due_times = MaintenanceDueTimes()
         self._logger = InterruptSafeLogger(logger or logging.getLogger("mqlite"))
         self.meters = StoreMeters(self.clock.now, self._cached_queue_name, self._logger)
@@ -244,7 +251,12 @@ class Store(ABC):
         """Creates the scheduler for these passes. A subclass may add passes or change their
         intervals."""
         return Maintenance(
-            passes, self._run_unchecked, self.clock, self.due_times, self.meters.maintenance
+            passes,
+            self._run_unchecked,
+            self.clock,
+            self.due_times,
+            self.meters.maintenance,
+            self.quick_cleanup_s if self._auto_maintenance else inf,
         )
 
     @abstractmethod
@@ -268,6 +280,15 @@ class Store(ABC):
     def run_overdue_maintenance(self) -> None:
         """Runs overdue maintenance before a request that depends on it. Does nothing if a
         background thread runs the maintenance."""
+
+    def check_cleanups_early(self, *, is_script: bool) -> None:
+        """See `Maintenance.check_cleanups_early`."""
+        self._maintenance.check_cleanups_early(is_script=is_script)
+
+    def finish_cleanups(self) -> bool:
+        """See `Maintenance.finish_cleanups`."""
+        self.start()
+        return self._maintenance.finish_cleanups()
 
     def maintain(self) -> None:
         """Runs every maintenance pass once, in order."""

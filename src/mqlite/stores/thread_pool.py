@@ -31,7 +31,7 @@ from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.backlog import BacklogLimits
 from mqlite.stores.store import LockContended
-from mqlite.stores.tickets import Ticket, deliver_outcomes
+from mqlite.stores.tickets import QueueProgress, Ticket, deliver_outcomes
 
 MAX_MERGED_OPERATIONS: Final = 128
 MAX_MERGED_BYTES: Final = 1024 * 1024
@@ -65,6 +65,8 @@ class _Lane:
         self.max_batch_size = max_batch_size
         self.may_wait_long = may_wait_long
         """Whether the operations wait for database locks until their deadline."""
+        self.progress = QueueProgress() if may_wait_long else priority.progress
+        """Other work that succeeds does not extend a wait for a lock."""
         self.waiting: OrderedDict[Ticket, None] = OrderedDict()
         """The tickets that have not started, as an ordered set."""
         self.previous_batch_size = 0
@@ -76,6 +78,7 @@ class _PriorityLevel:
     """One of the pool's two priorities, high and normal. Each has its own lanes."""
 
     def __init__(self, max_threads: int, max_lock_waits: int) -> None:
+        self.progress = QueueProgress()
         self.unmerged_lane = _Lane(self, max_threads)
         self.lock_wait_lane = _Lane(self, max_lock_waits, may_wait_long=True)
         self.ready_lanes: deque[_Lane] = deque()
@@ -100,12 +103,13 @@ class OperationPool:
         base_threads: int,
         extra_settlement_threads: int,
         get_batch_wait_s: Callable[[], float] = lambda: 0,
+        limits: BacklogLimits | None = None,
     ) -> None:
         self._run = run
         self._get_batch_wait_s = get_batch_wait_s
         self._max_normal_batches = base_threads
         self._max_threads = base_threads + extra_settlement_threads
-        self._limits = BacklogLimits()
+        self._limits = limits or BacklogLimits()
         self._lock = new_lock()
         self._queued: dict[Ticket, _Lane] = {}
         """Every ticket that has not started, with its lane."""
@@ -205,6 +209,7 @@ class OperationPool:
         This method may run on a caller's thread, where KeyboardInterrupt can stop it halfway. That
         is harmless, because the caller then withdraws the ticket.
         """
+        ticket.follow(lane.progress)
         self._queued[ticket] = lane
         self._queued_bytes += ticket.size_bytes
         lane.waiting[ticket] = None
@@ -335,6 +340,7 @@ class OperationPool:
             # Retry each ticket separately, unless its caller has stopped waiting.
             to_retry = [ticket for ticket in tickets if ticket.is_wanted]
             finished = [ticket for ticket in tickets if ticket not in to_retry]
+        lane.progress.record(finished)
         deliver_outcomes(finished)
         return [(ticket, lane.priority.unmerged_lane) for ticket in to_retry]
 

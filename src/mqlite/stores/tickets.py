@@ -6,15 +6,20 @@ for the outcome, a plain `Ticket` is enough.
 A caller can stop waiting, because of Ctrl-C or because its task is canceled. If the operation
 succeeds anyway, its result is *abandoned*, and may have to be undone. For example, messages that
 were received for that caller must go back to their queue.
+
+A ticket's timeout is meant for a database that is stuck. It therefore starts again whenever the
+store finishes a ticket of the same queue, so that a burst of calls can take as long as it needs.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from mqlite.engine.steps import Operation
+from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
@@ -38,6 +43,29 @@ RemoveTicket = Callable[["Ticket"], bool]
 normally because the store's thread has already taken the ticket."""
 
 
+_MIN_RESTARTED_TIMEOUT_S: Final = 0.5
+"""A shorter timeout does not start again, because its caller has something better to do than wait."""
+
+
+class QueueProgress:
+    """When a queue of tickets last advanced, in monotonic seconds."""
+
+    __slots__ = ("advanced_at",)
+
+    def __init__(self, advanced_at: float = -inf) -> None:
+        self.advanced_at = advanced_at
+
+    def record(self, finished: Iterable[Ticket]) -> None:
+        """Records progress if the database has served any of these tickets."""
+        for ticket in finished:
+            if not isinstance(ticket.error or ticket.result, Unavailable | OutcomeUnknown):
+                self.advanced_at = monotonic()
+                return
+
+
+_NOT_QUEUED: Final = QueueProgress()
+
+
 class Ticket:
     """A request to the store's thread. There are two kinds of request:
 
@@ -47,7 +75,9 @@ class Ticket:
     """
 
     __slots__ = (
-        "deadline",
+        "_deadline",
+        "_progress",
+        "_timeout_s",
         "error",
         "is_urgent",
         "lock_handle",
@@ -66,8 +96,9 @@ class Ticket:
         lock_handle: LockHandle | None = None,
     ) -> None:
         self.operation = operation
-        self.deadline = deadline
-        """The monotonic time by which the ticket must have started."""
+        self._deadline = deadline
+        self._timeout_s = deadline - monotonic()
+        self._progress = _NOT_QUEUED
         self.on_abandoned = (
             on_abandoned if lock_handle is None else lambda _: lock_handle.release_if_held()
         )
@@ -85,6 +116,19 @@ class Ticket:
 
     def _init_subclass_fields(self) -> None:
         """Lets a subclass set its own fields without overriding `__init__`."""
+
+    @property
+    def deadline(self) -> float:
+        """The monotonic time by which the ticket must have started. It can move to a later time."""
+        if self._timeout_s < _MIN_RESTARTED_TIMEOUT_S:
+            return self._deadline
+        return max(self._deadline, self._progress.advanced_at + self._timeout_s)
+
+    def follow(self, progress: QueueProgress) -> None:
+        """Makes the deadline move with the progress of the queue that the ticket enters."""
+        if self._progress is not _NOT_QUEUED:
+            self._deadline = self.deadline
+        self._progress = progress
 
     @property
     def is_wanted(self) -> bool:
@@ -145,9 +189,11 @@ class SyncTicket(Ticket):
         error: BaseException | None
         try:
             enqueue(self)
-            if try_acquire(self._pending_lock, max(0.0, self.deadline - monotonic())):
-                self._pending_lock.release()
-                error = self.error
+            while (remaining_s := self.deadline - monotonic()) > 0:
+                if try_acquire(self._pending_lock, remaining_s):
+                    self._pending_lock.release()
+                    error = self.error
+                    break
             else:
                 error = on_timeout()
                 if not withdraw(self):  # the operation has started, so wait for its outcome

@@ -72,6 +72,7 @@ class AppConnection:
         self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
         """The async handles, by event loop. A broker's client works on only one loop, so each loop
         gets its own client. A database handle works on all loops, and is stored under None."""
+        self._queue_creations: dict[object, asyncio.Task[None]] = {}
 
     # Settings
 
@@ -202,9 +203,22 @@ class AppConnection:
         try:
             return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            creator = await self.async_handle() if is_postgres_connection(transaction) else handle
-            await run_requests_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
+            creation = _create_queues_for_jobs(new_jobs, queue_names)
+            if transaction is None or is_postgres_connection(transaction):
+                await self._create_queues_once(creation, frozenset(job.queue for job in new_jobs))
+            else:
+                await run_requests_async(handle, creation)
         return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
+
+    async def _create_queues_once(
+        self, creation: RequestGenerator[None], queues: frozenset[str]
+    ) -> None:
+        """Runs `creation`, or waits for an equal one, so that a burst of calls shares the work."""
+        key = asyncio.get_running_loop(), queues
+        if (task := self._queue_creations.get(key)) is None:
+            task = self._queue_creations[key] = asyncio.create_task(self.run_async(creation))
+            task.add_done_callback(lambda _: self._queue_creations.pop(key))
+        await asyncio.shield(task)
 
     def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
         """Runs a request that sends a signal to a job, inside the user's transaction."""

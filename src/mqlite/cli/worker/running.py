@@ -149,6 +149,7 @@ def _open_for_supervisor(
             if isinstance(mq, mqlite.Embedded):
                 # Run background maintenance, such as expiring leases, here and not in the children.
                 mq.core.store.start(prefer_for_maintenance=True)
+                mq.core.store.check_cleanups_early(is_script=False)
             yield mq
     finally:
         if child.process.poll() is None:

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -23,7 +24,7 @@ from mqlite.engine.messages import dependents
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import chunks, job_states, superseded
 from mqlite.engine.state.jobs import job_retention
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import (
     BlockingCall,
     Operation,
@@ -52,6 +53,9 @@ SELECT_HIGHEST_SEQS: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
 """)
+LOCK_CHUNK: Final = Sql.for_update(
+    f"SELECT seq FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
+)
 
 
 class _ProgressTally(msgspec.Struct):
@@ -296,5 +300,9 @@ def bulk_chunk(
 ) -> OperationSteps[tuple[int, T]]:
     """Applies `change` to as many of `seqs` as fit into one transaction. Returns that number, and
     the result of `change`."""
+    # A worker locks its message, and then its limit or FIFO group. `change` works on one queue after
+    # another, and must not hold the limits of one while it waits for a message of the next. The
+    # lock also precedes any statement on jobs, after which PostgreSQL would wait only briefly.
+    yield Statement(LOCK_CHUNK, (json.dumps(seqs),))
     fitting_count = yield from chunks.count_fitting_in_chunk(seqs)
     return fitting_count, (yield from change(seqs[:fitting_count]))

@@ -5,4 +5,4 @@ from typing import TYPE_CHECKING
 from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
-    __getattr__ = defer_submodules(__name__, "janitor", "retention", "sweeps")
+    __getattr__ = defer_submodules(__name__, "cleanup_records", "janitor", "retention", "sweeps")

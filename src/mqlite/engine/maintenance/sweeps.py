@@ -6,12 +6,14 @@ long.
 
 Every pass runs at an interval, which a store may lengthen. A pass with a `due_kind` also runs when
 work of that kind is due. For example, the "locks" pass runs when a lease expires. The interval of
-such a pass is only a fallback.
+such a pass is only a fallback. The other passes are *cleanups*, which the processes of a database
+share.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from mqlite.engine.activity import limit_overrides, task_history, task_pauses, workers
@@ -48,6 +50,7 @@ def build_passes(
     runs of cron schedules are kept."""
     # Some of these modules are imported lazily. A lambda such as `lambda: module.function()` delays
     # the import until the pass first runs.
+    cleanup = partial(MaintenancePass, is_cleanup=True)
     return (
         MaintenancePass(
             "locks",
@@ -73,17 +76,25 @@ def build_passes(
         MaintenancePass(
             "limits", 10 * SECOND_MS, _run_follow_ups_and_free_slots, due_kind=LIMIT_SLOT_DUE
         ),
-        MaintenancePass("dedup", 60 * SECOND_MS, _delete_dedup_and_lock_rows),
-        MaintenancePass("receipts", 10 * SECOND_MS, _delete_receipts_and_receive_attempts),
-        MaintenancePass(
+        cleanup("dedup", 60 * SECOND_MS, _delete_dedup_and_lock_rows),
+        cleanup("receipts", 10 * SECOND_MS, _delete_receipts_and_receive_attempts),
+        cleanup(
             "retention",
             60 * SECOND_MS,
             lambda: retention.delete_excess_dead_letters(dead_letter_defaults),
+            settings=" ".join(map(str, dead_letter_defaults)),
         ),
-        MaintenancePass("finished", 60 * SECOND_MS, _delete_expired_history_and_values),
-        MaintenancePass("runs", 60 * SECOND_MS, lambda: runs.maintain_runs(retain_runs_ms)),
-        MaintenancePass("deleted", 60 * SECOND_MS, _clear_deleted_queues),
-        MaintenancePass("payloads", 3600 * SECOND_MS, lambda: janitor.delete_orphans()),
+        cleanup("finished", 60 * SECOND_MS, _delete_expired_history_and_values),
+        cleanup(
+            "runs",
+            60 * SECOND_MS,
+            lambda: runs.maintain_runs(retain_runs_ms),
+            settings=str(retain_runs_ms),
+            # A script's default must not delete the runs that the broker is set to keep longer.
+            skipped_by_scripts=True,
+        ),
+        cleanup("deleted", 60 * SECOND_MS, _clear_deleted_queues),
+        cleanup("payloads", 3600 * SECOND_MS, lambda: janitor.delete_orphans()),
     )
 
 

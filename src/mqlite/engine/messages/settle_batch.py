@@ -86,7 +86,7 @@ nothing."""
 SELECT_LEASED: Final = Sql.for_update(f"""
     SELECT lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
      WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
-       AND {lease_is_live_sql()}
+       AND {lease_is_live_sql()} ORDER BY seq
 """)
 """Selects and locks those of the given messages that are still leased. The caller compares the
 tokens. Parameters: a JSON list of sequence numbers, the queue id and the current time."""

@@ -1,4 +1,4 @@
-"""Stops a worker with `--until-empty` when its queues have no more work."""
+"""Stops a worker with `--until-empty` when its queues have no more work, and no cleanup is overdue."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _CHECK_INTERVAL_S: Final = 0.5
+_CLEANUP_CHECK_INTERVAL_S: Final = 0.1
 
 
 def stop_when_empty(mq: BaseMQ, dispatcher: ReportedDispatcher, scheduler: TimerScheduler) -> None:
@@ -23,12 +24,23 @@ def stop_when_empty(mq: BaseMQ, dispatcher: ReportedDispatcher, scheduler: Timer
             return
         try:
             if not mq.do(HasWork(queues=[*dispatcher.lanes])):
-                log.info("stopping: nothing is running or due")
-                dispatcher.stop()
+                stop_after_cleanups()
         except Unsupported:
             dispatcher.stop_with_error(Unsupported("--until-empty needs a newer broker"))
         except MqliteError as error:  # The receive requests report an outage.
             log.debug("cannot check whether the queues are empty: %s", error)
+
+    def stop_after_cleanups() -> None:
+        try:
+            if mq._finish_cleanups():
+                log.info("stopping: nothing is running or due")
+                dispatcher.stop()
+            else:
+                timer.schedule_within_seconds(_CLEANUP_CHECK_INTERVAL_S)
+        except MqliteError as error:
+            dispatcher.stop_with_error(
+                MqliteError(f"no job is left, but a cleanup has failed: {error}")
+            )
 
     timer = scheduler.add(check)
     timer.wake()

@@ -120,9 +120,11 @@ class LibsqlStore(RemoteStore):
             self._logger,
         )
         self._thread_pool = OperationPool(
-            self._run, _WRITER_THREADS, _SETTLEMENT_THREADS, self._batch_wait_s
+            self._run, _WRITER_THREADS, _SETTLEMENT_THREADS, self._batch_wait_s, self.backlog_limits
         )
-        self._read_pool = OperationPool(self._run, _READER_THREADS, extra_settlement_threads=0)
+        self._read_pool = OperationPool(
+            self._run, _READER_THREADS, extra_settlement_threads=0, limits=self.backlog_limits
+        )
 
     def _batch_wait_s(self) -> float:
         return min(_BATCH_WAIT_FRACTION * self.server.last_round_trip_s, _MAX_BATCH_WAIT_S)

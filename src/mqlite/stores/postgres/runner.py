@@ -131,7 +131,7 @@ class PostgresRunner(Driver):
         """Prepares to run one `operation`, without sending anything to the server. Pass None to
         prepare for a transaction that the application controls, which can hold many operations.
 
-        Three arguments say what the transaction locks when it begins:
+        Three arguments say what the transaction locks in advance:
 
         - `initial_locks` locks individual keys, such as deduplication ids.
         - `exclude_other_writers` keeps out all other writers.
@@ -183,8 +183,8 @@ class PostgresRunner(Driver):
         return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
 
     def begin_transaction(self) -> None:
-        """Begins the transaction, and takes its initial locks. Raises RestartOperation if the
-        operation has already used the cache, and the cache turns out to be stale."""
+        """Begins the transaction. Raises RestartOperation if the operation has already used the
+        cache, and the cache turns out to be stale."""
         if self._has_unpublished_autocommit:
             # An earlier write of this operation is already committed. Publish its effects now,
             # because a rollback of the new transaction would discard them.
@@ -193,7 +193,6 @@ class PostgresRunner(Driver):
         version = self._send_begin()
         self._autocommit_found_no_rows = False  # `run` need not repeat the version check below
         self.catalog.on_begin(version)
-        self._locker.take_initial_locks()
 
     def _send_begin(self) -> int:
         """Sends BEGIN, and returns the catalog version, which the same request reads."""

@@ -102,6 +102,7 @@ class PostgresStore(RemoteStore):
 
     location: PostgresLocation
     name_cache: SharedNameCache
+    quick_cleanup_s = 0
 
     def __init__(
         self,
@@ -138,7 +139,10 @@ class PostgresStore(RemoteStore):
         """Whether a signal handler or gevent can interrupt the inline operation."""
         self._expects_follow_ups_until = float("-inf")
         self._thread_pool = OperationPool(
-            self._run_with_retries, self.location.pool_size, _SETTLEMENT_CONNECTIONS
+            self._run_with_retries,
+            self.location.pool_size,
+            _SETTLEMENT_CONNECTIONS,
+            limits=self.backlog_limits,
         )
         poller = Poller(
             self.location.schema, self._server_clock, self.name_cache, self.due_times, self.waiters

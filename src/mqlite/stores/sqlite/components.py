@@ -291,6 +291,12 @@ class SqliteComponents:
         connection = connections.open_reader(self._location)
         self._cleanup.callback(connection.close)
         postponed_until = self._coordinator.expiry_postponement.get_end
-        reader = Reader(connection, self.file_monitor, self._store.clock, postponed_until)
+        reader = Reader(
+            connection,
+            self.file_monitor,
+            self._store.clock,
+            postponed_until,
+            self._store.backlog_limits,
+        )
         reader.runner.may_lack_tables = self.may_lack_tables
         return reader

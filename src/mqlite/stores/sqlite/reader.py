@@ -8,7 +8,6 @@ operation therefore switches to a new snapshot between two statements.
 from __future__ import annotations
 
 import sqlite3
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
@@ -21,16 +20,18 @@ from mqlite.runtime.executors import ExitSafeExecutor
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
+from mqlite.stores.backlog import BacklogLimits
 from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite.failures import raise_if_database_failure
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.loop_stalls import StallDetector
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.stores.tickets import QueueProgress, Ticket
 
 T = TypeVar("T")
 
 MAX_PENDING: Final = 1_024
-"""The most async reads that may be queued or running on one reader."""
+"""The most async reads that may be queued or running on one reader, if limits are enforced."""
 _INLINE_LOCK_TIMEOUT_S: Final = 0.001
 MAX_SNAPSHOT_AGE_S: Final = 1.0
 
@@ -63,6 +64,7 @@ class Reader:
         file_monitor: FilePresenceMonitor,
         clock: Clock,
         get_expiry_postponed_until: Callable[[], int],
+        limits: BacklogLimits,
     ) -> None:
         self.connection = connection
         self._file_monitor = file_monitor
@@ -73,7 +75,9 @@ class Reader:
         self._is_closed = False
         self._stall_detector = StallDetector()
         self._executor = ExitSafeExecutor(1, thread_name_prefix="mqlite-reader")
-        self._pending_read_slots = threading.BoundedSemaphore(MAX_PENDING)
+        self._limits = limits
+        self._pending: set[Ticket] = set()
+        self._progress = QueueProgress()
 
     def run(self, operation: Operation[T], deadline: float) -> T:
         """Returns the operation's result. Raises its errors, or Unavailable if the connection is
@@ -82,14 +86,23 @@ class Reader:
 
     async def run_async(self, operation: Operation[T], deadline: float) -> T:
         """The async version of `run`. The operation runs on the reader's own thread."""
-        if not self._pending_read_slots.acquire(blocking=False):
+        if self._limits.are_enforced and len(self._pending) >= MAX_PENDING:
             raise _overloaded_error()
+        ticket = Ticket(operation, deadline)
+        ticket.follow(self._progress)
+
+        def read(_: sqlite3.Connection) -> T:
+            try:
+                return self._run_in_snapshot(operation)
+            finally:
+                self._progress.advanced_at = monotonic()
+
         try:
-            future = self._executor.submit(self.run, operation, deadline)
+            future = self._executor.submit(lambda: self.with_connection(read, ticket.deadline))
         except RuntimeError:  # the executor is shut down
-            self._pending_read_slots.release()
             raise Closed from None
-        future.add_done_callback(lambda _: self._pending_read_slots.release())
+        self._pending.add(ticket)
+        future.add_done_callback(lambda _: self._pending.discard(ticket))
         return await asyncio.wrap_future(future)
 
     async def run_inline_if_idle(self, operation: Operation[T], deadline: float) -> T:

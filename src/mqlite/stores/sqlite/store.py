@@ -31,7 +31,7 @@ from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import import_lazy_modules
-from mqlite.stores.backlog import MAX_PENDING, MAX_PENDING_BYTES, Backlog
+from mqlite.stores.backlog import MAX_PENDING, MAX_PENDING_BYTES, Backlog, BacklogLimits
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan
 from mqlite.stores.sqlite import connection as connections
@@ -92,7 +92,8 @@ class SqliteStore(Store):
         self._is_shared = share
         self._threads_started = False
         self._next_inline_poll_at = 0.0
-        self._backlog = Backlog(max_pending, max_pending_bytes)
+        self.backlog_limits = BacklogLimits(max_pending, max_pending_bytes)
+        self._backlog = Backlog(self.backlog_limits)
         # A child that was forked now would inherit connections that are only partly set up.
         with delay_forks(), ExitStack() as cleanup:
             parts = SqliteComponents(

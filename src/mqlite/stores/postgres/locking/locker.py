@@ -8,8 +8,9 @@ text, so the transaction locks a substitute, which `KeyLocks` chooses. See `key_
 locks and coarse locks.
 
 An operation that holds the coarse lock of key A never waits for a further key B, because B's holder
-might be waiting for A. If B is taken, the operation rolls back and restarts. Its new transaction
-begins by locking A and B together, in an order that all transactions share.
+might be waiting for A. If B is taken, the operation rolls back and restarts. When its new
+transaction first needs a key, it locks A and B together, in an order that all transactions share.
+It must not lock them sooner: other transactions lock a message first, and then wait for its key.
 
 Deadlocks remain possible, because statements also lock the messages and jobs that they change. A
 statement with that risk gets a short lock timeout, so that the deadlock ends quickly.
@@ -53,7 +54,7 @@ slow these statements down, so they are turned off too.
 
 
 class RestartWithLocks(Exception):
-    """The operation must restart, and take `locks` first of all. It needs a key that another
+    """The operation must restart, and take all `locks` together. It needs a key that another
     transaction holds, and waiting for that key could deadlock."""
 
     def __init__(self, locks: KeyLocks) -> None:
@@ -74,31 +75,25 @@ class TransactionLocker:
     ) -> None:
         """Prepares for a new transaction, which begins with the lock timeout `timeout_ms`.
 
-        `operation` is None if the transaction belongs to the application. `initial_locks` are the
-        locks to take first, such as those of a `RestartWithLocks`.
+        `operation` is None if the transaction belongs to the application. `initial_locks`, those of
+        a `RestartWithLocks`, are taken together with the first key that a statement needs.
         """
         self._in_app_transaction = operation is None
         self._is_writing_operation = operation is not None and not operation.read_only
         self._fails_fast = operation is not None and operation.fail_fast_if_locked
         self._normal_timeout_ms = timeout_ms
         self._current_timeout_ms = timeout_ms
-        self._held_locks = initial_locks
-        """The key locks that the transaction holds, once `take_initial_locks` has run."""
-        self._has_initial_locks = initial_locks != NO_LOCKS
+        self._held_locks = NO_LOCKS
+        self._initial_locks = initial_locks
         self._may_have_locked_jobs = False
         """True once a writing operation has used the jobs table in this transaction."""
-
-    def take_initial_locks(self) -> None:
-        """Takes the locks given to `reset`. Call it right after the transaction has begun."""
-        if self._held_locks != NO_LOCKS:
-            self._wait_and_take(self._held_locks)
 
     def lock_keys(self, key_spec: LockKeySpec, parameter_rows: Sequence[Sequence[Any]]) -> None:
         """Locks the keys that `key_spec` finds in a statement's parameters, for the rest of the
         transaction. Raises RestartWithLocks if a key is taken and waiting could deadlock."""
         keys = (key for row in parameter_rows for key in key_spec.lock_names(row))
         needed = KeyLocks.for_keys(key_spec.kind, keys, in_app_transaction=self._in_app_transaction)
-        missing = needed.minus(self._held_locks)
+        missing = needed.plus(self._initial_locks).minus(self._held_locks)
         if missing == NO_LOCKS:
             return
         waiting_could_deadlock = bool(self._held_locks.coarse_lock_keys)
@@ -117,14 +112,15 @@ class TransactionLocker:
 
         That is possible in two cases:
 
-        - The transaction began with initial locks. The statement may need a message that another
+        - The transaction has taken initial locks. The statement may need a message that another
           transaction has locked, while that transaction waits for one of the initial locks.
         - The operation writes, and uses the jobs table in this statement or an earlier one.
           Transactions lock the rows of that table in no fixed order.
         """
+        has_initial_locks = NO_LOCKS not in (self._initial_locks, self._held_locks)
         if uses_jobs_table and self._is_writing_operation and not self._may_have_locked_jobs:
             self._prepare_for_jobs_table()
-        elif self._may_have_locked_jobs or self._has_initial_locks:
+        elif self._may_have_locked_jobs or has_initial_locks:
             self._set_timeout(min(self._normal_timeout_ms, _SHORT_TIMEOUT_MS))
 
     def _prepare_for_jobs_table(self) -> None:

@@ -8,13 +8,14 @@ operations until the end of the loop's current iteration, and then sees how many
 from __future__ import annotations
 
 from collections.abc import Callable
+from time import monotonic
 from typing import Any
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError
 from mqlite.stores.sqlite.write.outcomes import WouldWait
 from mqlite.stores.ticket_deadlines import DeadlineWatchersByLoop, TicketDeadlineWatcher
-from mqlite.stores.tickets import AsyncTicket
+from mqlite.stores.tickets import AsyncTicket, QueueProgress
 
 
 class EventLoopScheduler:
@@ -50,8 +51,11 @@ class EventLoopScheduler:
         tickets, watcher.tickets_this_iteration = watcher.tickets_this_iteration, []
         if len(tickets) == 1 and self._try_run_on_loop(tickets[0]):
             return
+        # The iteration may have been long, and the tickets have not waited for the database yet.
+        released = QueueProgress(monotonic())
         for ticket in tickets:
             if ticket.is_wanted:  # its caller is still waiting
+                ticket.follow(released)
                 try:
                     self._send_to_writer_thread(ticket)
                 except MqliteError as error:

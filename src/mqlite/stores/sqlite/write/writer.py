@@ -282,6 +282,7 @@ class Writer:
                 self._commit_group(group)
             finally:
                 self.mutex.release()
+            self._backlog.progress.record(group)
             # Report results after the release, so that a caller's next call finds the mutex free.
             deliver_outcomes(group)
             # If another connection has committed recently, give it a chance to write.
@@ -292,6 +293,8 @@ class Writer:
         """Wakes a caller of `acquire_lock`. The mutex stays locked, and that caller releases it."""
         assert lock_request.lock_handle is not None
         lock_request.lock_handle.held = True
+        if not self._committer.is_write_lock_contended:
+            self._backlog.progress.record((lock_request,))
         deliver_outcomes((lock_request,))
 
     def _commit_group(self, group: list[Ticket]) -> None:
