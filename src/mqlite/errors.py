@@ -110,7 +110,7 @@ class NameConflict(MqliteError):
 
 
 class NoSubscription(MqliteError):
-    """The topic has no subscription that would get the published message."""
+    """The topic of a published message has no subscription."""
 
     code = "no_subscription"
     status = 409

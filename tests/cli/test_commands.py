@@ -149,8 +149,10 @@ def test_omitted_settings_are_kept_and_zero_restores_the_default(
     assert entry["keep_leases"] is True
 
 
-def test_the_kind_of_a_queue(cli: Run, ok: Ok, document: Callable[..., Any]) -> None:
-    ok("create-queue", "backing", "--kind", "subscription")
+def test_the_kind_of_a_queue(cli: Run, document: Callable[..., Any]) -> None:
+    for is_new in (True, False):
+        result = cli("create-queue", "backing", "--kind", "subscription")
+        assert (result.code, "belongs to no topic" in result.err) == (0, is_new)
     assert document("list")[0]["kind"] == "subscription"
     assert "error: " in cli("create-queue", "backing").err
 

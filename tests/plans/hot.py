@@ -31,6 +31,7 @@ _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 
 HOT: Final[dict[str, list[str]]] = {
     # What operators ask for
+    "bulk_actions.LOCK_CHUNK": [ROWID],
     "bulk_actions.SELECT_HIGHEST_SEQS": ["rowid (rowid>?)"],
     "bulk_changes.LOCK_MESSAGES": ["rowid (rowid=?)"],
     "chunks.SELECT_IF_TOO_LARGE": [
@@ -880,6 +881,7 @@ COLD: Final[dict[str, str]] = {
 }
 COLD_MODULES: Final = {
     "workers": "one row for each worker",
+    "cleanup_records": "one row for each cleanup",
     "task_history": "a bounded number of tasks and periods",
     "finished_counts": "counts everything on purpose, in chunks and rarely",
     "task_counts": "counts everything on purpose, in chunks",

@@ -66,15 +66,23 @@ def roll_back():
     Session.rollback()
     return pending, Session.scalar(text("SELECT sum(rate) FROM tax")), len(Other.new)
 """
+THREADS = """
+TAX, IMPORTING = Session.get(Tax, 1), Session()
+Other.add(Tax(id=2, rate=0))
+
+@app.task(name="task")
+def look():
+    return IMPORTING.in_transaction(), TAX.rate
+"""
 pytestmark = pytest.mark.parametrize("store", ["file", "postgres"])
 
 
-def run(site, source, count):
+def run(site, source, count, *flags):
     database = site.environment["MQLITE_DB"]
     (site.folder / "shop.py").write_text(f"DATABASE = {database!r}{SHOP}{source}")
     site.mq.create_queue("default")
     jobs = [site.mq.enqueue("default", "{}", subject="task") for _ in range(count)]
-    worker = site.start(app="shop:app")
+    worker = site.start(*flags, app="shop:app")
     finished = [site.finished(job.id) for job in jobs]
     site.stop(worker)
     return [job.error or job.result for job in finished]
@@ -93,3 +101,8 @@ def test_a_task_sees_current_rows_and_a_removed_session_leaves_the_imported_valu
 def test_a_transaction_that_wrote_is_left_alone_and_logged(site):
     assert run(site, WRITES, 1) == [[7, 19, 1]]
     assert site.log.count("scoped_session open, and it has uncommitted changes") == 2
+
+
+def test_a_child_with_several_threads_ends_the_transaction_too(site):
+    assert run(site, THREADS, 1, "--concurrency=4") == [[False, 19]]
+    assert site.log.count("it has uncommitted changes. Nothing will commit it") == 1

@@ -65,6 +65,11 @@ def create_queue(
         for setting in reset_names:
             del settings[setting]
         mq.create_queue(name, kind=kind or "queue", **settings)
+    if existing is None and kind == "subscription":
+        streams.warn(
+            f"the subscription {name!r} did not exist, and the new queue belongs to no topic yet;"
+            " 'mqlite list-subscriptions' shows the existing names"
+        )
     session.out.print_confirmation(action="create-queue", queue=name)
 
 

@@ -119,7 +119,7 @@ class DatabaseHolder:
         if was_opened_by_this_process or self.reopen_target is None:
             self._database.close()
             if was_opened_by_this_process and not self._closed:
-                lost = self._database.publish_buffer.pending_messages
+                lost = self._database.publish_buffer.lost_messages
         else:
             _inherited_databases.append(self._database)
         self._closed = True

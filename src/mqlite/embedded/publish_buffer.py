@@ -115,6 +115,11 @@ def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
     return entry.topic.uuid, (None if entry.routes is None else id(entry.routes))
 
 
+def _is_held(error: Exception) -> bool:
+    """Whether a write has failed because an application's transaction holds one of its keys."""
+    return isinstance(error, Unavailable) and error.reason == "open_transaction"
+
+
 class BackgroundPublisher:
     """Holds the buffer, and writes its messages in order and without duplicates. Thread-safe.
 
@@ -147,9 +152,17 @@ class BackgroundPublisher:
         self.pending_messages = 0
         """How many messages are accepted but not written yet. `pending_bytes` is their size."""
         self.pending_bytes = 0
+        self._held_messages = 0
+        """How many messages `flush_and_close` has dropped because a transaction holds their key."""
+        self._drops_held_messages = False
         self.meter = BufferMeter()
         self._write_error: Exception | None = None
         """The transient error for which the current batch is being retried."""
+
+    @property
+    def lost_messages(self) -> int:
+        """How many messages `flush_and_close` has not written."""
+        return self.pending_messages + self._held_messages
 
     def warnings(self) -> list[str]:
         """Returns a warning for `status` while the messages cannot be written."""
@@ -266,8 +279,8 @@ class BackgroundPublisher:
         if self._thread is not None:
             self._entries.put(None)
             self._thread.join()
-        if self.pending_messages:
-            LOGGER.error("%d published messages could not be written", self.pending_messages)
+        if self.lost_messages:
+            LOGGER.error("%d published messages could not be written", self.lost_messages)
 
     @staticmethod
     def flush_all_at_exit() -> None:
@@ -332,7 +345,7 @@ class BackgroundPublisher:
         message_count = sum(len(each.messages) for each in batch)
         self.meter.oldest_accepted_at_s = batch[0].accepted_at
         while True:
-            began = monotonic()
+            began, was_closing = monotonic(), self._closing
             try:
                 if reason := batch[0].drop_reason:
                     self._store.run(dropped.record(batch[0].topic.name, reason, message_count))
@@ -350,7 +363,15 @@ class BackgroundPublisher:
             except (Unavailable, OutcomeUnknown) as error:
                 self._record_flush("retry", message_count, began, error)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
-                if monotonic() >= self._give_up_at:
+                # Only an attempt during `flush_and_close` can tell that a key is held.
+                is_late = was_closing and monotonic() >= self._give_up_at
+                is_held = _is_held(error) and not (outcome_unknown or batch[0].drop_reason)
+                if is_held and (is_late or self._drops_held_messages):
+                    # The database works, so the requests with other keys can still be written.
+                    self._drops_held_messages = True
+                    self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
+                    return error
+                if is_late:
                     # The batch stays in `pending_messages`, which `flush_and_close` logs as lost.
                     return None
                 time.sleep(retry_delay)
@@ -443,7 +464,10 @@ class BackgroundPublisher:
             return results
 
         return Operation(
-            "publish", create_steps, estimated_bytes=sum(each.size_bytes for each in batch)
+            "publish",
+            create_steps,
+            estimated_bytes=sum(each.size_bytes for each in batch),
+            fail_fast_if_locked=self._closing,
         )
 
     def _record_results(
@@ -473,8 +497,11 @@ class BackgroundPublisher:
         reason = str(error) if isinstance(error, MqliteError) else type(error).__name__
         LOGGER.error("%d messages were not published to %r: %s", count, entry.topic.name, reason)
         entry.drop_reason = reason
+        pending_before = self.pending_messages
         if self._write_with_retries([entry]) is not None:
             self._remove_from_pending([entry], failed=count)
+        if _is_held(error):  # This happens only while closing, when no message is added.
+            self._held_messages += pending_before - self.pending_messages
 
     def _remove_from_pending(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
         """Subtracts a batch from the buffer's totals, and adds the numbers of persisted, duplicate

@@ -75,16 +75,18 @@ class Child:
         self._last_measured_memory_bytes = 0
         self._relayed_logs: queue.SimpleQueue[protocol.LogRecords] = queue.SimpleQueue()
 
-    def serve(self, mq: Any, prepare_main_thread: Callable[[], None]) -> None:
+    def serve(self, mq: Any, prepare_main_thread: Callable[[bool], None]) -> None:
         """Runs sync handlers until the supervisor says to exit. `mq` is the handle of the open
-        database. If handlers run on this thread, `prepare_main_thread` follows the start hooks."""
+        database. `prepare_main_thread` follows the start hooks, and is told whether handlers run on
+        this thread."""
         exit_requested = threading.Event()
         with self._workers.hooks.lifespan(), catch_stop_signals(self._on_stop_signal):
             self._create_executor(mq, async_mq=None)
             # Only on the main thread can a handler call `signal.signal`, or use a thread-bound
             # object from a start hook. The supervisor enforces timeouts, so this thread may hang.
-            if main_thread := self._executor.borrow_thread_if_serial():
-                prepare_main_thread()
+            main_thread = self._executor.borrow_thread_if_serial()
+            prepare_main_thread(main_thread is not None)
+            if main_thread:
                 self._start_serving(request_exit=self._executor.stop)
                 main_thread.run(SIGNAL_POLL_S)
                 return

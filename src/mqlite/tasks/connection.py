@@ -72,7 +72,9 @@ class AppConnection:
         self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
         """The async handles, by event loop. A broker's client works on only one loop, so each loop
         gets its own client. A database handle works on all loops, and is stored under None."""
-        self._queue_creations: dict[object, asyncio.Task[None]] = {}
+        self._used_queues: set[str] = set()
+        """The queues for which an async enqueue has ended, so that they most likely exist."""
+        self._first_enqueues: dict[object, asyncio.Event] = {}
 
     # Settings
 
@@ -191,6 +193,24 @@ class AppConnection:
     async def enqueue_async(
         self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
+        queues = frozenset(job.queue for job in new_jobs)
+        if transaction is not None or queues <= self._used_queues:
+            return await self._enqueue_async(new_jobs, queue_names, transaction)
+        # One call goes first, or each call of a burst would fail and then create the queue.
+        key = asyncio.get_running_loop(), queues
+        if first_has_ended := self._first_enqueues.get(key):
+            await first_has_ended.wait()
+            return await self._enqueue_async(new_jobs, queue_names, None)
+        self._first_enqueues[key] = asyncio.Event()
+        try:
+            return await self._enqueue_async(new_jobs, queue_names, None)
+        finally:
+            self._used_queues |= queues
+            self._first_enqueues.pop(key).set()
+
+    async def _enqueue_async(
+        self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+    ) -> list[Job]:
         if transaction is None:
             handle: Any = await self.async_handle()
         elif is_async_connection(transaction):
@@ -203,22 +223,9 @@ class AppConnection:
         try:
             return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
         except NotFound:
-            creation = _create_queues_for_jobs(new_jobs, queue_names)
-            if transaction is None or is_postgres_connection(transaction):
-                await self._create_queues_once(creation, frozenset(job.queue for job in new_jobs))
-            else:
-                await run_requests_async(handle, creation)
+            creator = await self.async_handle() if is_postgres_connection(transaction) else handle
+            await run_requests_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
         return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
-
-    async def _create_queues_once(
-        self, creation: RequestGenerator[None], queues: frozenset[str]
-    ) -> None:
-        """Runs `creation`, or waits for an equal one, so that a burst of calls shares the work."""
-        key = asyncio.get_running_loop(), queues
-        if (task := self._queue_creations.get(key)) is None:
-            task = self._queue_creations[key] = asyncio.create_task(self.run_async(creation))
-            task.add_done_callback(lambda _: self._queue_creations.pop(key))
-        await asyncio.shield(task)
 
     def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
         """Runs a request that sends a signal to a job, inside the user's transaction."""

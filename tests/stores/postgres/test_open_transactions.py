@@ -14,6 +14,7 @@ import pytest
 
 import mqlite
 import postgres
+from mqlite.embedded import publish_buffer
 from mqlite.requests.activity import HasWork
 from mqlite.requests.receiving import Receive
 from patience import eventually, start
@@ -355,3 +356,41 @@ def test_everything_else_makes_progress_next_to_random_open_transactions(mq, see
         for queue, messages in batches:
             mq.complete_batch(queue, messages)
     assert [job for job in mq.list_jobs(limit=1000) if not job.finished] == []
+
+
+def test_a_bulk_cancel_holds_no_limit_while_it_waits_for_a_message(mq, own, url) -> None:
+    """A worker locks its message first, and then waits for the message's limit."""
+    mq.create_queue("r")
+    jobs = [mq.enqueue(queue, limit=ONE, properties={"tenant": "t"}) for queue in "qqrr"]
+    schema = url.rpartition("=")[2]
+    own.execute(
+        f"SELECT FROM {schema}.mqlite_messages WHERE seq = {jobs[-1].seq_number} FOR UPDATE"
+    )
+    canceling = start(mq.cancel_matching, properties={"tenant": "t"})
+    key_locks_of_waiters = """
+        SELECT (SELECT count(*) FROM pg_locks l WHERE l.pid = a.pid AND locktype = 'advisory'
+                   AND mode = 'ExclusiveLock')
+          FROM pg_stat_activity a WHERE ? = ANY (pg_blocking_pids(pid))"""
+    seen = []
+
+    def is_waiting():
+        seen.extend(postgres.rows(url, key_locks_of_waiters, own.info.backend_pid))
+        return seen
+
+    eventually(is_waiting)
+    own.rollback()
+    assert (seen, canceling.result()) == ([(0,)], 4)
+
+
+def test_closing_writes_the_buffered_messages_whose_keys_are_not_held(mq, own, url, monkeypatch):
+    monkeypatch.setattr(publish_buffer, "_CLOSE_TIMEOUT_S", 2)
+    mq.subscribe("t", "s")
+    mq.join(own).publish("t", "held", idempotency_key="held")
+    publisher = mqlite.open(url, clock=mq.clock)
+    for key in ("held", "free", ""):
+        publisher.publish("t", key or "plain", idempotency_key=key, wait=False)
+    with pytest.raises(mqlite.Unavailable, match=" 1 published messages could not be written"):
+        publisher.close()
+    assert [message.text for message in mq.peek("s")] == ["free", "plain"]
+    assert "1 accepted messages of topic 't' were dropped" in str(mq.status().warnings)
+    own.rollback()

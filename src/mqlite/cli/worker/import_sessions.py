@@ -2,6 +2,7 @@
 
 A `scoped_session` belongs to its thread, and begins a transaction at its first query. Tasks that run
 on the importing thread would inherit that transaction, so their `Session.begin()` would fail.
+Otherwise the transaction would keep its locks for as long as the process runs.
 """
 
 from __future__ import annotations
@@ -19,18 +20,23 @@ from mqlite.stores.transactions.orm import driver_connection_of
 _IN_FAILED_TRANSACTION: Final = "25P02"
 
 
-def end_read_transactions() -> None:
+def end_read_transactions(runs_tasks: bool) -> None:
     """Ends this thread's transactions that wrote nothing, and logs why any other stays open."""
+    effect = (
+        "Tasks share that session, so their Session.begin() will fail"
+        if runs_tasks
+        else "Nothing will commit it"
+    )
     for session in _scoped_sessions():
         if obstacle := _try_end_transaction(session):
             log.warning(
                 "the application's import or a start hook has left a transaction of a SQLAlchemy"
-                " scoped_session open, and %s. Tasks share that session, so their Session.begin()"
-                " will fail, and its locks can block the worker;"
+                " scoped_session open, and %s. %s, and its locks can block the worker;"
                 " call Session.commit() or Session.remove() after using it there",
                 obstacle,
+                effect,
             )
-        elif session.identity_map:
+        elif runs_tasks and session.identity_map:
             _share_loaded_objects(session)
 
 
