@@ -32,6 +32,8 @@ _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 HOT: Final[dict[str, list[str]]] = {
     # What operators ask for
     "bulk_actions.LOCK_CHUNK": [ROWID],
+    "bulk_actions.LOCK_FREE_OF_CHUNK": [ROWID],
+    "bulk_actions.SELECT_CHUNK": [ROWID],
     "bulk_actions.SELECT_HIGHEST_SEQS": ["rowid (rowid>?)"],
     "bulk_changes.LOCK_MESSAGES": ["rowid (rowid=?)"],
     "chunks.SELECT_IF_TOO_LARGE": [

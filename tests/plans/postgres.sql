@@ -31,6 +31,12 @@
 -- bulk_actions.LOCK_CHUNK (for_update, may_wait_for_row_lock)
 SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE;
 
+-- bulk_actions.LOCK_FREE_OF_CHUNK (skip_locked)
+SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
+
+-- bulk_actions.SELECT_CHUNK (no_lock)
+SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq;
+
 -- bulk_actions.SELECT_HIGHEST_SEQS (no_lock, uses_jobs_table)
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0);

@@ -54,6 +54,7 @@ def hold_write_lock(message, name, complete):
 def reset_signals():
     for number in (signal.SIGTERM, signal.SIGPIPE):
         signal.signal(number, signal.SIG_DFL)
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
 
 
 def work(message):
@@ -130,6 +131,7 @@ def work(message):
             os.close(read_end)
             with suppress(BrokenPipeError):
                 os.write(write_end, b"x")
+            assert subprocess.call(["false"]) == 1
         case "lock" | "lock-and-complete":
             hold_write_lock(message, name, action != "lock")
         case "lock-and-hang":

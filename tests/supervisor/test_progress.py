@@ -64,7 +64,7 @@ def test_a_job_that_resets_signal_handlers_does_not_endanger_the_next(site, is_a
     os.kill(child, signal.SIGTERM)
     eventually(lambda: "it was sent a signal to stop" in site.log)
     site.open("last")
-    assert site.finished("last").state == "completed"
+    assert {site.finished(name).state for name in ("writer", "last")} == {"completed"}
 
 
 def test_shared_memory_counts_toward_the_limit_but_a_mapped_file_does_not(site):

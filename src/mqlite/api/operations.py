@@ -172,7 +172,7 @@ class BaseHandle(ABC):
         return True
 
     def _serve_worker(self, *, has_reached_broker: bool = False) -> None:  # noqa: B027
-        """Tells a broker's client, and its copies, that a worker uses it. Once the client has
+        """Marks a broker's client, and its copies, as used by a worker. Once the client has
         reached the broker, it treats a proxy's own page as an outage. `has_reached_broker` says
         that the worker has already done so through another client."""
 

@@ -77,8 +77,8 @@ class Child:
 
     def serve(self, mq: Any, prepare_main_thread: Callable[[bool], None]) -> None:
         """Runs sync handlers until the supervisor says to exit. `mq` is the handle of the open
-        database. `prepare_main_thread` follows the start hooks, and is told whether handlers run on
-        this thread."""
+        database. `prepare_main_thread` follows the start hooks, and its argument is true if
+        handlers run on this thread."""
         exit_requested = threading.Event()
         with self._workers.hooks.lifespan(), catch_stop_signals(self._on_stop_signal):
             self._create_executor(mq, async_mq=None)

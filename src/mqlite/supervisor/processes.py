@@ -172,7 +172,7 @@ class SignalHandlers:
     """The signal handlers that this process has now. A job on the main thread can replace them.
 
     Signals with the default action are left out, because a library that a job imports may install
-    its handler only once.
+    its handler only once. But an ignored SIGCHLD would make every later subprocess seem successful.
     """
 
     def __init__(self) -> None:
@@ -183,12 +183,18 @@ class SignalHandlers:
             if handler not in (None, signal.SIG_DFL)
         ]
 
+        child_exit = getattr(signal, "SIGCHLD", 0)
+        self._child_exit = child_exit if handlers.get(child_exit) == signal.SIG_DFL else 0
+
     def restore(self) -> None:
         # This runs after each job, and `signal` would spend microseconds on converting to enums.
         for number, handler in self._handlers:
             if _signal.getsignal(number) != handler:
                 with suppress(ValueError):  # This job has not run on the main thread.
                     _signal.signal(number, handler)
+        if self._child_exit and _signal.getsignal(self._child_exit) == _signal.SIG_IGN:
+            with suppress(ValueError):
+                _signal.signal(self._child_exit, _signal.SIG_DFL)
 
 
 def describe_exit(code: int) -> str:

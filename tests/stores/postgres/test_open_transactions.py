@@ -358,14 +358,12 @@ def test_everything_else_makes_progress_next_to_random_open_transactions(mq, see
     assert [job for job in mq.list_jobs(limit=1000) if not job.finished] == []
 
 
-def test_a_bulk_cancel_holds_no_limit_while_it_waits_for_a_message(mq, own, url) -> None:
+def test_a_bulk_cancel_waits_for_a_busy_message_last_and_without_its_limit(mq, own, url) -> None:
     """A worker locks its message first, and then waits for the message's limit."""
     mq.create_queue("r")
     jobs = [mq.enqueue(queue, limit=ONE, properties={"tenant": "t"}) for queue in "qqrr"]
     schema = url.rpartition("=")[2]
-    own.execute(
-        f"SELECT FROM {schema}.mqlite_messages WHERE seq = {jobs[-1].seq_number} FOR UPDATE"
-    )
+    own.execute(f"SELECT FROM {schema}.mqlite_messages WHERE seq = {jobs[1].seq_number} FOR UPDATE")
     canceling = start(mq.cancel_matching, properties={"tenant": "t"})
     key_locks_of_waiters = """
         SELECT (SELECT count(*) FROM pg_locks l WHERE l.pid = a.pid AND locktype = 'advisory'
@@ -378,6 +376,7 @@ def test_a_bulk_cancel_holds_no_limit_while_it_waits_for_a_message(mq, own, url)
         return seen
 
     eventually(is_waiting)
+    assert [mq.get_job(job.id).finished for job in jobs] == [True, False, True, True]
     own.rollback()
     assert (seen, canceling.result()) == ([(0,)], 4)
 

@@ -1,6 +1,7 @@
 """A client that goes silent soon loses its locks, but an application's transaction never does."""
 
 import itertools
+import re
 import time
 from contextlib import ExitStack, suppress
 
@@ -194,3 +195,21 @@ def test_status_and_doctor_name_a_session_that_holds_locks_for_long(url, monkeyp
         assert name in capsys.readouterr().err
         holder.rollback()
         assert name not in " ".join(mq.status().warnings)
+
+
+def test_status_names_the_session_that_blocks_another_first_and_counts_the_rest(url, monkeypatch):
+    monkeypatch.setattr(blockers, "LONG_HOLD_S", 0)
+    with ExitStack() as stack:
+        mq = stack.enter_context(mqlite.open(url))
+        mq.create_queue("q")
+        holders = [stack.enter_context(connect(parse_location(url))) for _ in range(13)]
+        for number, holder in enumerate(holders):
+            holder.execute("BEGIN")
+            mq.join(holder).enqueue("q", id=str(number))
+        *_, blocker, waiter = holders
+        waiting = start(mq.join(waiter).enqueue, "q", id="11")
+        first = f"locks of process {blocker.info.backend_pid} "
+        eventually(lambda: first in " ".join(mq.status().warnings))
+        assert re.search(r" and \d more", " ".join(mq.status().warnings))
+        blocker.rollback()
+        waiting.result()

@@ -53,9 +53,10 @@ SELECT_HIGHEST_SEQS: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
 """)
-LOCK_CHUNK: Final = Sql.for_update(
-    f"SELECT seq FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
-)
+_SELECT_CHUNK: Final = f"SELECT seq FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
+SELECT_CHUNK: Final = Sql.no_lock(_SELECT_CHUNK)
+LOCK_CHUNK: Final = Sql.for_update(_SELECT_CHUNK)
+LOCK_FREE_OF_CHUNK: Final = Sql.skip_locked(_SELECT_CHUNK)
 
 
 class _ProgressTally(msgspec.Struct):
@@ -278,31 +279,44 @@ def _run_in_chunks(
     the result of each chunk."""
     remaining_seqs = seqs
 
-    def make_chunk(size: int) -> Operation[tuple[int, T]]:
+    def make_chunk(size: int) -> Operation[tuple[set[int], T]]:
         return bulk_chunk(change, remaining_seqs[:size])
 
     results = []
     chunk_size = len(seqs)
     while remaining_seqs:
         # Run one chunk. If the disk is too full for it, this retries with a smaller `chunk_size`.
-        count_and_result, chunk_size = yield from chunks.run_chunk_shrinking_on_full_disk(
+        (handled, result), chunk_size = yield from chunks.run_chunk_shrinking_on_full_disk(
             make_chunk, chunk_size
         )
-        handled_count, result = count_and_result
         results.append(result)
-        remaining_seqs = remaining_seqs[handled_count:]
+        remaining_seqs = [seq for seq in remaining_seqs if seq not in handled]
     return results
 
 
 @operation()
 def bulk_chunk(
     change: Callable[[list[int]], OperationSteps[T]], seqs: list[int]
-) -> OperationSteps[tuple[int, T]]:
-    """Applies `change` to as many of `seqs` as fit into one transaction. Returns that number, and
-    the result of `change`."""
-    # A worker locks its message, and then its limit or FIFO group. `change` works on one queue after
-    # another, and must not hold the limits of one while it waits for a message of the next. The
-    # lock also precedes any statement on jobs, after which PostgreSQL would wait only briefly.
-    yield Statement(LOCK_CHUNK, (json.dumps(seqs),))
-    fitting_count = yield from chunks.count_fitting_in_chunk(seqs)
-    return fitting_count, (yield from change(seqs[:fitting_count]))
+) -> OperationSteps[tuple[set[int], T]]:
+    """Applies `change` to as many of `seqs` as it can in one transaction. Returns those, and the
+    result of `change`."""
+    seqs = yield from _lock_messages(seqs)
+    fitting = seqs[: (yield from chunks.count_fitting_in_chunk(seqs))]
+    return {*fitting}, (yield from change(fitting))
+
+
+def _lock_messages(seqs: list[int]) -> OperationSteps[list[int]]:
+    """Locks the messages of some or all `seqs`, and returns those seqs.
+
+    A worker locks its message, and then its limit or FIFO group. So a bulk action must not hold a
+    limit while it waits for a message. It also takes the free messages first, because workers
+    would start those while it waited.
+    """
+    parameters = (json.dumps(seqs),)
+    free = {seq for (seq,) in (yield Statement(LOCK_FREE_OF_CHUNK, parameters))}
+    if not free:
+        yield Statement(LOCK_CHUNK, parameters)
+    elif len(free) < len(seqs) and len((yield Statement(SELECT_CHUNK, parameters))) > len(free):
+        # Finished jobs must still follow all messages; see `_in_order_of_change`.
+        return [seq for seq in seqs if seq in free]
+    return seqs

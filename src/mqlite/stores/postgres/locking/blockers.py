@@ -12,8 +12,11 @@ _SELECT_SESSIONS: Final = """
     SELECT format('process %s (%s)', pid, concat_ws(', ', 'user ' || usename, nullif(application_name, ''),
                   state, 'since ' || to_char(xact_start, 'YYYY-MM-DD HH24:MI:SS TZ')))
       FROM pg_stat_activity WHERE pid <> pg_backend_pid() AND pid IN ({})
-     ORDER BY xact_start NULLS FIRST LIMIT 3
+     ORDER BY pid = ANY (ARRAY(SELECT unnest(pg_blocking_pids(waiter.pid)) FROM pg_stat_activity AS waiter
+                                WHERE wait_event_type = 'Lock')) DESC, xact_start NULLS FIRST
 """
+"""Describes sessions, beginning with those for which another is waiting."""
+_MAX_SESSIONS: Final = 10
 _LOCKS_IN_DATABASE: Final = """
     pg_locks WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())"""
 _LOCKS_ON_TABLES: Final = f"""{_LOCKS_IN_DATABASE} AND relation IN (
@@ -84,4 +87,6 @@ def of_index_build(connection: Connection, schema: str) -> str:
 
 def _describe(connection: Connection, select_pids: str, parameter: str) -> str:
     rows = connection.execute(_SELECT_SESSIONS.format(select_pids), (parameter,)).fetchall()
-    return ", ".join(description for (description,) in rows)
+    described = ", ".join(description for (description,) in rows[:_MAX_SESSIONS])
+    omitted = len(rows) - _MAX_SESSIONS
+    return f"{described} and {omitted} more" if omitted > 0 else described
