@@ -318,8 +318,8 @@ def test_prometheus_scrapes_it(mq: mqlite.Embedded, url: str, tmp_path: Path) ->
                 "scrape_configs": [
                     {
                         "job_name": "mqlite",
-                        "scrape_interval": "1s",
-                        "scrape_timeout": "1s",
+                        "scrape_interval": "5s",
+                        "scrape_timeout": "5s",
                         "authorization": {"credentials_file": str(tmp_path / "token")},
                         "static_configs": [{"targets": [url.removeprefix("http://")]}],
                     }

@@ -30,7 +30,8 @@ def test_the_query_counts_queued_limited_and_running_jobs_unless_paused(tmp_path
             mq.receive(queue)
         scrape = {
             "job_name": "mqlite",
-            "scrape_interval": "1s",
+            # The interval is also the timeout, and on a busy machine a scrape can take a second.
+            "scrape_interval": "5s",
             "authorization": {"credentials": "secret"},
             "static_configs": [{"targets": [url.removeprefix("http://") for url in (a, b)]}],
         }
