@@ -363,7 +363,7 @@ class BackgroundPublisher:
             except (Unavailable, OutcomeUnknown) as error:
                 self._record_flush("retry", message_count, began, error)
                 outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
-                # Only an attempt during `flush_and_close` can tell that a key is held.
+                # Only an attempt during `flush_and_close` detects that a key is held.
                 is_late = was_closing and monotonic() >= self._give_up_at
                 is_held = _is_held(error) and not (outcome_unknown or batch[0].drop_reason)
                 if is_held and (is_late or self._drops_held_messages):

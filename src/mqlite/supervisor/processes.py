@@ -138,7 +138,7 @@ def resident_memory_bytes(pid: int) -> int:
     """Returns the resident memory of a process in bytes, or 0 if it has ended. Mapped files do not
     count, because the system can drop their pages at any time."""
     if sys.platform == "linux":
-        # psutil cannot tell files from shared memory, which does count.
+        # psutil does not distinguish mapped files from shared memory, which does count.
         with suppress(OSError), open(f"/proc/{pid}/status", "rb") as status:
             if sizes_kib := _NON_FILE_MEMORY.findall(status.read()):
                 return 1024 * sum(map(int, sizes_kib))
