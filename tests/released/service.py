@@ -12,6 +12,7 @@ import mqlite
 
 DATABASE = os.environ["SERVICE_DATABASE"]
 SERVER, _, SCHEMA = DATABASE.partition("&schema=")
+MAX_UNSHIPPED = 3
 app = mqlite.App()
 
 
@@ -70,12 +71,22 @@ def enqueue(order):
         approval.using(id=f"approval-{order}", on=connection).enqueue(order)
 
 
+def count_unshipped(orders):
+    with open("journal", "a+") as journal:
+        journal.seek(0)
+        events = journal.read()
+    return sum(f"ship {order}" not in events for order in orders)
+
+
 if __name__ == "__main__":
     reader = threading.Thread(target=sys.stdin.read, daemon=True)
     reader.start()
+    orders = []
     while reader.is_alive():
-        order = os.urandom(6).hex()
-        enqueue(order)
-        print(order, flush=True)
+        # At a fixed rate, the backlog on a slow machine would multiply with each deploy.
+        if count_unshipped(orders) < MAX_UNSHIPPED:
+            orders.append(os.urandom(6).hex())
+            enqueue(orders[-1])
+            print(orders[-1], flush=True)
         reader.join(0.5)
     app.close()
