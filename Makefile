@@ -69,9 +69,10 @@ test-newest-sample:
 newest-programs:
 	$(ON_NEWEST) programs
 
-# A program that cannot be had skips its tests; with CI=true it fails them.
+# A program that cannot be had skips its tests; with CI=true it fails them. uWSGI embeds the Python
+# that built it, so a wheel from pip's cache may belong to another one.
 programs: $(READY)
-	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group servers
+	-@$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-cache-dir --group servers
 	-@sh tools/get_programs.sh
 
 test-slow: programs

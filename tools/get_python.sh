@@ -1,8 +1,14 @@
 #!/bin/sh
-# Print the path of a Python version, such as 3.15: from PATH, or else installed into .cache/ by micromamba.
+# Print the path of a Python version, such as 3.15: the system's, one from PATH, or else one that
+# micromamba installs into .cache/.
 set -eu
 version=$1
 prefix=$(cd "$(dirname "$0")/.." && pwd)/.cache/python$version
+# A distribution optimizes its build, and pyenv by default does not. uWSGI needs the headers.
+if [ -f "/usr/include/python$version/Python.h" ] && "/usr/bin/python$version" -c 'import ensurepip' 2>/dev/null; then
+    echo "/usr/bin/python$version"
+    exit
+fi
 if "python$version" -c 'import ensurepip' 2>/dev/null; then
     command -v "python$version"
     exit
