@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.stores.sqlite import process_watcher
-from patience import start
+from patience import eventually, start
 
 
 @pytest.fixture
@@ -73,16 +73,18 @@ def transaction(_: Path, mq: mqlite.Embedded) -> None:
 def test_a_commit_wakes_a_receiver(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:
-    """It does not wait until it looks by itself."""
+    """Neither the regular poll nor the end of the receiver's wait comes in time to help."""
     monkeypatch.setattr(process_watcher, "POLL_INTERVAL_S", 1_000)
+    monkeypatch.setattr(process_watcher, "FAST_POLL_DURATION_S", 1_000)  # A commit may be slow.
     path = tmp_path / "mq.db"
     with mqlite.open(path) as first:
         first.create_queue("q")
         with mqlite.open(path) as mq:
             for _ in range(2):
                 waiting = start(first.receive, "q", wait="20s")
+                eventually(first.core.store.waiters.active_channels)
                 send(path, mq)
-                assert [message.text for message in waiting.result()] == ["x"]
+                assert [message.text for message in waiting.result(15)] == ["x"]
 
 
 def test_a_transaction_is_refused_when_the_file_is_gone(path: Path) -> None:
