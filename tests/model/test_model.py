@@ -1,7 +1,7 @@
 """The queue does what a naive model of the specification does, call for call.
 
 `MQLITE_MODEL_SEEDS="7 8"` replaces the seeds, `MQLITE_MODEL_RUNS` and `MQLITE_MODEL_STEPS` the
-length.
+length. CI runs only fixed seeds; `make test-release` adds a random one.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from hypothesis.stateful import run_state_machine_as_test
 from .machine import QueueMachine
 from .shrinking import failure, script, shrunk
 
-SEEDS = os.environ.get("MQLITE_MODEL_SEEDS", "1 2 3 random").split()
+SEEDS = os.environ.get("MQLITE_MODEL_SEEDS", "1 2 3").split()
+RANDOM_SEED = pytest.param("random", marks=pytest.mark.repeat)
 RUNS = int(os.environ.get("MQLITE_MODEL_RUNS", "10"))
 STEPS = int(os.environ.get("MQLITE_MODEL_STEPS", "150"))
 SETTINGS = settings(
@@ -32,7 +33,7 @@ SETTINGS = settings(
 
 
 @pytest.mark.usefixtures("small_chunks")
-@pytest.mark.parametrize("start", SEEDS)
+@pytest.mark.parametrize("start", [*SEEDS, RANDOM_SEED])
 def test_the_queue_behaves_as_the_model(start: str) -> None:
     number = _number(start)
     for run in range(RUNS):
@@ -40,9 +41,10 @@ def test_the_queue_behaves_as_the_model(start: str) -> None:
 
 
 @pytest.mark.usefixtures("small_chunks")
-def test_the_queue_on_postgresql_behaves_as_the_model() -> None:
-    """One seed has to do: each step costs a dozen questions to a server."""
-    number = _number(SEEDS[-1])
+@pytest.mark.parametrize("start", [SEEDS[-1], RANDOM_SEED])
+def test_the_queue_on_postgresql_behaves_as_the_model(start: str) -> None:
+    """It has fewer seeds, because each step costs a dozen queries."""
+    number = _number(start)
     for run in range((RUNS + 1) // 2):
         _run(number * 10_000 + run, on_server=True)
 

@@ -15,7 +15,7 @@ from relay import Relay
 from .conftest import Site
 
 
-@pytest.mark.slow
+@pytest.mark.realtime
 def test_running_jobs_keep_their_leases_when_the_primary_goes_silent(tmp_path):
     if programs() is None:
         external.missing("PostgreSQL")
