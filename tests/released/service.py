@@ -12,7 +12,6 @@ import mqlite
 
 DATABASE = os.environ["SERVICE_DATABASE"]
 SERVER, _, SCHEMA = DATABASE.partition("&schema=")
-MAX_UNSHIPPED = 3
 app = mqlite.App()
 
 
@@ -71,22 +70,15 @@ def enqueue(order):
         approval.using(id=f"approval-{order}", on=connection).enqueue(order)
 
 
-def count_unshipped(orders):
-    with open("journal", "a+") as journal:
-        journal.seek(0)
-        events = journal.read()
-    return sum(f"ship {order}" not in events for order in orders)
-
-
 if __name__ == "__main__":
     reader = threading.Thread(target=sys.stdin.read, daemon=True)
     reader.start()
-    orders = []
+    pause_s = 0.3
     while reader.is_alive():
-        # At a fixed rate, the backlog on a slow machine would multiply with each deploy.
-        if count_unshipped(orders) < MAX_UNSHIPPED:
-            orders.append(os.urandom(6).hex())
-            enqueue(orders[-1])
-            print(orders[-1], flush=True)
-        reader.join(0.5)
+        order = os.urandom(6).hex()
+        enqueue(order)
+        print(order, flush=True)
+        reader.join(pause_s)
+        # A fixed rate would overload a slow machine, whose backlog would grow with each deploy.
+        pause_s *= 1.4
     app.close()
