@@ -114,7 +114,7 @@ def _hide_arguments_unless_permitted(job: Job, call: ServerCall) -> None:
     read messages. A client that can only send may look up any job."""
     if "listen" not in call.permissions:
         job.arguments, job.arguments_cut, job.properties = "", False, {}
-        job.canceled_by = job.updated_by = ""
+        job.canceled_by = job.updated_by = job.warning = ""
 
 
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:

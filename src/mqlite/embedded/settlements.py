@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+import msgspec
+
 from mqlite.engine.activity import job_inspection, uncounted_runs
 from mqlite.engine.jobs import checkpoints, job_history, parking
 from mqlite.engine.messages import (
@@ -212,7 +214,14 @@ def _save_step_errors(request: resumable.SaveStepErrors) -> Operation[None]:
         index: encode_result_or_empty(error, field="the error of a step") or None
         for index, error in request.errors.items()
     }
-    saving = job_history.save_errors(request.queue, request.seq_number, request.lock_token, errors)
+    warning = ""
+    for error in errors.values():
+        match error and msgspec.json.decode(error):
+            case {"warning": str(text)}:
+                warning = text
+    saving = job_history.save_errors(
+        request.queue, request.seq_number, request.lock_token, errors, warning
+    )
     saving.is_trial = not errors
     return saving
 

@@ -164,10 +164,10 @@ class ParkOutcome(Release):
 
 
 class Parked(BaseException):
-    """Raised inside a task's function to exit the function, so that its job can be parked. Do not
-    catch it."""
+    """Raised inside a task's function to exit the function, so that its job can be parked, or
+    rejected by `strict_steps`. Do not catch it."""
 
-    def __init__(self, outcome: ParkOutcome) -> None:
+    def __init__(self, outcome: ParkOutcome | Reject) -> None:
         super().__init__(outcome.reason)
         self.outcome = outcome
 

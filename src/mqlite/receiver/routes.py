@@ -34,6 +34,7 @@ class Route(NamedTuple):
     omit_attempt_logs: bool = False
     """Whether to omit the log lines for the start and end of the attempt."""
     keep_logs: bool = False
+    strict_steps: bool = False
     """Whether to store what each attempt logs."""
 
 

@@ -63,7 +63,8 @@ class SaveCountedCheckpoint(SaveCheckpoint):
 
 
 class SaveStepErrors(Request[None]):
-    """Stores errors of a running job's steps, by their index. A value of None deletes an error."""
+    """Stores errors of a running job's steps, by their index. A value of None deletes an error.
+    If a value has the key `warning`, that text becomes `Job.warning`."""
 
     queue: str = ""
     seq_number: Int64 = 0

@@ -171,7 +171,8 @@ class App:
         - `limit`: how many of the task's jobs run concurrently. It can also be a `mqlite.limit`
           with a key template, or a function of the arguments that returns a `mqlite.limit`.
 
-        With `keep_logs`, `mq.attempts` shows the last 16 KiB that each attempt logged.
+        With `keep_logs`, `mq.attempts` shows the last 16 KiB that each attempt logged. With
+        `strict_steps`, the job fails instead of calling a step again whose error it has handled.
 
         Raises InvalidArgument.
         """

@@ -9,12 +9,12 @@ from copy import copy
 from datetime import datetime
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, ParamSpec, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
-from mqlite.receiver.outcomes import Parked, ParkOutcome
+from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import controls, jobs
 from mqlite.requests.base import (
     RequestGenerator,
@@ -33,6 +33,9 @@ from mqlite.tasks.step_runner import StepCall
 from mqlite.tasks.step_warnings import warn_once
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob
 from mqlite.types.times import Duration
+
+if TYPE_CHECKING:
+    from mqlite.tasks.task import PreparedJob
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -257,6 +260,10 @@ class TaskContext:
         """`wait_signal` for async tasks."""
         return await self._wait_async(name, self._receive_signal(name, timeout, type))
 
+    @overload
+    def gather(self, name: str, calls: Iterable[PreparedJob[T]]) -> list[T]: ...
+    @overload
+    def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]: ...
     def gather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """Enqueue child jobs, park this job until they have finished, and return their results in
         order.
@@ -268,6 +275,10 @@ class TaskContext:
         children = self._wait(name, waits.gather(self._job_run_for_wait("gather"), name, calls))
         return [self._result_of(child) for child in children]
 
+    @overload
+    async def agather(self, name: str, calls: Iterable[PreparedJob[T]]) -> list[T]: ...
+    @overload
+    async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]: ...
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
         children = await self._wait_async(
@@ -308,7 +319,7 @@ class TaskContext:
     # The worker uses the next members after the task's function has returned or raised.
 
     @property
-    def _park_outcome(self) -> ParkOutcome | None:
+    def _park_outcome(self) -> ParkOutcome | Reject | None:
         """The request to park the job, if this run has made one; otherwise None."""
         return self._cached_job_run.park_outcome if self._cached_job_run else None
 

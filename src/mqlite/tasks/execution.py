@@ -106,6 +106,7 @@ def build_task_route(
         handler=async_handler if is_async else handler,
         timeout_ms=rules.timeout_ms,
         keep_logs=rules.keep_logs,
+        strict_steps=rules.strict_steps,
         may_restart_after_crash=retry_policy.max_attempts_with_crashes > 1,
         decide_failure_outcome=decide_failure_outcome,
         reported_max_attempts=retry_policy.max_attempts,

@@ -50,6 +50,7 @@ class TaskDefaults(TypedDict, total=False):
     retain: Duration
     keep_arguments: bool
     keep_logs: bool
+    strict_steps: bool
     timezone: str
 
 

@@ -27,7 +27,7 @@ from mqlite.types.limits import MAX_PRIORITY
 
 _WORKER_SIDE_OPTIONS: Final = (
     *("retries", "retry_on", "backoff", "max_backoff", "timeout", "keep_logs"),
-    *("cron", "every", "timezone"),
+    *("strict_steps", "cron", "every", "timezone"),
 )
 """The options that are not stored in a job. Workers look them up by the task's name, so a second
 declaration with that name changes them for all the task's jobs."""

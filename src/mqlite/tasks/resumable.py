@@ -23,7 +23,7 @@ from mqlite.errors import (
     MqliteError,
     Unsupported,
 )
-from mqlite.receiver.outcomes import Parked, ParkOutcome
+from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks
 from mqlite.requests.base import (
     RequestGenerator,
@@ -51,7 +51,7 @@ from mqlite.tasks.concurrency import RunConcurrency, current_caller
 from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.record_errors import RecordErrorTracker
 from mqlite.tasks.step_errors import ErrorData, StepError, StepErrorLog
-from mqlite.tasks.step_warnings import warn_of_old_workers, warn_once
+from mqlite.tasks.step_warnings import strict_refusal, warn_of_old_workers, warn_once
 from mqlite.tasks.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
@@ -158,7 +158,9 @@ class JobRun:
         """The request fields that identify the job's message."""
         self.began_at = monotonic()
         self.warn = partial(warn_once, [message])
-        self.step_errors = step_errors = StepErrorLog(self.warn)
+        route = message.claim.route
+        refuse = self._refuse_rerun if route and route.strict_steps else None
+        self.step_errors = step_errors = StepErrorLog(self.warn, refuse)
         self.checkpoints = CheckpointUsage(self.warn)
         self.concurrency = RunConcurrency(message.claim, self.warn)
         self.records = JobRecordCache(message, step_errors)
@@ -167,9 +169,9 @@ class JobRun:
         remembers which error came from which record."""
         self.timeouts_raised: Counter[str] = Counter()
         """For each signal name, how many waits for that signal have timed out in this run."""
-        self.park_outcome: ParkOutcome | None = None
+        self.park_outcome: ParkOutcome | Reject | None = None
         """Says how to park the job, or is None if the run may continue. Keeping this here lets the
-        worker park the job even if the task catches `Parked`."""
+        worker park the job even if the task catches `Parked`. `strict_steps` sets a `Reject`."""
         self.is_restarting = False
         """Whether the run ends because a rebuilt exception lacks something."""
         self.last_refusal: MqliteError | None = None
@@ -223,6 +225,7 @@ class JobRun:
         self.stop_if_ending()
         record = yield from self.records.find(kind, name)
         self.records.count_toward_limit(kind, name)
+        self.step_errors.refuse_unstored(has_old_broker=self.records.has_old_broker)
         self.errors.note_task_moved_on()
         # The kind "wait" means a wait for a signal. A task may wait for the same signal repeatedly.
         may_repeat_name = kind == "wait"
@@ -423,9 +426,13 @@ class JobRun:
         """Raises `Parked`, so that a new run gets the original exception from the error's step."""
         if self.failed_in is None and self.park_outcome is None and not self.message.claim.settled:
             self.is_restarting = True
-            self.step_errors.stop_replaying(error)
+            self.step_errors.stop_replaying("unstored error", error)
             reason = f"step {error.data.step!r} must run again"
             self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))
+
+    def _refuse_rerun(self, cause: str, step: str) -> NoReturn:
+        # Unlike `Reject` itself, `Parked` passes through the task's `except Exception`.
+        self._raise_parked(strict_refusal(cause, step))
 
     def stop_if_ending(self) -> None:
         """Raises `Parked` if the run must begin nothing new. Hooks may go on after a failure."""
@@ -434,7 +441,7 @@ class JobRun:
         if self.failed_in is not None and self.failed_in is not current_caller():
             raise Parked(ParkOutcome(Park(**self.lease_fields), "the run has failed"))
 
-    def _raise_parked(self, outcome: ParkOutcome) -> NoReturn:
+    def _raise_parked(self, outcome: ParkOutcome | Reject) -> NoReturn:
         self.park_outcome = self.park_outcome or outcome  # the run's first outcome wins
         self.finish_after_hooks()
         raise Parked(self.park_outcome)

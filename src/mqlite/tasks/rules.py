@@ -93,6 +93,7 @@ class TaskRules:
         self.retry_policy = RetryPolicy(options, extra_attempts_after_crash)
         self.timeout_ms = checks.to_positive_ms(options.get("timeout"), "timeout")
         self.keep_logs = checks.validate_bool(options.get("keep_logs", False), "keep_logs")
+        self.strict_steps = checks.validate_bool(options.get("strict_steps", False), "strict_steps")
         self.keys = TaskKeys(name, function, options)
         self._job_defaults: dict[str, Any] = {
             key: value for key, value in options.items() if key in _OPTIONS_STORED_IN_JOB

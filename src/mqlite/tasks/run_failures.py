@@ -17,7 +17,19 @@ _MISSING_VALUE_ERRORS: Final = (NameError, AttributeError, TypeError, LookupErro
 
 def stop_run(run: JobRun, error: BaseException) -> BaseException:
     """Keeps further steps from beginning. Returns the error, or `Parked` if the task has failed
-    only because it was parked, or because a rebuilt exception lacks something."""
+    only because it was parked, or because a rebuilt exception lacks something. In that case
+    a strict task gets a `Reject`."""
+    if not isinstance(run.park_outcome, Reject):
+        error = _park_if_not_the_tasks_fault(run, error)
+    if isinstance(run.park_outcome, Reject):
+        run.park_outcome.__cause__ = error  # Its traceback shows the line to correct.
+        error = run.park_outcome
+    if not isinstance(deciding_exception(error), Parked):
+        run.failed_in = current_caller()
+    return error
+
+
+def _park_if_not_the_tasks_fault(run: JobRun, error: BaseException) -> BaseException:
     is_single = isinstance(error, Exception) and not isinstance(error, ExceptionGroup)
     is_concurrent = _is_from_step_or_wait(run, error) or run.concurrency.has_steps()
     if run.park_outcome and is_single and not is_concurrent:
@@ -38,8 +50,6 @@ def stop_run(run: JobRun, error: BaseException) -> BaseException:
                     run.restart_for(step_error)
         except Parked as parked:
             return parked
-    if not isinstance(deciding_exception(error), Parked):
-        run.failed_in = current_caller()
     return error
 
 
@@ -48,6 +58,8 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
     job's outcome. `JobRun.finish` stores the changes."""
     deciding = deciding_exception(error)
     if not isinstance(deciding, Exception) or isinstance(deciding, Complete) or run.message.lost:
+        return deciding
+    if deciding is run.park_outcome:  # A retry with corrected code needs all stored errors.
         return deciding
     causes = run.errors.find_causes(deciding) + leaves_of(error)
     for cause in causes:

@@ -25,14 +25,17 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
 
     step: str
     function: str = ""
-    kind: Literal["raised", "canceled", "unstorable", "rerun"] = "raised"
+    kind: Literal["raised", "canceled", "unstorable", "rerun", "warning"] = "raised"
     """With "unstorable", the function has returned a result that could not be stored. With "rerun",
-    the task needs the original exception, so every run calls the function."""
+    the task needs the original exception, so every run calls the function. A "warning" is no error:
+    it reports that such a call has succeeded."""
     exception: dict[str, Any] = {}
     after_s: float = 0
     """For a canceled step: how long the run had lasted."""
     position: int = 0
     """A checksum of the checkpoints that the run had restored when it called the step."""
+    warning: str = ""
+    """The database shows this text on the job."""
 
 
 @dataclass(eq=False)
@@ -57,10 +60,14 @@ class StepError:
 class StepErrorLog:
     """The errors of one job's steps, as one run sees them. Threads may share it."""
 
-    def __init__(self, warn: Callable[..., None]) -> None:
+    def __init__(
+        self, warn: Callable[..., None], refuse: Callable[[str, str], None] | None
+    ) -> None:
+        """With `strict_steps`, `refuse` takes a cause and a step, and ends the run."""
         self.tick = count(1).__next__
         """Numbers the run's errors and the starts of its steps in their order."""
         self._warn = warn
+        self._refuse = refuse
         self._lock = new_rlock()
         self._next_index = 0
         self._to_replay: dict[str, deque[StepError]] = defaultdict(deque)
@@ -68,17 +75,21 @@ class StepErrorLog:
         self._without_later_step: list[StepError] = []
         self._replayed_at_other_position: list[tuple[StepError, str]] = []
         self._function_by_rerun_step: dict[str, str] = {}
+        self._later_step_by_rerun_step: dict[str, str] = {}
         self._completed_steps: set[str] = set()
         self._sent: set[int] = set()
         self._changes: dict[int, ErrorData | None] = {}
 
     def load(self, stored: Iterable[StoredError], records: Iterable[JobStep]) -> None:
         errors = []
+        stored_steps = set()
         later_step, has_later_wait = "", False
         history: list[StoredError | JobStep] = [*stored, *records]
         for each in sorted(history, key=lambda each: -each.number):
             if isinstance(each, JobStep):
                 later_step = each.name if each.kind in ("step", "gather") else later_step
+                if each.kind == "step":
+                    stored_steps.add(each.name)
                 has_later_wait |= each.kind in ("sleep", "wait", "gather")
                 continue
             self._next_index = max(self._next_index, each.index + 1)
@@ -87,8 +98,13 @@ class StepErrorLog:
                 error.later_step, error.has_later_wait = later_step, has_later_wait
                 errors.append(error)
         for error in sorted(errors, key=lambda error: error.index):
-            if error.data.kind == "rerun":
+            if error.data.kind == "rerun" and self._refuse and error.data.step not in stored_steps:
+                error.data.kind = "raised"  # The task has become strict since.
+            if error.data.kind == "warning":
+                self._changes[error.index] = error.data  # A redrive deletes the job's notes.
+            elif error.data.kind == "rerun":
                 self._function_by_rerun_step[error.data.step] = error.data.function
+                self._note_later_step(error)
             else:
                 self._to_replay[error.data.step].append(error)
 
@@ -106,7 +122,7 @@ class StepErrorLog:
         elif errors[-1].data.kind == "unstorable":
             return errors[-1]
         elif errors[0].has_later_wait and not errors[0].later_step:
-            self._warn("skipped error", step)
+            self.announce_rerun("skipped error", errors[0])
             while errors:
                 self.clear(errors.pop())
             return None
@@ -161,9 +177,36 @@ class StepErrorLog:
                     break
         return found
 
-    def stop_replaying(self, error: StepError) -> None:
+    def announce_rerun(self, cause: str, error: StepError) -> None:
+        """Warns that the error's step runs again, or ends the run if the task is strict."""
+        (self._refuse or self._warn)(cause, error.data.step)
+        self._note_later_step(error)
+
+    def _note_later_step(self, error: StepError) -> None:
+        if error.later_step:
+            self._later_step_by_rerun_step.setdefault(error.data.step, error.later_step)
+
+    def refuse_unstored(self, *, has_old_broker: bool) -> None:
+        """Ends a strict run that goes on after an error which no later run would get."""
+        if self._refuse and self._raised:
+            error = self._raised[-1]
+            if has_old_broker or error.index >= MAX_STEPS:
+                self._refuse("old broker" if has_old_broker else "too many errors", error.data.step)
+
+    def note_success(self, step: str, report: Callable[[str, str], str]) -> bool:
+        """Reports it, and returns True, if a later step had completed after this step's error."""
+        later_step = self._later_step_by_rerun_step.pop(step, "")
+        if later_step:
+            data = ErrorData(step, kind="warning", warning=report(step, later_step))
+            with self._lock:
+                if self._next_index < MAX_STEPS:
+                    self._changes[self._next_index] = data
+                    self._next_index += 1
+        return bool(later_step)
+
+    def stop_replaying(self, cause: str, error: StepError) -> None:
         """Makes every run call the error's step, because the rebuilt exception is not enough."""
-        self._warn("unstored error", error.data.step)
+        self.announce_rerun(cause, error)
         function = error.data.function
         with self._lock:
             errors = [error]
@@ -175,7 +218,8 @@ class StepErrorLog:
             for each in errors:
                 if each.data.kind == "raised":
                     self._function_by_rerun_step[each.data.step] = function
-                    self._changes[each.index] = ErrorData(each.data.step, function, "rerun")
+                    self._changes[each.index] = msgspec.structs.replace(each.data, kind="rerun")
+                    self._note_later_step(each)
 
     # At the end of the run
 
@@ -184,7 +228,7 @@ class StepErrorLog:
         It belongs to an earlier turn of a loop, which would otherwise never call its step again."""
         for error, later_step in self._replayed_at_other_position:
             if later_step not in self._completed_steps:
-                self._warn("skipped error", error.data.step)
+                self.announce_rerun("skipped error", error)
                 self.clear(error)
 
     def clear_for_retry(
@@ -203,7 +247,8 @@ class StepErrorLog:
             step, is_fatal = error.data.step, error in fatal
             is_peer = error.tick > first_tick or error.data.function in functions
             is_handled = error.later_step and (error.has_fallback or not is_peer)
-            if keep_handled and is_handled and not is_fatal:
+            is_kept = keep_handled or (self._refuse and error.has_fallback)
+            if is_kept and is_handled and not is_fatal:
                 continue
             if error.data.kind == "unstorable" and not is_last:
                 continue

@@ -29,6 +29,7 @@ from mqlite.tasks.concurrency import POLL_INTERVAL_S
 from mqlite.tasks.record_errors import linked_exceptions
 from mqlite.tasks.resumable import JobRun
 from mqlite.tasks.step_errors import ErrorData, StepError
+from mqlite.tasks.step_warnings import report_changed_branch
 
 _CANCELLATION_MARGIN_S: Final = 1
 _MAX_CANCELLATION_WAIT_S: Final = 60
@@ -93,14 +94,14 @@ class StepCall:
     def _replay(self, error: StepError) -> None:
         """Raises a stored error. Returns if that is impossible, and the step must run again."""
         if error.data.kind == "canceled":
-            self._run.warn("canceled step", self._name)
+            self._errors.announce_rerun("canceled step", error)
             self._errors.clear(error)
             return
         exception = rebuild_exception(error.data.exception, partial(self._run.restart_for, error))
         if exception is None and error.data.kind == "unstorable":
             exception = InvalidArgument(f"the result of step {self._name!r} could not be stored")
         if exception is None:
-            self._errors.stop_replaying(error)
+            self._errors.stop_replaying("unusable error", error)
             return
         self._errors.note_raised(error, exception)
         raise exception
@@ -169,6 +170,8 @@ class StepCall:
 
     def _build_request(self, result: Any) -> RequestGenerator[SaveCheckpoint]:
         self._must_not_repeat = True
+        if self._errors.note_success(self._name, partial(report_changed_branch, self._run.message)):
+            yield from self._run.save_errors(self._transaction)
         request = yield from self._run.build_value_request("step", self._name, result)
         # If saving in a transaction fails, the rollback undoes the step, which may then run again.
         self._must_not_repeat = self._transaction is None

@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from mqlite.errors import MqliteError
 from mqlite.receiver import single_warnings
+from mqlite.receiver.outcomes import Reject
 from mqlite.receiver.reports import log
 from mqlite.requests.activity import ListWorkers
 from mqlite.requests.base import RequestGenerator
@@ -19,6 +20,14 @@ _TEXT_BY_CAUSE: Final = {
     "unstored error": (
         "step %r runs again, because the task needs a part of its error that cannot be stored;"
         " catch the error inside the step, and return what the task needs"
+    ),
+    "unusable error": (
+        "step %r runs again, because its error cannot be rebuilt; catch the error inside the step,"
+        " and return what the task needs"
+    ),
+    "shortened error": (
+        "the task gets the error of step %r in a shortened form, because credentials and very long"
+        " texts or chains of causes are not stored; catch the error inside the step to get them"
     ),
     "too many errors": (
         "the error of step %r is not stored, because the job has too many, so the step can run"
@@ -72,6 +81,35 @@ _TEXT_BY_CAUSE: Final = {
         " use gather"
     ),
 }
+_STRICT_REMEDY_BY_CAUSE: Final = {
+    "unstored error": (
+        "the task needs a part of its error that is not stored; change the handler to do without it"
+    ),
+    "unusable error": "its error cannot be rebuilt; raise an error of your own inside the step",
+    "too many errors": "the job has too many errors to store its error; catch it inside the step",
+    "old broker": "the broker is too old to store its error; upgrade the broker",
+    "canceled step": "this run does not cancel it as an earlier one did; restore its timeout",
+    "skipped error": "a checkpoint has changed since it raised; put the loop's index into its name",
+}
+"""The reasons to call a step again, which `strict_steps` turns into failures."""
+
+
+def strict_refusal(cause: str, step: str) -> Reject:
+    return Reject(
+        "StepWouldRepeat",
+        f"step {step!r} would run again, because {_STRICT_REMEDY_BY_CAUSE[cause]}, and retry the"
+        " job. To let the step run again, rename it or turn strict_steps off",
+    )
+
+
+def report_changed_branch(message: Any, step: str, later_step: str) -> str:
+    """Logs an error for each such job, and returns the text to show on the job."""
+    text = (
+        f"step {step!r} ran again and succeeded, although step {later_step!r} had completed after"
+        " its error, so both took effect; strict_steps=True fails the job instead"
+    )
+    log.error("task %s, job %r: %s", message.subject, message.job_id, text)
+    return text
 
 
 def warn_once(messages: list[Any], cause: str, *names: str) -> None:

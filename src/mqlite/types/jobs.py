@@ -173,6 +173,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The names of up to 1,000 steps, checkpoints and waits. Only `update_job` returns them."""
     kept_signals: list[str] = []
     """The names of up to 1,000 signals. Only `update_job` returns them."""
+    warning: str = ""
+    """Set if a step ran again and succeeded after its fallback had completed. Listings omit it."""
 
     @property
     def finished(self) -> bool:
@@ -189,6 +191,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
             if not name.startswith(
                 ("arguments", "properties", "paused", "canceled_by", "updated_by", "kept_")
             )
+            and name != "warning"
         )
         return all(getattr(self, name) == getattr(other, name) for name in compared)
 

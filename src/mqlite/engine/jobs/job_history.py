@@ -12,7 +12,7 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import checkpoint_listing, checkpoints
 from mqlite.engine.messages import settle
 from mqlite.engine.names import check_range
-from mqlite.engine.state.jobs import hidden_records, waits
+from mqlite.engine.state.jobs import hidden_records, job_notes, waits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -26,6 +26,7 @@ from mqlite.types.job_steps import MAX_STEPS, HistoryPage, StoredError
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
 _BEFORE_ALL_IDS: Final = -(2**62)
+_MAX_WARNING_CHARS: Final = 1000
 
 SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
     SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1)
@@ -87,9 +88,10 @@ def _read_children(job_id: str, gather_id: int) -> OperationSteps[dict[int, list
 
 @operation(is_settlement=True)
 def save_errors(
-    queue_name: str, seq: int, token: str, error_by_index: Mapping[int, bytes | None]
+    queue_name: str, seq: int, token: str, error_by_index: Mapping[int, bytes | None], warning: str
 ) -> OperationSteps[None]:
-    """Stores errors of a leased job's steps; None deletes one. Raises InvalidArgument, LockLost."""
+    """Stores errors of a leased job's steps; None deletes one. A `warning` replaces the job's.
+    Raises InvalidArgument, LockLost."""
     for index in error_by_index:
         check_range("the index of an error", index, 0, MAX_STEPS - 1)
     queue = yield from require_queue(queue_name)
@@ -100,3 +102,5 @@ def save_errors(
     yield from checkpoints.require_space(sum(len(each or b"") for each in error_by_index.values()))
     error_by_name = {str(index): error for index, error in error_by_index.items()}
     yield from hidden_records.write(job_id, hidden_records.STEP_ERROR, error_by_name)
+    if warning:
+        yield from job_notes.add("warning", [(seq, warning[:_MAX_WARNING_CHARS])])

@@ -58,7 +58,8 @@ _OPERATOR_COLUMNS: Final = f"""
     CASE WHEN j.forget_at = 0 AND j.limit_key <> '' THEN {control_sql.paused_until("j.limit_key")} END,
     CASE WHEN j.phase = 'canceled' AND {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
          THEN {job_notes.latest_sql("canceled_by")} END,
-    {job_notes.latest_sql("updated_by")}"""
+    {job_notes.latest_sql("updated_by")},
+    {job_notes.latest_sql("warning")}"""
 SELECT_JOB: Final = Sql.no_lock(
     f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS}, {_OPERATOR_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
@@ -145,6 +146,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             limit_paused_until,
             canceler,
             updater,
+            warning,
         )
     ] = rows
     job = job_from_row(tuple(job_columns))
@@ -156,6 +158,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             job.paused = "queue"
     job.canceled_by = msgspec.json.decode(canceler) if canceler else ""
     job.updated_by = msgspec.json.decode(updater) if updater else ""
+    job.warning = msgspec.json.decode(warning) if warning else ""
     job_arguments.set_arguments(job, arguments)
     job.properties = job_properties.decode(properties)
     if result is not None:

@@ -13,7 +13,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
-NoteKind = Literal["logs", "stack", "stack_request", "canceled", OperatorNoteKind]
+NoteKind = Literal["logs", "stack", "stack_request", "canceled", "warning", OperatorNoteKind]
 
 _NOTES_KEPT: Final = {"logs": MAX_FAILURES_PER_MESSAGE, "canceled": 4}
 """How many notes of a kind each job keeps; 1 by default. A canceled run is reported in up to four

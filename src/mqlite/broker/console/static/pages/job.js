@@ -55,6 +55,7 @@ export const job = {
         !job.finished_at_ms && h("button.changes", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
       ),
       h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : statusText(job, workflow)),
+      job.warning && notice("bad", job.warning),
       progress(job),
       card(null, details(page.data), message && job.state !== "running" && h("div.actions.changes", h("button", { type: "button", onclick: () => updateJob(job) }, "Update job"))),
       job.result && card(null, h("div.tools", h("h2", "Result"), copyable(job.result, "Copy")), h("pre.short", { tabindex: 0 }, job.result)),
