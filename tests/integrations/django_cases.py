@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from contextvars import ContextVar, copy_context
 from datetime import datetime, timedelta
 from functools import wraps
 from typing import Any
@@ -13,6 +14,7 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.test import SimpleTestCase
 from django.utils import timezone
@@ -124,6 +126,26 @@ def fall_back() -> None:
     raise ExceptionGroup("group", [mqlite.Reject("Declined")])
 
 
+@base.task
+@task_options(aliases=["gone.tasks.moved", "short"])
+def moved() -> str:
+    return "found"
+
+
+tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
+
+
+def job_properties() -> dict[str, str | None]:
+    running = mqlite.current_task().message
+    return {"tenant": tenant.get() or (running and running.properties.get("tenant"))}
+
+
+@base.task
+def fan_out() -> None:
+    mqlite.current_task().gather("children", [job(note)])
+    note.enqueue()
+
+
 def classes(result: Any) -> list[type]:
     return [error.exception_class for error in result.errors]
 
@@ -155,6 +177,33 @@ class Cases(SimpleTestCase):
     def worked(self, result: Any) -> Any:
         testing.work(self.mq)
         return result.task.get_result(result.id)
+
+    def test_a_moved_task_runs_the_jobs_of_its_aliases(self) -> None:
+        for alias in ("gone.tasks.moved", "short"):
+            waiting = moved.get_result(self.mq.enqueue("default", subject=alias).id)
+            assert self.worked(waiting).return_value == "found"
+        with pytest.raises(mqlite.InvalidArgument, match="already belongs to"):
+            task_options(aliases="short")(classes)
+
+    def test_properties_reach_children_and_follow_up_jobs(self) -> None:
+        self.configure(PROPERTIES=f"{__name__}.job_properties")
+        request = copy_context()
+        request.run(tenant.set, "acme")
+        request.run(async_to_sync(fan_out.aenqueue))
+        note.enqueue()
+        testing.work(self.mq)
+        found = self.mq.list_jobs(properties={"tenant": "acme"})
+        assert [each.subject for each in found] == [note.module_path] * 2 + [fan_out.module_path]
+
+    def test_invalid_properties_fail_the_system_check(self) -> None:
+        for value in ("nowhere.function", "", {"tenant": "acme"}, asyncio.sleep):
+            self.configure(PROPERTIES=value)
+            with pytest.raises(CommandError, match="PROPERTIES of TASKS"):
+                call_command("check")
+
+    def test_an_argument_that_is_not_json_is_named(self) -> None:
+        with pytest.raises(TypeError, match=r"Argument 'text' of .*fail, of type Group"):
+            fail.enqueue(1, Group())
 
     def test_the_life_of_a_task(self) -> None:
         task = note.using(queue_name="mail", priority=7)

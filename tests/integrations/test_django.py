@@ -222,3 +222,13 @@ class Plain(SimpleTestCase):
 """)
     assert "\nOK\n" in manage(tmp_path, "test", "plain_cases").stderr
     assert not list(tmp_path.glob("real.db*"))
+
+
+@pytest.mark.parametrize("store", ["file", "postgres"])
+def test_a_worker_in_a_test_stays_away_from_the_real_database(tmp_path, store):
+    database = SQLITE if store == "file" else on_postgresql() | {"TEST": {"NAME": "test_workers"}}
+    write_settings(tmp_path, {"default": database})
+    for classes in (["Committing", "RollingBack"], ["WithoutTestDatabase"]):
+        labels = [f"integrations.django_worker_cases.{name}" for name in classes]
+        assert "\nOK\n" in manage(tmp_path, "test", "--noinput", *labels).stderr
+    assert not (tmp_path / "site.db").exists()

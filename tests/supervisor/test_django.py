@@ -17,8 +17,12 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "mq.db"
 TASKS = {"default": {"BACKEND": "mqlite.integrations.django.backend.MqliteBackend"}}
 """
 TASKS = """
-import os, sys
+import os, sys, threading
 from mqlite.integrations.django.compat import base
+
+@base.task
+def thread_name():
+    return threading.current_thread().name
 
 @base.task
 def fork(how):
@@ -59,3 +63,13 @@ def test_a_worker_starts_while_the_file_is_locked(site, manage):
         connection.execute("BEGIN IMMEDIATE")
         manage("mqlite_worker")
         eventually(lambda: "working on default" in site.log)
+
+
+def test_two_queues_share_the_main_thread_with_max_running(site, manage):
+    with (site.folder / "settings.py").open("a") as file:
+        file.write('TASKS["default"]["QUEUES"] = ["default", "mail"]')
+    assert manage("mqlite_worker", "--until-empty").wait(PATIENCE_S) == 0
+    job = site.mq.enqueue("mail", subject="tasks.thread_name")
+    assert manage("mqlite_worker", "--until-empty", "--max-running=1").wait(PATIENCE_S) == 0
+    assert site.finished(job.id).result["return_value"] == "MainThread"
+    assert site.log.count("needs --max-running 1") == 1

@@ -50,7 +50,7 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 @option(
     "--concurrency",
     type=Integer(1, MAX_CONCURRENCY),
-    help="concurrent tasks per process; for mqlite.Workers, per queue",
+    help="concurrent tasks per process; for mqlite.Workers and Django, per queue",
 )
 @option("--processes", type=Integer(1, 1000), help="number of child processes")
 @option("--max-running", type=Integer(1, MAX_CONCURRENCY), help="concurrent handlers per process")

@@ -125,6 +125,12 @@ def _run_supervisor(
             for handler in hello.queues
         ]
         _log_start(mq, handlers, hello.pool.max_running)
+        is_one_per_queue = len(handlers) > 1 and all(each.concurrency == 1 for each in handlers)
+        if is_one_per_queue and not hello.pool.max_running:
+            _log.info(
+                "the queues run concurrently; sync code that needs the main thread also needs"
+                " --max-running 1"
+            )
         # If a later child reports newer credentials, this callback passes them on to `mq`.
         adopt_credentials = partial(address.try_adopt_credentials, mq)
         finished_in_time = supervisor.run(mq, first_child, adopt_credentials, draw_counters)

@@ -10,8 +10,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
-from importlib import import_module
+from functools import cached_property, partial
 from typing import Any, Final
 
 import msgspec
@@ -20,11 +19,10 @@ from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
 from django.utils import timezone
-from django.utils.module_loading import module_has_submodule
 
 import mqlite
 from mqlite.api.messages import BaseMessage
-from mqlite.integrations.django import database, execution, options, queries, results
+from mqlite.integrations.django import database, execution, importing, options, queries, results
 from mqlite.integrations.django.compat import (
     BaseTaskBackend,
     base,
@@ -32,17 +30,25 @@ from mqlite.integrations.django.compat import (
     signals,
     task_backends,
 )
-from mqlite.integrations.django.config import build_task_rules, parse_backend_options
-from mqlite.integrations.django.enqueue_checks import refuse_huge_arguments, require_importable
+from mqlite.integrations.django.config import (
+    build_task_rules,
+    load_properties_function,
+    parse_backend_options,
+)
+from mqlite.integrations.django.enqueue_checks import (
+    refuse_huge_arguments,
+    require_importable,
+    to_json_arguments,
+)
 from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.receiver.routes import Route
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settings import to_stored_settings
-from mqlite.runtime.safe_logging import get_logger
 from mqlite.tasks import periodic
 from mqlite.tasks.execution import build_task_route
 from mqlite.tasks.location import size_limits
+from mqlite.tasks.properties import PropertiesFunction, add_properties
 from mqlite.tasks.queue_setup import warn_of_cutoffs
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
@@ -50,7 +56,6 @@ from mqlite.tasks.unknown_tasks import UnknownTasks
 from mqlite.types.queues import TASK_QUEUE_SETTINGS, QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
-_log: Final = get_logger("mqlite.receiver")
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -100,7 +105,7 @@ class MqliteBackend(BaseTaskBackend):
         return result
 
     def _build_job(
-        self, task: base.Task[..., Any], args: Any, kwargs: Any
+        self, task: base.Task[..., Any], args: Any, kwargs: Any, *, may_be_child: bool = False
     ) -> tuple[mqlite.OutJob, TaskCall]:
         """Validates a task and its arguments. Returns the job to enqueue, and the `TaskCall` that
         is encoded in the job's body."""
@@ -108,19 +113,22 @@ class MqliteBackend(BaseTaskBackend):
         require_importable(task)
         refuse_huge_arguments(args, kwargs)
         run_after = task.run_after
-        call = TaskCall(
-            args=results.round_trip_json(args),
-            kwargs=results.round_trip_json(kwargs),
-            priority=int(task.priority),
-            run_after=run_after,
-        )
+        call = TaskCall(*to_json_arguments(task, args, kwargs), int(task.priority), run_after)
         if run_after and timezone.is_naive(run_after):
             run_after = timezone.make_aware(run_after)
         template = self._rules_of(task).build_job_template(
             {"queue": task.queue_name, "priority": call.priority, "at": run_after}
         )
         body = msgspec.json.encode(call)
-        return template.build_job(body, call.args, call.kwargs), call
+        job = template.build_job(body, call.args, call.kwargs)
+        if self._properties is not None:
+            add_properties(job, self._properties, may_be_child=may_be_child)
+        return job, call
+
+    @cached_property
+    def _properties(self) -> PropertiesFunction | None:
+        # The function's module may declare tasks, which need this backend to exist already.
+        return load_properties_function(self.alias, self.config)
 
     @contextmanager
     def _open_outbox(self) -> Iterator[mqlite.Outbox]:
@@ -220,8 +228,8 @@ class MqliteBackend(BaseTaskBackend):
         path = message.subject
         if path not in self._routes_by_path:
             try:
-                rules = self._rules_of(results.import_task(path))
-            except results.NotATask as error:
+                rules = self._rules_of(importing.import_task(path))
+            except importing.NotATask as error:
                 return Route(partial(_reject_unknown_task, str(error)))
             except Exception as error:  # importing runs the project's code
                 # Postpone the job, because a worker with newer code may be able to import its task.
@@ -241,8 +249,8 @@ class MqliteBackend(BaseTaskBackend):
     def _sync_periodic_schedules(self, _: object) -> RequestGenerator[None]:
         """Yields the requests that make the stored schedules match this backend's periodic
         tasks, and that check the settings of its queues."""
-        _import_task_modules()
-        tasks = [results.import_task(path) for path in [*options.periodic_task_paths]]
+        importing.import_task_modules()
+        tasks = [importing.import_task(path) for path in [*options.periodic_task_paths]]
         schedules = {
             (task.queue_name, task.module_path): self._rules_of(task).build_schedule(
                 int(task.priority), msgspec.json.encode(TaskCall(priority=int(task.priority)))
@@ -254,8 +262,9 @@ class MqliteBackend(BaseTaskBackend):
         yield from periodic.sync_schedules(schedules, self.queues, self._has_imported_task)
 
     def _has_imported_task(self, path: str) -> bool:
-        """Returns whether this process has imported a task of this backend with this path."""
-        module, _, name = path.rpartition(".")
+        """Returns whether this process has imported a task of this backend with this path or
+        alias."""
+        module, _, name = options.path_by_alias.get(path, path).rpartition(".")
         task = getattr(sys.modules.get(module), name, None)
         return isinstance(task, base.Task) and task.backend == self.alias
 
@@ -289,15 +298,3 @@ def _outcome_of_timeout_or_crash(
 
 def _reject_unknown_task(problem: str, _: object) -> mqlite.Reject:
     return mqlite.Reject("UnknownTask", problem)
-
-
-def _import_task_modules() -> None:
-    """Imports the `tasks` module of each installed app, to discover periodic tasks."""
-    for app in apps.get_app_configs():
-        if module_has_submodule(app.module, "tasks"):
-            try:
-                import_module(f"{app.name}.tasks")
-            except Exception:
-                _log.exception(
-                    "cannot import %s.tasks; its periodic tasks are not set up", app.name
-                )

@@ -16,6 +16,7 @@ from django.db import connections
 
 from mqlite.integrations.django.backend import MqliteBackend, all_backends
 from mqlite.integrations.django.compat import task_backends
+from mqlite.integrations.django.config import load_properties_function
 
 _KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
 
@@ -23,6 +24,8 @@ _KEYS: Final = ("BACKEND", "QUEUES", "OPTIONS")
 def check_settings(**_: Any) -> list[checks.CheckMessage]:
     try:
         backends = all_backends()
+        for backend in backends:
+            load_properties_function(backend.alias, backend.config)
         problems = [problem for backend in backends for problem in _ineffective_settings(backend)]
     except ImproperlyConfigured as error:
         return [checks.Error(str(error), id="mqlite.E002")]

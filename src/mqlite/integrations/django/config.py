@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, cast
 
 import msgspec
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
 
 import mqlite
 from mqlite.integrations.django.compat import (
@@ -16,9 +17,11 @@ from mqlite.integrations.django.compat import (
 )
 from mqlite.integrations.django.options import options_of, without_context_parameter
 from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
+from mqlite.receiver.signatures import is_async
 from mqlite.requests.checks import to_positive_ms
 from mqlite.requests.queues import build_create_request
 from mqlite.stores.sqlite.transactions.django_write_lock import AtomicLock
+from mqlite.tasks.properties import PropertiesFunction
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.unknown_tasks import DEFAULT_UNKNOWN_WAIT, UnknownTasks
@@ -46,6 +49,8 @@ class BackendOptions(msgspec.Struct, rename="upper", forbid_unknown_fields=True)
     """The `ReceiverOptions` of each queue's worker."""
     sqlite_lock: AtomicLock = "first_query"
     """When an `atomic` block takes the write lock of a SQLite file."""
+    properties: Any = None
+    """A function that returns the properties of each new job, or its dotted path."""
 
 
 def parse_backend_options(alias: str, raw_options: dict[str, Any]) -> BackendOptions:
@@ -69,6 +74,22 @@ def parse_backend_options(alias: str, raw_options: dict[str, Any]) -> BackendOpt
     if {"batch", "type"} & config.worker.keys():
         raise ImproperlyConfigured(f"WORKER of {setting_name} cannot have batch or type")
     return config
+
+
+def load_properties_function(alias: str, config: BackendOptions) -> PropertiesFunction | None:
+    """Returns the function of the option PROPERTIES. Raises ImproperlyConfigured."""
+    setting_name = f"PROPERTIES of TASKS[{alias!r}]"
+    function = config.properties
+    if isinstance(function, str):
+        try:
+            function = import_string(function)
+        except (ImportError, TypeError, ValueError) as error:
+            raise ImproperlyConfigured(f"{setting_name}: {error}") from error
+    if function is not None and (not callable(function) or is_async(function)):
+        raise ImproperlyConfigured(
+            f"{setting_name} must be a sync function that returns a dict, or its dotted path"
+        )
+    return cast("PropertiesFunction | None", function)
 
 
 def build_task_rules(task: base.Task[..., Any], config: BackendOptions) -> TaskRules:

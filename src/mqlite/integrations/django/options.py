@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, TypeVar, Unpack
 
+from mqlite.engine.names import check_name
+from mqlite.errors import InvalidArgument
 from mqlite.receiver.signatures import parameters_of
 from mqlite.requests import checks
 from mqlite.tasks.options import TaskBehavior
@@ -17,12 +19,22 @@ T = TypeVar("T")
 _OPTIONS_ATTRIBUTE: Final = "_mqlite_options"
 periodic_task_paths: Final[dict[str, None]] = {}
 """The dotted paths of the periodic tasks that have been imported. The dict is an ordered set."""
+path_by_alias: Final[dict[str, str]] = {}
+"""The current path of each imported task that has moved, by its earlier paths."""
 
 
-def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
+class _DjangoTaskOptions(TaskBehavior, total=False):
+    aliases: str | Iterable[str]
+
+
+def task_options(**options: Unpack[_DjangoTaskOptions]) -> Callable[[T], T]:
     """A decorator, above or below `@task`, with the options of `App.task` except `name`, `queue`
     and `priority`. Raises InvalidArgument."""
-    checks.check_known_keys(options, TaskBehavior, "option")
+    checks.check_known_keys(options, _DjangoTaskOptions, "option")
+    given = options.get("aliases", ())
+    aliases = [given] if isinstance(given, str) else checks.validate_collection(given, "aliases")
+    for alias in aliases:
+        check_name(checks.validate_text(alias, "aliases"), "aliases")
 
     def decorate(decorated: T) -> T:
         # Above `@task`, this gets Django's task object, which keeps the function in `func`.
@@ -34,6 +46,10 @@ def task_options(**options: Unpack[TaskBehavior]) -> Callable[[T], T]:
         takes_context = first_parameter == "context"
         # Building the rules also validates the options.
         rules = TaskRules(path, without_context_parameter(function, takes_context), options)
+        for name in (path, *aliases):
+            if (owner := path_by_alias.get(name, path)) != path:
+                raise InvalidArgument(f"the name {name!r} already belongs to task {owner!r}")
+        path_by_alias.update(dict.fromkeys(aliases, path))
         if rules.cron:
             periodic_task_paths[path] = None
         setattr(function, _OPTIONS_ATTRIBUTE, options)

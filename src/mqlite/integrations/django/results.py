@@ -16,11 +16,11 @@ from typing import Any, Final
 import msgspec
 from django.conf import settings
 from django.utils import timezone
-from django.utils.module_loading import import_string
 
 from mqlite.engine.state.removal import REASON_TTL_EXPIRED
 from mqlite.errors import JobFailed
 from mqlite.integrations.django.compat import base, normalize_json
+from mqlite.integrations.django.importing import import_task
 from mqlite.tasks.retries import NO_ATTEMPTS_LEFT
 from mqlite.types.activity import JobAttempt
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, Job
@@ -65,11 +65,6 @@ class TaskRecord(msgspec.Struct, omit_defaults=True):
         if len(msgspec.json.encode(record)) <= DEFAULT_MAX_RESULT_BYTES:
             return record
         return TaskRecord(return_value=self.return_value)
-
-
-class NotATask(ImportError):
-    """The path is invalid or names something other than a task. After other import errors, a job
-    waits for a worker with newer code; after this one, it is rejected at once."""
 
 
 def round_trip_json(value: Any) -> Any:
@@ -127,17 +122,6 @@ def format_error(error_type: str, traceback: str) -> str:
     """Returns "module.ExceptionClass: traceback", the format that `_parse_task_error` parses."""
     class_path = error_type if "." in error_type else f"builtins.{error_type}"
     return f"{class_path}: {traceback}"
-
-
-def import_task(path: str) -> base.Task[..., Any]:
-    """Imports a task by its path. Raises ImportError, also if the object is not a task, so that a
-    message cannot call an arbitrary function."""
-    if not all(part.isidentifier() for part in path.split(".")) or "." not in path:
-        raise NotATask(f"{path[:255]!r} is not the path of a task")
-    imported = import_string(path)
-    if not isinstance(imported, base.Task):
-        raise NotATask(f"{path} is not declared with @task")
-    return imported
 
 
 def build_task_result(backend_alias: str, job: Job, record: TaskRecord) -> base.TaskResult[Any]:

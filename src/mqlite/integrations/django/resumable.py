@@ -22,7 +22,7 @@ def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
     To run such jobs as children of the current job, pass a list of them to
     `mqlite.current_task().gather`.
     """
-    new_job, _call = _backend_of(task)._build_job(task, args, kwargs)
+    new_job, _call = _backend_of(task)._build_job(task, args, kwargs, may_be_child=True)
     return cast("mqlite.OutJob", new_job)
 
 

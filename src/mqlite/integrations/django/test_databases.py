@@ -20,6 +20,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.signals import connection_created
 
+from mqlite.integrations.django import test_workers
 from mqlite.integrations.django.backend import all_backends
 from mqlite.integrations.django.database import is_in_test_case, sqlite_path_of
 from mqlite.stores.transactions.orm import strip_tracing_proxies
@@ -34,6 +35,7 @@ def install() -> None:
     for backend in all_backends():
         if backend.config.database not in connections:
             continue
+        test_workers.note_real_database(backend.config.database)
         for connection in map(connections.__getitem__, _sharing_aliases(backend.config.database)):
             mixin = {"sqlite": _FileCreation, "postgresql": _Creation}.get(connection.vendor)
             if mixin is None:
@@ -65,6 +67,10 @@ class _Creation(BaseDatabaseCreation):  # type: ignore[misc]  # Django has no ty
         self._adapt_connection()
         return name
 
+    def destroy_test_db(self, *args: Any, **kwargs: Any) -> None:
+        super().destroy_test_db(*args, **kwargs)
+        test_workers.forget_test_database(self.connection.alias)
+
     def setup_worker_connection(self, worker_id: int) -> None:
         if self.connection.vendor == "sqlite":
             # SQLite's own method would move a spawned process's clone into memory.
@@ -74,6 +80,7 @@ class _Creation(BaseDatabaseCreation):  # type: ignore[misc]  # Django has no ty
         self._adapt_connection()
 
     def _adapt_connection(self) -> None:
+        test_workers.note_test_database(self.connection.alias)
         # No signal would do: with `available_apps` or `serialized_rollback`, a flush sends none.
         test_name = self.connection.settings_dict["NAME"]
         self.connection.ops.execute_sql_flush = partial(self._flush, test_name)

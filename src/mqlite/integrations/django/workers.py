@@ -12,6 +12,7 @@ from django.conf import settings
 
 import mqlite
 from mqlite.cli.streams import CommandError
+from mqlite.integrations.django import test_workers
 from mqlite.integrations.django.backend import all_backends
 
 
@@ -24,6 +25,8 @@ def __getattr__(alias: str) -> mqlite.Embedded:
     if alias not in backends:
         aliases = ", ".join(backends) or "none"
         raise CommandError(f"TASKS has no mqlite backend named {alias!r}; it has: {aliases}")
+    if reason := test_workers.refusal(backends[alias].config.database):
+        raise CommandError(reason)
     _remove_duplicate_console_handler()
     return backends[alias].open()
 
