@@ -138,9 +138,13 @@ def parse_fields(
     matches. Raises InvalidArgument."""
     texts = (expression if blockqueue_dialect else _expand_macro(expression)).split()
     if len(texts) != len(_FIELDS):
+        has_seconds = len(texts) in (6, 7) and not blockqueue_dialect
+        hint = (
+            "; for seconds, use every='10s' or the expression '@every 10s'" if has_seconds else ""
+        )
         raise InvalidArgument(
             f"cron must have five fields ({', '.join(field.name for field in _FIELDS)}),"
-            f" got {expression!r}"
+            f" got {expression!r}{hint}"
         )
     return [
         field.parse(text, blockqueue_dialect, reject_oversized_steps)

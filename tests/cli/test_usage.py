@@ -275,3 +275,23 @@ def test_trying_a_cron_expression_makes_no_database(cli: Run, database: Path) ->
 def test_a_time_zone_of_many_slashes_is_a_one_line_error(cli: Run) -> None:
     result = cli("schedules", "next", "0 3 * * *", "--timezone", "a/" * 490 + "b")
     assert (result.code, result.err.count("\n")) == (1, 1)
+
+
+def test_help_begins_with_the_most_used_commands(cli: Run) -> None:
+    names = [line.split()[0] for line in cli("help").out.splitlines() if line.startswith("  ")]
+    assert names[:2] == ["worker", "console"]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [
+        ("job list", "jobs list"),
+        ("jobs lst", "jobs list"),
+        ("job", "jobs"),
+        ("workers tasks", "worker"),
+        ("run tasks", "worker"),
+        ("tasks:app", "worker"),
+    ],
+)
+def test_a_mistyped_command_gets_a_suggestion(cli: Run, typed: str, meant: str) -> None:
+    assert f"did you mean '{meant}'?" in cli(*typed.split()).err

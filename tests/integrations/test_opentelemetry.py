@@ -281,3 +281,19 @@ with testing.open_memory() as mq:
 assert not {"opentelemetry", "sentry_sdk", "django", "mqlite.integrations"} & {*sys.modules}
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize("style", ["sync", "async"])
+def test_an_enqueue_that_creates_its_queue_has_one_successful_span(
+    spans: Spans, style: str
+) -> None:
+    with mqlite.open(":memory:") as mq:
+        app = mqlite.App(mq)
+        task = app.task(name="t")(lambda: None)
+        task.enqueue() if style == "sync" else asyncio.run(task.aenqueue())
+        span = spans["enqueue default"]
+        assert span.status.is_ok
+        assert f"{span.context.span_id:016x}" in mq.peek("default")[0].properties["traceparent"]
+        with pytest.raises(mqlite.NotFound):
+            app.enqueue_batch([mqlite.job("missing")])
+        assert not spans["enqueue missing"].status.is_ok

@@ -195,6 +195,15 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
     ),
 }
 COMMANDS: Final = {entry.name: entry for group in COMMAND_GROUPS.values() for entry in group}
+_COMMON_COMMANDS: Final = (
+    "worker",
+    "console",
+    "jobs list",
+    "jobs show",
+    "jobs retry",
+    "status",
+    "serve",
+)
 
 _VERSION_AND_HELP_WORDS: Final = {
     **dict.fromkeys(("version", "-v", "-version", "--version"), "version"),
@@ -294,12 +303,12 @@ def _dispatch(args: list[str]) -> int:
     if name not in COMMANDS:
         subcommands = _subcommands(name)
         if not subcommands:
-            return _report_unknown_command(name)
+            return _report_unknown_command(name, rest)
         if rest and _VERSION_AND_HELP_WORDS.get(rest[0]) == "help":
             streams.print_note(_usage_of(name))
             return EXIT_OK
         words = "|".join(each.removeprefix(f"{name} ") for each in subcommands)
-        return _report_failure(f"usage: mqlite {name} {words} [flags]")
+        return _report_failure(f"usage: mqlite {name} {words} [flags]{_suggestion(name, rest)}")
     module, _, attribute = COMMANDS[name].target.rpartition(".")
     from mqlite.cli import command
 
@@ -322,7 +331,7 @@ def _report_failure(message: str, detail: str = "") -> int:
     return EXIT_FAILED
 
 
-def _report_unknown_command(name: str) -> int:
+def _report_unknown_command(name: str, rest: list[str]) -> int:
     if name.startswith("-"):
         streams.print_error(f"the command comes before its flags, got {name!r}")
     elif name == "http":
@@ -331,11 +340,27 @@ def _report_unknown_command(name: str) -> int:
             "unknown command 'http'; use 'mqlite serve --config FILE' to run a broker"
         )
     else:
-        streams.print_error(
-            f"unknown command {name!r}{streams.format_did_you_mean(name, COMMANDS)}"
-        )
+        streams.print_error(f"unknown command {name!r}{_suggestion(name, rest)}")
     streams.print_note("'mqlite help' lists the commands")
     return EXIT_USAGE_ERROR
+
+
+def _suggestion(name: str, rest: list[str]) -> str:
+    """Suggests the command that is nearest to words that name none."""
+    second = rest[0] if rest else ""
+    meant_worker = ", did you mean 'worker'?"
+    if subcommands := _subcommands(name):
+        words = [each.removeprefix(f"{name} ") for each in subcommands]
+        names_module = name == "workers" and second and not second.startswith("-")
+        nearest = streams.format_did_you_mean(second, words, prefix=f"{name} ")
+        return nearest or (meant_worker if names_module else "")
+    if name in ("run", "start") or ":" in name or name.endswith(".py"):
+        return meant_worker
+    groups = [each.removesuffix(f" {second}") for each in COMMANDS if each.endswith(f" {second}")]
+    first_words = [each.partition(" ")[0] for each in COMMANDS]
+    return streams.format_did_you_mean(
+        name, groups, suffix=f" {second}"
+    ) or streams.format_did_you_mean(name, [*COMMANDS, *first_words])
 
 
 def _subcommands(name: str) -> list[str]:
@@ -356,7 +381,8 @@ def _summary_line(entry: CommandEntry) -> str:
 def usage() -> str:
     """Returns the text of `mqlite help`, which lists every command."""
     lines = [_INTRODUCTION]
-    for title, entries in COMMAND_GROUPS.items():
+    common = tuple(COMMANDS[name] for name in _COMMON_COMMANDS)
+    for title, entries in {"Most used": common, **COMMAND_GROUPS}.items():
         lines.append(f"{title}:")
         lines.extend(map(_summary_line, entries))
         lines.append("")

@@ -132,9 +132,9 @@ def warn(message: str) -> None:
     _print_labeled("warning", message, YELLOW)
 
 
-def format_did_you_mean(word: str, known: Iterable[str], prefix: str = "") -> str:
+def format_did_you_mean(word: str, known: Iterable[str], prefix: str = "", suffix: str = "") -> str:
     """Returns a suggestion such as `, did you mean 'receive'?`, or an empty string if no known word
-    is similar. `prefix`, such as `--`, is put before the suggested word."""
+    is similar. `prefix`, such as `--`, is put before the suggested word, and `suffix` after it."""
     from difflib import get_close_matches
 
     word = word.lower()
@@ -142,7 +142,7 @@ def format_did_you_mean(word: str, known: Iterable[str], prefix: str = "") -> st
     # If no known word is similar, suggest one that is part of `word`: 'lock' for 'lock-duration'.
     contained_words = [each for each in known if f"-{each}-" in f"-{word}-"]
     suggestions = get_close_matches(word, known, n=1, cutoff=0.7) or contained_words
-    return f", did you mean '{prefix}{suggestions[0]}'?" if suggestions else ""
+    return f", did you mean '{prefix}{suggestions[0]}{suffix}'?" if suggestions else ""
 
 
 def colorize(text: str, color: int, stream: TextIO) -> str:

@@ -11,7 +11,7 @@ import io
 import os
 import sys
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -27,6 +27,7 @@ from mqlite.errors import MqliteError, Unavailable
 from mqlite.queue import AsyncMQ
 from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
+from mqlite.receiver.reports import log
 from mqlite.requests.base import run_requests, run_requests_async
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child import Child
@@ -71,12 +72,33 @@ def _prepare_process(arguments: WorkerArguments) -> None:
         default._default_context = multiprocessing.get_context("spawn")  # type: ignore[attr-defined]
 
 
+def _explain_breakpoints() -> None:
+    """Makes `breakpoint()` name `--in-process`, unless the user has chosen another debugger."""
+    if sys.breakpointhook is sys.__breakpointhook__ and not os.environ.get("PYTHONBREAKPOINT"):
+        sys.breakpointhook = _warn_and_debug
+
+
+def _warn_and_debug(*_: Any, **__: Any) -> None:
+    import pdb
+
+    sys.breakpointhook = sys.__breakpointhook__  # One warning is enough.
+    caller = sys._getframe(1)
+    log.warning(
+        "breakpoint() in %s, line %d, runs in a child process, which does not control the"
+        " terminal; to debug, start the worker in a terminal with --in-process",
+        caller.f_code.co_filename,
+        caller.f_lineno,
+    )
+    pdb.Pdb().set_trace(caller)
+
+
 def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     # The reconciler writes the application's schedules to the database. Turn it off in a child that
     # joins an already running worker, or it could overwrite the schedules of a newer release.
     reconciler.set_suspended(link.launch.joins_running_worker)
     application = load_application(arguments)
     set_up_logging(arguments)
+    _explain_breakpoints()
     workers = application.workers
     mq = open_application_mq(application, arguments)
     mq._serve_worker(has_reached_broker=link.launch.joins_running_worker)

@@ -17,29 +17,31 @@ _MISSING: Final = object()
 """Stands for a key or field that a value does not have."""
 
 
-def first_difference(sent: Any, received: Any, path: str, require_same_types: bool) -> str:
-    """Returns the path, such as `$.items[0]`, of the first value that is lost or changed, or "" if
-    there is none.
+def first_difference(
+    sent: Any, received: Any, path: str, require_same_types: bool
+) -> tuple[str, type] | None:
+    """Returns the path, such as `$.items[0]`, and the type of the first value that is lost or
+    changed, or None if there is none.
 
     A value may arrive as another type, such as a datetime that arrives as text. That counts as a
     change only with `require_same_types`.
     """
     if _equal_or_incomparable(sent, received):
-        return ""
+        return None
     if require_same_types and _loses_type(sent, received):
-        return path
+        return path, type(sent)
     parts = _paired_parts(sent, received)
     if parts is None:
         has_vanished = received is None or received is _MISSING
         # The values compared unequal above. That alone proves no change: they may only have
         # different types, or their class may lack `__eq__` and compare by identity.
         is_reliably_unequal = type(sent) is type(received) and _has_equality(type(sent))
-        return path if has_vanished or is_reliably_unequal else ""
+        return (path, type(sent)) if has_vanished or is_reliably_unequal else None
     for segment, sent_part, received_part in parts:
         difference = first_difference(sent_part, received_part, path + segment, require_same_types)
         if difference:
             return difference
-    return ""
+    return None
 
 
 def _loses_type(sent: Any, received: Any) -> bool:

@@ -81,11 +81,13 @@ def check_json_round_trip(
     except Exception as error:  # validators are user code and can raise anything
         raise InvalidArgument(
             f"the value does not fit the handler's type: {describe_mismatch(error)}"
+            f" (given: {type(value).__name__})"
         ) from None
-    if path := first_difference(value, received, "$", require_same_types):
+    if difference := first_difference(value, received, "$", require_same_types):
+        path, changed_type = difference
         raise InvalidArgument(
-            f"the value would reach the handler changed at `{path}`: JSON cannot hold it, or the"
-            " handler's type excludes or converts it"
+            f"the value would reach the handler changed at `{path}`: JSON cannot hold this"
+            f" {changed_type.__name__}, or the handler's type excludes or converts it"
         )
     return msgspec.Raw(data)
 

@@ -59,7 +59,12 @@ the caller did.
 
 _KEYWORD_KINDS: Final = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 _UNANNOTATED_HINT: Final = (
-    "; without an annotation that resolves at run time, only plain JSON is accepted"
+    "; without an annotation that resolves at run time, only plain JSON is accepted: annotate"
+    " the parameter, or convert the value"
+)
+_MISMATCH_HINT: Final = "; convert the value, or change the annotation"
+_UNENCODABLE_HINT: Final = (
+    "; pass plain data, such as an id or a path, and load the object in the task"
 )
 _DECODE_ERRORS: Final = (msgspec.DecodeError, ValueError, RecursionError)
 
@@ -357,13 +362,13 @@ class _SignatureCodec:
 
     def _encode_value(self, parameter: str, body_key: str | None, value: Any) -> bytes:
         try:
-            return to_json(value)
+            return to_json(value, "the value")
         except InvalidArgument as error:
             if self._parameter_codec(parameter).is_secret:
                 return to_json(
                     value, f"argument {parameter!r} of {self._task_name}", reveal_secrets=True
                 )
-            raise self._argument_error(parameter, body_key, error) from None
+            raise self._argument_error(parameter, body_key, error, _UNENCODABLE_HINT) from None
 
     def _verify_round_trip(
         self, parameter: str, body_key: str | None, value: Any, data: bytes
@@ -381,12 +386,12 @@ class _SignatureCodec:
                 codec.decode, value, data, require_same_types=codec.requires_exact_class
             )
         except InvalidArgument as error:
-            raise self._argument_error(parameter, body_key, error) from None
+            hint = _MISMATCH_HINT if codec.is_annotated else _UNANNOTATED_HINT
+            raise self._argument_error(parameter, body_key, error, hint) from None
 
     def _argument_error(
-        self, parameter: str, body_key: str | None, error: Exception
+        self, parameter: str, body_key: str | None, error: Exception, hint: str
     ) -> InvalidArgument:
-        hint = "" if self._parameter_codec(parameter).is_annotated else _UNANNOTATED_HINT
         return InvalidArgument(
             f"argument {body_key or parameter!r} of {self._task_name}: {error}{hint}"
         )

@@ -16,7 +16,7 @@ import mqlite
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.body_limit import max_body_bytes
-from mqlite.requests import jobs
+from mqlite.requests import hooks, jobs
 from mqlite.requests.base import (
     Request,
     RequestGenerator,
@@ -38,6 +38,7 @@ from mqlite.tasks.location import (
 )
 from mqlite.tasks.queue_setup import create_missing_queues
 from mqlite.tasks.transactions import is_async_connection, is_mqlite_handle
+from mqlite.tasks.wait_hints import WaitHints
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
 from mqlite.wire.codec import MAX_REQUEST_BYTES
@@ -75,6 +76,7 @@ class AppConnection:
         self._used_queues: set[str] = set()
         """The queues for which an async enqueue has ended, so that they most likely exist."""
         self._first_enqueues: dict[object, asyncio.Event] = {}
+        self._wait_hints = WaitHints()
 
     # Settings
 
@@ -165,11 +167,15 @@ class AppConnection:
         return await run_requests_async(await self.async_handle(), request)
 
     def wait(self, job_id: str, timeout: Duration | None) -> Job:
-        """Returns the job when it has finished, or when the timeout expires."""
-        return self.run(jobs.get_job(job_id, wait=timeout))
+        """Returns the job when it has finished. Raises TimeoutError."""
+        return self.run(self._wait_hints.wait(self.mq, job_id, timeout))
 
     async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
-        return await self.run_async(jobs.get_job(job_id, wait=timeout))
+        handle = await self.async_handle()
+        return await run_requests_async(handle, self._wait_hints.wait(handle, job_id, timeout))
+
+    def warn_of_obstacle(self, job: Job) -> RequestGenerator[bool]:
+        return self._wait_hints.warn(self.mq, job)
 
     def enqueue(
         self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
@@ -181,14 +187,26 @@ class AppConnection:
         """
         refuse_async_connection(transaction)
         handle = self.mq if transaction is None else self._handle_in_transaction(transaction)
+        if not hooks.installed_hooks:
+            return self._enqueue_creating_queues(handle, new_jobs, queue_names, transaction)
+        # Both tries share one span, because a missing queue is no failure of the enqueue.
+        with hooks.request_hooks(jobs.Enqueue(jobs=new_jobs)) as call:
+            call.result = enqueued = self._enqueue_creating_queues(
+                handle, call.request.jobs, queue_names, transaction
+            )
+        return enqueued
+
+    def _enqueue_creating_queues(
+        self, handle: MQ, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+    ) -> list[Job]:
         try:
-            return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
+            return handle.do(jobs.Enqueue(jobs=new_jobs))
         except NotFound:
             # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, that
             # could block, because the user's transaction may hold the database's only write lock.
             creator = self.mq if is_postgres_connection(transaction) else handle
             run_requests(creator, _create_queues_for_jobs(new_jobs, queue_names))
-        return run_requests(handle, jobs.Enqueue(jobs=new_jobs))
+        return handle.do(jobs.Enqueue(jobs=new_jobs))
 
     async def enqueue_async(
         self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
@@ -220,12 +238,29 @@ class AppConnection:
         else:
             # A sync connection must stay on this thread, so use it here even if it blocks the loop.
             return self.enqueue(new_jobs, queue_names, transaction)
+        if not hooks.installed_hooks:
+            return await self._enqueue_creating_queues_async(
+                handle, new_jobs, queue_names, transaction
+            )
+        with hooks.request_hooks(jobs.Enqueue(jobs=new_jobs)) as call:
+            call.result = enqueued = await self._enqueue_creating_queues_async(
+                handle, call.request.jobs, queue_names, transaction
+            )
+        return enqueued
+
+    async def _enqueue_creating_queues_async(
+        self,
+        handle: AsyncMQ,
+        new_jobs: list[OutJob],
+        queue_names: Collection[str],
+        transaction: Any,
+    ) -> list[Job]:
         try:
-            return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
+            return await handle.do(jobs.Enqueue(jobs=new_jobs))
         except NotFound:
             creator = await self.async_handle() if is_postgres_connection(transaction) else handle
             await run_requests_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
-        return await run_requests_async(handle, jobs.Enqueue(jobs=new_jobs))
+        return await handle.do(jobs.Enqueue(jobs=new_jobs))
 
     def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
         """Runs a request that sends a signal to a job, inside the user's transaction."""

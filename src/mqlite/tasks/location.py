@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
+from types import FrameType
 from typing import Any, Final
 from urllib.parse import parse_qs
 
@@ -80,6 +82,12 @@ class HandleFactory:
         if location is not None:
             for warning in self._option_warnings():
                 warn_at_user_code(warning)
+        if isinstance(location, str) and _is_name_of_calling_module(location):
+            warn_at_user_code(
+                f"App({location!r}) uses a database file of that name: the first argument is a"
+                " location, and __name__ differs between a script and its worker. Write"
+                f" App('jobs.db'), or App({'./' + location!r}) to keep this file"
+            )
 
     # Where the location points
 
@@ -246,6 +254,13 @@ class HandleFactory:
         if handle_schema == self.schema:
             return ""
         return "schema has no effect on a handle that you open; put ?schema= in its URL"
+
+
+def _is_name_of_calling_module(name: str) -> bool:
+    frame: FrameType | None = sys._getframe()
+    while frame is not None and str(frame.f_globals.get("__name__")).startswith("mqlite."):
+        frame = frame.f_back
+    return frame is not None and frame.f_globals.get("__name__") == name
 
 
 def _schema_in_url(url: str) -> str:

@@ -12,6 +12,7 @@ an error if none will.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -26,9 +27,12 @@ from mqlite.types.jobs import Job
 
 _CHECK_INTERVAL_S: Final = 1
 _MARKER_TTL_S: Final = 5
+_WarnOfObstacle = Callable[[Job], RequestGenerator[bool]]
 
 
-def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGenerator[Job] | None:
+def deadlock_detecting_wait(
+    job_id: str, warn: _WarnOfObstacle, *, has_no_timeout: bool
+) -> RequestGenerator[Job] | None:
     """Returns a generator that waits for the job and detects deadlocks. The generator yields
     requests, which the caller must run.
 
@@ -50,7 +54,7 @@ def deadlock_detecting_wait(job_id: str, *, has_no_timeout: bool) -> RequestGene
         )
     worker_id = _heartbeat_worker_id(message)
     if has_no_timeout and worker_id and message.job_id:
-        return _wait_unless_deadlocked(job_id, caller_id=message.job_id, worker_id=worker_id)
+        return _wait_unless_deadlocked(job_id, warn, caller_id=message.job_id, worker_id=worker_id)
     return None
 
 
@@ -61,7 +65,7 @@ def _heartbeat_worker_id(message: Any) -> str:
 
 
 def _wait_unless_deadlocked(
-    awaited_id: str, caller_id: str, worker_id: str
+    awaited_id: str, warn: _WarnOfObstacle, caller_id: str, worker_id: str
 ) -> RequestGenerator[Job]:
     """Returns the awaited job when it has finished. Raises Unavailable in a deadlock. `caller_id`
     is the job that waits, and `worker_id` is its worker."""
@@ -70,6 +74,7 @@ def _wait_unless_deadlocked(
         return job
     deadlocked = False
     while not (job.finished or deadlocked):
+        yield from warn(job)
         # If the check cannot be made, just keep waiting.
         with suppress(Unavailable, NotFound, PermissionDenied, Unsupported):
             yield values.set_value(_marker_key(caller_id), awaited_id.encode(), ttl=_MARKER_TTL_S)

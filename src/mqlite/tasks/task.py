@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, JobFailed
 from mqlite.requests import checks, jobs, resumable
-from mqlite.tasks import direct_calls, result_waits, transactions
+from mqlite.tasks import direct_calls, result_waits, transactions, wait_hints
 from mqlite.tasks.arguments import ArgumentCodec
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
@@ -71,7 +71,8 @@ class TaskJob(Generic[V_co]):
         """Wait for the job to finish, and return the task's result.
 
         Raises JobFailed if the job failed or was canceled, and NotFound if it is no longer
-        retained. Raises TimeoutError if `timeout` expires; the job itself continues.
+        retained. Raises TimeoutError if `timeout` expires; the job itself continues. If no worker
+        can run the job, a warning says why after five seconds.
 
         Inside a task, use `gather` instead, which frees the worker while it waits.
         """
@@ -79,7 +80,9 @@ class TaskJob(Generic[V_co]):
         _check_timeout(timeout)
         # If a task waits without a timeout, all workers could end up waiting, with none left to run
         # this job. `guarded_wait` detects that deadlock. It is None where no check applies.
-        guarded_wait = result_waits.deadlock_detecting_wait(self.id, has_no_timeout=timeout is None)
+        guarded_wait = result_waits.deadlock_detecting_wait(
+            self.id, connection.warn_of_obstacle, has_no_timeout=timeout is None
+        )
         if guarded_wait:
             return self._result(connection.run(guarded_wait))
         return self._result(connection.wait(self.id, timeout))
@@ -88,7 +91,9 @@ class TaskJob(Generic[V_co]):
         """`result` for async callers."""
         connection = self._app._connection
         _check_timeout(timeout)
-        guarded_wait = result_waits.deadlock_detecting_wait(self.id, has_no_timeout=timeout is None)
+        guarded_wait = result_waits.deadlock_detecting_wait(
+            self.id, connection.warn_of_obstacle, has_no_timeout=timeout is None
+        )
         if guarded_wait:
             return self._result(await connection.run_async(guarded_wait))
         return self._result(await connection.wait_async(self.id, timeout))
@@ -153,7 +158,7 @@ class TaskJob(Generic[V_co]):
     def _result(self, job: Job) -> V_co:
         """Returns the job's decoded result. Raises if the job has not completed."""
         if not job.finished:
-            raise TimeoutError(f"job {job.id} is still {job.state}")
+            raise wait_hints.timeout_error(job)
         if job.state != "completed":
             raise JobFailed(job)
         result: V_co = self._app._decode_result(job)

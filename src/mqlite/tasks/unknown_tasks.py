@@ -7,6 +7,7 @@ worker takes the job in time, the job is rejected and becomes a dead letter.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any, Final
 
 from mqlite.durations import to_ms
@@ -25,6 +26,11 @@ DEFAULT_UNKNOWN_WAIT: Final = "1h"
 _MIN_DELAY_MS: Final = 1000
 _MAX_DELAY_MS: Final = 30_000
 _MAX_LOGGED_REASONS: Final = 1000
+_MAX_LISTED_TASKS: Final = 10
+NOTEBOOK_ADVICE: Final = (
+    "A worker cannot import a task from a notebook or prompt: move it to a module, and import it"
+    " from there"
+)
 
 
 class UnknownTasks:
@@ -36,35 +42,59 @@ class UnknownTasks:
         self._max_wait_ms = to_ms(max_wait, option_name)
         self._logged_reasons: set[str] = set()
 
-    def route(self, reason: str) -> Route:
-        """Returns the `Route` for an unknown task, which only postpones or rejects its jobs."""
+    def route(self, reason: str, declared: Collection[str] = ()) -> Route:
+        """Returns the `Route` for an unknown task, which only postpones or rejects its jobs.
+        `declared` names the tasks that this worker has."""
         return Route(
-            handler=lambda message: self.postpone_or_reject(message, reason),
+            handler=lambda message: self.postpone_or_reject(message, reason, declared),
             around_job_context=TaskScope,
             omit_attempt_logs=True,
         )
 
-    def postpone_or_reject(self, message: Any, reason: str) -> Release | Reject:
+    def postpone_or_reject(
+        self, message: Any, reason: str, declared: Collection[str] = ()
+    ) -> Release | Reject:
         """Returns a `Release` with a growing delay, or a `Reject` once the job has waited too long.
         `reason` says why this worker cannot run the job."""
         now_ms = message.mq.clock.now()
         waited_ms = max(now_ms - _wait_start_ms(message, now_ms), 0)
         remaining_ms = self._max_wait_ms - waited_ms
+        advice = _advice(message.subject[:255], declared) if declared else ""
         if remaining_ms <= 0:
-            return Reject(UNKNOWN_TASK_REASON_PREFIX, reason)
-        self._warn_once(reason)
+            return Reject(UNKNOWN_TASK_REASON_PREFIX, reason + advice)
+        self._warn_once(reason, advice)
         growing_delay_ms = max(waited_ms // 10, _MIN_DELAY_MS)
         delay_ms = min(growing_delay_ms, _MAX_DELAY_MS, remaining_ms)
         return release_with_reason(
-            f"{UNKNOWN_TASK_REASON_PREFIX}: {reason}; waiting for a newer worker", delay_ms / 1000
+            f"{UNKNOWN_TASK_REASON_PREFIX}: {reason}; waiting for a newer worker{advice}",
+            delay_ms / 1000,
         )
 
-    def _warn_once(self, reason: str) -> None:
+    def _warn_once(self, reason: str, advice: str) -> None:
         if reason not in self._logged_reasons and len(self._logged_reasons) < _MAX_LOGGED_REASONS:
             self._logged_reasons.add(reason)
             log.warning(
-                "%s; its jobs wait up to %g s for a newer worker", reason, self._max_wait_ms / 1000
+                "%s; its jobs wait up to %g s for a newer worker%s",
+                reason,
+                self._max_wait_ms / 1000,
+                advice,
             )
+
+
+def _advice(name: str, declared: Collection[str]) -> str:
+    """Lists the worker's tasks, first those with the same function name, and the likely fix."""
+    module, _, function = name.rpartition(".")
+    namesakes = [each for each in declared if each.rpartition(".")[2] == function]
+    listed = ", ".join([*dict.fromkeys([*namesakes, *sorted(declared)])][:_MAX_LISTED_TASKS])
+    if len(declared) > _MAX_LISTED_TASKS:
+        listed += f" and {len(declared) - _MAX_LISTED_TASKS} more"
+    if module == "__main__":
+        fix = NOTEBOOK_ADVICE
+    elif namesakes:
+        fix = "If it is one of these, import its module by the same path everywhere, or set name="
+    else:
+        fix = "Restart the worker, or list the task's module in App(include=[...])"
+    return f". The worker has {listed}. {fix}"
 
 
 def _wait_start_ms(message: Any, now_ms: int) -> int:

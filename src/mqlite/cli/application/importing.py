@@ -16,7 +16,7 @@ from types import ModuleType
 from typing import Any, Final
 
 import mqlite
-from mqlite.cli.streams import CommandError
+from mqlite.cli.streams import CommandError, format_did_you_mean
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.frontend.workers import Workers
 
@@ -36,20 +36,48 @@ def import_application(app_spec: str) -> Any:
     try:
         imported: Any = import_module(module)
     except (Exception, SystemExit) as error:
-        raise CommandError(f"cannot import {module}: {describe_error(error)}") from None
+        missing = error.name if isinstance(error, ModuleNotFoundError) else None
+        hint = _module_hint(module, missing) if missing else ""
+        raise CommandError(f"cannot import {module}: {describe_error(error)}{hint}") from None
     if not name:
         return _find_only_application(imported)
+    members = vars(imported)
     try:
         for part in name.split("."):
             imported = getattr(imported, part)
     except AttributeError:
-        raise CommandError(f"{module} has no {name!r}") from None
+        raise CommandError(f"{module} has no {name!r}{_app_hint(module, name, members)}") from None
     if not _is_application(imported):
         raise CommandError(
             f"{app_spec} is of type {type(imported).__name__}; it must be mqlite.Workers,"
-            " mqlite.App, or a queue with workers"
+            f" mqlite.App, or a queue with workers{_app_hint(module, name, members)}"
         )
     return imported
+
+
+def _module_hint(module: str, missing: str) -> str:
+    """Suggests what the user meant by `module`, whose import did not find `missing`."""
+    from pkgutil import iter_modules
+
+    if not f"{module}.".startswith(f"{missing}."):
+        return ""  # The module exists, but lacks a dependency.
+    package, dot, name = missing.rpartition(".")
+    parent = sys.modules.get(package)
+    if _is_application(getattr(parent, name, None)):
+        return f", did you mean '{package}:{name}'?"
+    folders = getattr(parent, "__path__", []) if package else [os.getcwd()]
+    rest = module.removeprefix(missing).removesuffix(".py")
+    known = [each.name for each in iter_modules(folders)]
+    if suggestion := format_did_you_mean(name, known, prefix=package + dot, suffix=rest):
+        return suggestion
+    return f"; give its dotted path from {os.getcwd()}, or run the command in its folder"
+
+
+def _app_hint(module: str, name: str, members: dict[str, Any]) -> str:
+    names = [each for each, value in members.items() if _is_application(value)]
+    if len(names) == 1:
+        return f", did you mean '{module}:{names[0]}'?"
+    return format_did_you_mean(name, names, prefix=f"{module}:")
 
 
 def has_worker_setup(value: object) -> bool:
@@ -99,4 +127,5 @@ def describe_error(error: BaseException) -> str:
         if not file.startswith(("<", _PACKAGE_DIR)) and "importlib" not in file:
             location_text = f" ({os.path.basename(file)}, line {trace.tb_lineno})"
         trace = trace.tb_next
-    return f"{type(error).__name__}: {error}{location_text}"
+    notes = "".join(f"; {note}" for note in getattr(error, "__notes__", ()))
+    return f"{type(error).__name__}: {error}{location_text}{notes}"
