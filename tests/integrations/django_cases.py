@@ -132,6 +132,24 @@ def moved() -> str:
     return "found"
 
 
+@base.task
+@task_options(strict_steps=True)
+def pay() -> None:
+    def charge() -> None:
+        seen.append("charged")
+        error = LookupError()
+        vars(error)["describe"] = lambda: "a function cannot be stored"
+        raise error
+
+    task = mqlite.current_task()
+    try:
+        task.step("card", charge)
+    except LookupError as error:
+        error.describe()
+    task.step("invoice", int)
+    task.sleep("nap", "1h")
+
+
 tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
 
 
@@ -194,6 +212,11 @@ class Cases(SimpleTestCase):
         testing.work(self.mq)
         found = self.mq.list_jobs(properties={"tenant": "acme"})
         assert [each.subject for each in found] == [note.module_path] * 2 + [fan_out.module_path]
+
+    def test_strict_steps_does_not_call_a_step_again(self) -> None:
+        result = self.worked(pay.enqueue())
+        self.mq.deliver_now("default", [self.mq.get_job(result.id).seq_number])
+        assert (self.worked(result).status, seen) == ("FAILED", ["charged"])
 
     def test_invalid_properties_fail_the_system_check(self) -> None:
         for value in ("nowhere.function", "", {"tenant": "acme"}, asyncio.sleep):

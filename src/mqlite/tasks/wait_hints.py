@@ -11,7 +11,7 @@ from typing import Any, Final
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
-from mqlite.requests import activity, jobs
+from mqlite.requests import activity, jobs, resumable
 from mqlite.requests.base import READ_CLOCK, RequestGenerator
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerInfo
@@ -21,6 +21,8 @@ from mqlite.types.times import Duration
 
 _WARN_AFTER_MS: Final = 5000
 """A worker that was started together with the caller has this long to report itself."""
+_RECHECK_AFTER_MS: Final = 2500
+"""The first check can miss an unknown task, whose job is running for a moment each second."""
 _IMPORTERS: Final = ("mqlite.cli.application.importing", "mqlite.cli.worker.loading")
 
 
@@ -39,8 +41,9 @@ class WaitHints:
         started_ms = mq.clock.elapsed()
         waited_ms = 0
         has_warned = False
+        intervals_ms = iter((_WARN_AFTER_MS, _RECHECK_AFTER_MS))
         while True:
-            wait_ms = min(timeout_ms - waited_ms, MAX_WAIT_MS if waited_ms else _WARN_AFTER_MS)
+            wait_ms = min(timeout_ms - waited_ms, next(intervals_ms, MAX_WAIT_MS))
             job: Job = yield jobs.GetJob(id=job_id, wait_time_ms=wait_ms)
             if job.finished:
                 return job
@@ -54,7 +57,7 @@ class WaitHints:
 
     def warn(self, mq: Any, job: Job, waited_ms: int = 0) -> RequestGenerator[bool]:
         """Logs a new obstacle of a job that has waited long enough. Returns whether it did."""
-        key = job.queue, job.subject if _is_unknown(job) else ""
+        key = job.queue, job.subject if _was_unknown(job) else ""
         # The job's age counts too, for a caller that polls with a short timeout.
         age_ms = (yield READ_CLOCK) - job.enqueued_at_ms
         if key in self._warned or max(waited_ms, age_ms) < _WARN_AFTER_MS:
@@ -68,7 +71,7 @@ class WaitHints:
 
     def _obstacle(self, mq: Any, job: Job) -> RequestGenerator[str]:
         """Returns why no worker can run the job, and the fix, or an empty string."""
-        if _is_unknown(job):
+        if _was_unknown(job) and (yield from _is_still_unknown(job)):
             return job.error
         now_ms: int = yield READ_CLOCK
         needs_worker = job.state in ("queued", "limited", "blocked")
@@ -94,9 +97,18 @@ def timeout_error(job: Job) -> TimeoutError:
     return TimeoutError(f"job {job.id} is still {job.state}")
 
 
-def _is_unknown(job: Job) -> bool:
-    is_waiting = job.state in ("queued", "scheduled", "limited")
-    return is_waiting and job.error.startswith(f"{UNKNOWN_TASK_REASON_PREFIX}: ")
+def _was_unknown(job: Job) -> bool:
+    return job.error.startswith(f"{UNKNOWN_TASK_REASON_PREFIX}: ")
+
+
+def _is_still_unknown(job: Job) -> RequestGenerator[bool]:
+    """A job keeps that error after a newer worker has run it. Such a run leaves a later attempt or,
+    if the task has begun to wait, a step."""
+    with suppress(MqliteError):
+        attempts = yield activity.ListAttempts(id=job.id, uncounted=True)
+        if attempts and attempts[-1].outcome == "released" and job.state != "running":
+            return not (yield from resumable.list_steps(job.id))
+    return False
 
 
 def _place(mq: Any) -> str:
@@ -130,8 +142,8 @@ def _fix(job: Job, workers: list[WorkerInfo]) -> str:
     if not (is_module and module.replace(".", "_").isidentifier()):
         module = "MODULE"
     return (
-        f"Start one with `mqlite worker {module}`. If one is running, it uses another database, as"
-        " with a relative path in another folder"
+        f"Start one with `mqlite worker {module}`. If one is running, it has another location:"
+        " check its working directory and settings"
     )
 
 
