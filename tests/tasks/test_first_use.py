@@ -106,7 +106,7 @@ def test_an_unknown_task_is_reported_until_a_worker_knows_it(mq):
     job = mqlite.App(mq).task(add, name="new").enqueue()
     work(mq, "old")
     assert "task 'new' is not declared" in notes(job)
-    mq.clock.advance(2000)
+    mq.deliver_now("default", [job.status().seq_number])
     work(mq, "new", lambda: mqlite.current_task().sleep("nap", "1h"))
     assert notes(job) == ""
 
