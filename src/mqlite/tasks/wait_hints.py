@@ -11,7 +11,7 @@ from typing import Any, Final
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
-from mqlite.requests import activity, jobs, resumable
+from mqlite.requests import activity, jobs
 from mqlite.requests.base import READ_CLOCK, RequestGenerator
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerInfo
@@ -102,12 +102,11 @@ def _was_unknown(job: Job) -> bool:
 
 
 def _is_still_unknown(job: Job) -> RequestGenerator[bool]:
-    """A job keeps that error after a newer worker has run it. Such a run leaves a later attempt or,
-    if the task has begun to wait, a step."""
+    """A job can keep that error after a newer worker has run it, so its latest run decides."""
     with suppress(MqliteError):
         attempts = yield activity.ListAttempts(id=job.id, uncounted=True)
-        if attempts and attempts[-1].outcome == "released" and job.state != "running":
-            return not (yield from resumable.list_steps(job.id))
+        if attempts and job.state != "running":
+            return bool(attempts[-1].error.startswith(UNKNOWN_TASK_REASON_PREFIX))
     return False
 
 
