@@ -6,9 +6,9 @@ import logging
 import time
 from contextlib import suppress
 from contextvars import ContextVar, Token
-from copy import copy
 from typing import Final
 
+from mqlite.receiver.execution import log_filters
 from mqlite.receiver.state import Batch
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import SafeFormatter
@@ -45,22 +45,33 @@ def _install() -> None:
         if _is_installed:
             return
         _is_installed = True
+        log_filters.install()
         call_handlers = logging.Logger.callHandlers
 
         def call_handlers_and_keep(self: logging.Logger, record: logging.LogRecord) -> None:
-            call_handlers(self, record)  # This comes first, because their filters may redact it.
             batch = _batch.get()
-            if batch is not None and self.name.partition(".")[0] != "mqlite":
-                _keep(batch, record)
+            if batch is None or self.name.partition(".")[0] == "mqlite":
+                call_handlers(self, record)
+                return
+            with log_filters.noting_applied(record) as applied:
+                call_handlers(self, record)
+            _keep(batch, self, record, applied)
 
         logging.Logger.callHandlers = call_handlers_and_keep  # type: ignore[method-assign]
 
 
-def _keep(batch: Batch, record: logging.LogRecord) -> None:
+def _keep(
+    batch: Batch, logger: logging.Logger, record: logging.LogRecord, applied: set[int]
+) -> None:
     token = _batch.set(None)  # A `__str__` or a finalizer may log in turn.
     try:
+        try:
+            record = log_filters.apply_remaining(logger, record, applied)
+        except Exception as error:  # The record may still hold what that filter removes.
+            text = f"<not kept, because filtering it raised {type(error).__name__}>"
+            record = logging.LogRecord(record.name, record.levelno, "", 0, text, None, None)
         with suppress(Exception):  # The handlers have reported a record that cannot be formatted.
-            line = f"{_formatter.format(copy(record))}\n"
+            line = f"{_formatter.format(record)}\n"
             batch.add_log(line.encode(errors="replace")[-MAX_LOG_BYTES:])
     finally:
         _batch.reset(token)
