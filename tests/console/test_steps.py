@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 import mqlite
 from console.tab import Tab
 from mqlite.embedded import Embedded
-from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
+from mqlite.requests.resumable import Gather, Park, SaveCheckpoint, SaveStepErrors
 
 
 def held(mq: Embedded) -> dict:
@@ -22,12 +22,14 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     mq.enqueue("orders", id="order", subject="fulfill")
     lease = held(mq)
     mq.do(SaveCheckpoint(**lease, kind="step", name="<b>charge", value={"id": 2**53 + 1}))
+    mq.do(SaveStepErrors(**lease, errors={0: {"warning": "step '<i>card' ran again"}}))
     labels = [mqlite.job("labels", id=f"parcel {n}") for n in range(21)]
     mq.do(Gather(**lease, name="labels", jobs=labels))
     mq.receive("labels")[0].complete(result="printed")
     tab.go("#/jobs/order")
     tab.see("waits for 20 of the 21 jobs in labels")
     tab.see("<b>charge")
+    tab.see("step '<i>card' ran again")
     tab.see('{"id":9007199254740993}')
     tab.see('"printed"')
     tab.click("Next children")

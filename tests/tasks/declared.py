@@ -34,6 +34,9 @@ async def calls() -> None:
     assert_type(await task.await_signal("go", type=list[int]), list[int])
     assert_type(task.restore("row", type=int), int | None)
     task.wait_signal("go", type=int | None)
+    assert_type(task.gather("all", [bare.job("a"), bare.job("b")]), list[int])
+    assert_type(await task.agather("all", (fetch.job(url) for url in "ab")), list[bytes])
+    task.gather("chain", mqlite.chain(bare.job("a"), fetch.job("u")))[1].decode()
 
     task.restore("row", 0, type=int).upper()  # error
     bare.enqueue(1)  # error

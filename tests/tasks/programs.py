@@ -7,6 +7,7 @@ from itertools import count
 from textwrap import indent
 
 import mqlite
+from tasks.library_errors import ERRORS
 
 METHODS = {
     "step": "astep",
@@ -80,6 +81,8 @@ def generate(seed, is_async):
 def describe(error):
     if isinstance(error, mqlite.JobFailed | TimeoutError):
         return type(error).__name__
+    if kind := vars(error).get("kind"):
+        return [type(error).__name__, str(error), repr(ERRORS[kind][1](error))]
     return [repr(error), str(error), vars(error), getattr(error, "errno", None)]
 
 
@@ -100,7 +103,16 @@ class Services:
     def call(self, name, argument):
         self.effects.append((name, argument))
         self._calls[name] += 1
-        number = random.Random(f"{self.seed} {name} {self._calls[name]}").randrange(100)
+        rng = random.Random(f"{self.seed} {name} {self._calls[name]}")
+        number = rng.randrange(100)
+        if number < 15:
+            # urllib's body is lost if a `finally` block runs a step before the handler reads it.
+            kind = rng.choice([kind for kind in ERRORS if kind != "urllib"])
+            try:
+                ERRORS[kind][0]()
+            except Exception as error:
+                error.kind = kind
+                raise
         if number < 30:
             raise Declined(code=number) if number % 2 else ConnectionError(number, name)
         return number
@@ -159,5 +171,6 @@ def run_plainly(program, seed):
         result = program(PlainTask(services), services)
         result = asyncio.run(result) if asyncio.iscoroutine(result) else result
     except Exception as error:
-        result = type(error).__name__
+        # A job's error names the first member of a group.
+        result = type(getattr(error, "exceptions", [error])[0]).__name__
     return result, services.effects, services.children

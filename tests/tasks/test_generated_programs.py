@@ -8,9 +8,15 @@ import mqlite
 from contract.ways import World
 from mqlite import current_task, testing
 from mqlite.testing.inline import InlineRunner
-from tasks import programs
+from tasks import library_errors, programs
 
 PROGRAMS = int(os.environ.get("MQLITE_PROGRAMS", "40"))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def provider():
+    with library_errors.serving():
+        yield
 
 
 class Interrupted:

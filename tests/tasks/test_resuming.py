@@ -82,6 +82,11 @@ def test_an_old_broker_stores_no_errors_and_the_worker_says_so(app, calls, inter
     assert calls == ["first", "second", "first"]
     assert "too old to store the error of step 'first'" in caplog.text
 
+    calls.clear()
+    with pytest.raises(mqlite.JobFailed, match="upgrade the broker"):
+        app.task(name="strict", strict_steps=True)(lambda: calls.fall_back()).enqueue().result()
+    assert calls == ["first"]
+
 
 @pytest.mark.parametrize("as_duration", [False, True])
 def test_waits_end_at_a_time_and_a_past_time_is_over(app, as_duration):

@@ -1,5 +1,6 @@
 """A resumed task sees the errors that its steps raised before, and a retry calls them again."""
 
+import dataclasses
 import io
 import json
 import re
@@ -23,6 +24,7 @@ from sqlalchemy.orm import Session
 import mqlite
 from mqlite import current_task, testing
 from mqlite.requests.resumable import SaveStepErrors
+from tasks.library_errors import Account, Problem, Refused, throw
 from tasks.programs import Declined
 
 
@@ -47,10 +49,6 @@ class Calls(list):
 @pytest.fixture
 def calls():
     return Calls()
-
-
-def throw(error):
-    raise error
 
 
 def run(app, function, **options):
@@ -112,10 +110,7 @@ STORED = {
     ),
     "context": (chained_error, lambda error: repr(error.__context__)),
     "large": (lambda: throw(ValueError("x\0" * 3000)), lambda error: error.args),
-}
-NOT_STORED = {
     "httpx body": (httpx_error, lambda error: error.response.text),
-    "requests body": (requests_error, lambda error: error.response.text),
     "bytes": (
         lambda: throw(subprocess.CalledProcessError(1, "ls", bytearray(b"out"))),
         lambda error: bool(re.search(b"o", error.output)),
@@ -125,6 +120,37 @@ NOT_STORED = {
     "pydantic": (
         lambda: pydantic.TypeAdapter(int).validate_python("x"),
         lambda error: error.error_count(),
+    ),
+}
+shared_account = Account()
+NOT_STORED = {
+    "unread body": (requests_error, lambda error: error.response.text),
+    "request headers": (httpx_error, lambda error: error.request.headers["host"]),
+    "large body": (
+        lambda: throw(Refused(b"x" * 70_000)),
+        lambda error: bool(re.search(b"x", error.problem)),
+    ),
+    "large input": ((b"\xff" * 70_000).decode, lambda error: len(error.object)),
+    "many values": (
+        lambda: throw(Refused([[None] * 60_000] * 60_000)),
+        lambda error: len(error.problem),
+    ),
+    "credential": (lambda: throw(Refused(Account())), lambda error: f"{error.problem.api_key}"),
+    "identity": (
+        lambda: throw(Refused(shared_account)),
+        lambda error: error.problem == shared_account,
+    ),
+    "class": (
+        lambda: throw(Refused(Problem("a", int))),
+        lambda error: error.problem.details is int,
+    ),
+    "asdict": (
+        lambda: throw(Refused(Problem("a", int))),
+        lambda error: dataclasses.asdict(error.problem),
+    ),
+    "extension": (
+        lambda: throw(Refused(re.compile("a"))),
+        lambda error: isinstance(error.problem, re.Pattern),
     ),
 }
 
@@ -155,7 +181,7 @@ def test_a_loop_that_needs_the_original_errors_restarts_only_twice(app, calls):
             try:
                 current_task().step(f"get {number}", httpx_error)
             except httpx.HTTPError as error:
-                calls.append(error.response.text)
+                calls.append(error.request.headers["host"])
         current_task().sleep("nap", 1)
 
     run(app, flow)

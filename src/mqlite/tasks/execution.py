@@ -16,15 +16,17 @@ A job is parked like this:
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from inspect import isawaitable
 from types import CoroutineType
 from typing import Any
 
 from mqlite.api.messages import BaseMessage
-from mqlite.receiver.outcomes import Abandon, Handler, Outcome, Parked
+from mqlite.receiver.outcomes import Abandon, Complete, Handler, Outcome, Parked
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.serialization.encoders import to_json
 from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
@@ -116,6 +118,10 @@ def build_task_route(
 
 def _returned_ending(context: TaskContext, result: Any) -> BaseException | None:
     """Returns the exception that a task's return value stands for, if any."""
+    if context._job_run.step_errors.has_replayed:
+        # The result may hold a placeholder from a stored error, which must end the run now.
+        with suppress(Exception, Parked):
+            to_json(result.answer if isinstance(result, Complete) else result)
     if context._park_outcome:  # The task has caught `Parked`, and is parked anyway.
         return Parked(context._park_outcome)
     return result if isinstance(result, Exception) else None

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from traceback import walk_tb
 from typing import Final, cast
 
 from mqlite.receiver.outcomes import Complete, Parked, Reject
-from mqlite.serialization.exceptions import UnstoredValue
+from mqlite.serialization.exceptions.placeholders import StoredHeaders, UnstoredValue
 from mqlite.tasks.concurrency import current_caller
 from mqlite.tasks.exception_groups import deciding_exception, leaves_of
 from mqlite.tasks.record_errors import linked_exceptions
@@ -40,7 +41,7 @@ def _park_if_not_the_tasks_fault(run: JobRun, error: BaseException) -> BaseExcep
     for leaf in leaves_of(error):
         if isinstance(leaf, AttributeError) and issubclass(type(leaf.obj), BaseException):
             suspects = [cast(BaseException, leaf.obj)]
-        elif isinstance(leaf, TypeError) and UnstoredValue.__name__ in str(leaf):
+        elif isinstance(leaf, TypeError) and _may_come_from_placeholder(leaf):
             suspects = run.errors.find_causes(leaf)
         else:
             continue
@@ -51,6 +52,13 @@ def _park_if_not_the_tasks_fault(run: JobRun, error: BaseException) -> BaseExcep
         except Parked as parked:
             return parked
     return error
+
+
+def _may_come_from_placeholder(error: TypeError) -> bool:
+    """Whether a function, such as `dataclasses.asdict`, may have refused a placeholder's type."""
+    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
+    types = {type(value) for frame in frames[-1:] for value in frame.f_locals.values()}
+    return any(cls in types or cls.__name__ in str(error) for cls in (UnstoredValue, StoredHeaders))
 
 
 def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -> BaseException:

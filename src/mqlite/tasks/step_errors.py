@@ -223,6 +223,10 @@ class StepErrorLog:
 
     # At the end of the run
 
+    @property
+    def has_replayed(self) -> bool:
+        return any(error.is_replayed for error in self._raised)
+
     def clear_skipped(self) -> None:
         """Clears each error that this run has replayed without reaching the step that followed it.
         It belongs to an earlier turn of a loop, which would otherwise never call its step again."""

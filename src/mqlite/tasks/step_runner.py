@@ -23,7 +23,8 @@ from mqlite.errors import (
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.serialization.exceptions import encode_exception, rebuild_exception
+from mqlite.serialization.exceptions.encoding import encode_exception
+from mqlite.serialization.exceptions.rebuilding import rebuild_exception
 from mqlite.tasks import step_calls, transactions
 from mqlite.tasks.concurrency import POLL_INTERVAL_S
 from mqlite.tasks.record_errors import linked_exceptions
@@ -97,7 +98,11 @@ class StepCall:
             self._errors.announce_rerun("canceled step", error)
             self._errors.clear(error)
             return
-        exception = rebuild_exception(error.data.exception, partial(self._run.restart_for, error))
+        exception = rebuild_exception(
+            error.data.exception,
+            partial(self._run.restart_for, error),
+            partial(self._run.warn, "shortened error", self._name),
+        )
         if exception is None and error.data.kind == "unstorable":
             exception = InvalidArgument(f"the result of step {self._name!r} could not be stored")
         if exception is None:

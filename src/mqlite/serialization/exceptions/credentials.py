@@ -1,0 +1,56 @@
+"""Recognizes the parts of an exception that may hold credentials."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection
+from typing import Any, Final
+
+_WORDS: Final = (
+    r"(authorization|auth|cookie(s|2|jar)?|credentials?|pass(word|wd|phrase)|secrets?|signature"
+    r"|(api|access|private|secret|signing).?key|(?<!page)(?<!page_)(?<!next)(?<!next_)token"
+    r"|request.?headers|environ)"
+)
+_NAME: Final = re.compile(rf"{_WORDS}$", re.IGNORECASE)
+_SERVICE_NAME: Final = re.compile(
+    r"(client|session|conn|connection|cursor|pool|stream|requestor|config|settings|^obj)$"
+)
+_CREDENTIAL: Final = re.compile(
+    rf"Bearer [\w.~+/-]+=*$|(\w+=\S* +)*password=|[\w+]+://[^/\s]*@"
+    rf"|([\w+]+:/)?/\S*({_WORDS}|[?&](key|sig))=",
+    re.IGNORECASE,
+)
+_URL_WITH_QUERY: Final = re.compile(r"([\w+]+:/)?/[^\s?]*\?\S")
+_REVEALING_REPR: Final = re.compile(rf"({_WORDS}|headers)['\"]?[=:,]|://\S*[@?]", re.IGNORECASE)
+_PUBLIC_IN_REQUEST: Final = ("method", "url", "real_url")
+
+
+def is_secret_name(name: Any) -> bool:
+    name = name.decode("latin-1") if isinstance(name, bytes) else name
+    return isinstance(name, str) and bool(_NAME.search(name[-40:]))
+
+
+def is_secret_field(name: Any, siblings: Collection[Any], *, of_error: bool = False) -> bool:
+    """Whether an attribute or key is a credential, a request's content or SQL parameters."""
+    is_response = of_error or "status" in siblings or "status_code" in siblings
+    if (
+        "headers" in siblings
+        and ("method" in siblings or "_full_url" in siblings)
+        and not is_response
+    ):
+        return name not in _PUBLIC_IN_REQUEST
+    return is_secret_name(name) or (name == "params" and "statement" in siblings)
+
+
+def is_service_name(name: Any) -> bool:
+    """Whether an object under this name is probably a client or its configuration."""
+    return isinstance(name, str) and bool(_SERVICE_NAME.search(name[-40:]))
+
+
+def is_secret_text(text: str, *, any_query: bool) -> bool:
+    """Whether the text is a token, or an address with credentials."""
+    return bool(_CREDENTIAL.match(text) or (any_query and _URL_WITH_QUERY.match(text)))
+
+
+def is_revealing_repr(text: str) -> bool:
+    return bool(_REVEALING_REPR.search(text))

@@ -1,0 +1,90 @@
+"""Stands in for the parts of an exception that cannot be rebuilt."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final, NoReturn, cast
+
+NOT_STORED: Final = "<not stored>"
+is_muted: Final = ContextVar("mqlite placeholders muted", default=False)
+
+
+@contextmanager
+def muted() -> Generator[None]:
+    """Marks mqlite's own reads of a rebuilt exception, which are no reason to call a step again."""
+    token = is_muted.set(True)
+    try:
+        yield
+    finally:
+        is_muted.reset(token)
+
+
+class UnstoredValue:
+    """Stands for a value that was not stored. Any use beyond what is `known` calls `on_use`."""
+
+    def __init__(self, on_use: Callable[[], None], known: dict[str, Any]) -> None:
+        self._on_use = on_use
+        self._known = known
+
+    def _use(self, *_: Any, **__: Any) -> NoReturn:
+        self._on_use()
+        raise AttributeError("this part of a step's error was not stored")
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # Code that formats a traceback looks for such names.
+            raise AttributeError(name)
+        return self._known[name] if name in self._known else self._use()
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "__class__" and self._known.get("_class"):
+            return self._known["_class"]
+        if name in ("__class__", "__dict__"):  # `isinstance` and `vars` read them.
+            self._on_use()
+        return object.__getattribute__(self, name)
+
+    def __repr__(self) -> str:
+        if "_repr" not in self._known:
+            self._known.get("_on_masked", self._on_use)()
+        return str(self._known.get("_repr", NOT_STORED))
+
+    def __bool__(self) -> bool:
+        return bool(self._is_true)
+
+    __str__ = __format__ = __len__ = __iter__ = __contains__ = __getitem__ = cast(Any, _use)
+    __bytes__ = __int__ = __float__ = __index__ = __fspath__ = __reduce_ex__ = _use
+    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = __call__ = _use
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = _use
+
+
+class StoredHeaders(UnstoredValue):
+    """Stands for a response's headers, whose pairs are known as `_headers`."""
+
+    get = Mapping.get
+    keys = Mapping.keys
+
+    def items(self) -> list[tuple[str, Any]]:
+        return [*self._headers]
+
+    def __repr__(self) -> str:
+        text = super().__repr__()
+        return text if "_repr" in self._known else repr(dict(self._headers))
+
+    __str__ = __repr__
+    __format__ = object.__format__
+
+    def __len__(self) -> int:
+        return len(self._headers)
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name, _ in self._headers)
+
+    def __contains__(self, name: str) -> bool:
+        return any(each.lower() == name.lower() for each in self)
+
+    def __getitem__(self, name: str) -> Any:
+        for each, value in self._headers:
+            if each.lower() == name.lower():
+                return value
+        raise KeyError(name)

@@ -1,0 +1,214 @@
+"""A step whose stored error is not enough runs again and is reported, or fails a strict job."""
+
+import asyncio
+import re
+import sqlite3
+from contextlib import closing, suppress
+
+import pytest
+
+import mqlite
+from contract.ways import World
+from mqlite import current_task, testing
+from mqlite.testing.inline import InlineRunner
+from tasks.library_errors import SECRET, Account, throw
+
+
+class Shop:
+    """Pays by invoice if the card fails. Its handler reads a function, which cannot be stored."""
+
+    def __init__(self, failures=1):
+        self.calls, self.failures = [], failures
+        self.read = lambda error: error.args[0]()
+
+    def card(self):
+        self.calls.append("card")
+        if self.calls.count("card") <= self.failures:
+            raise LookupError(lambda: "down")
+
+    def pay(self, on=None):
+        task = current_task().using(on=on)
+        try:
+            task.step("card", self.card)
+        except LookupError as error:
+            self.read(error)
+            task.step("invoice", self.calls.append, "invoice")
+
+    def checkout(self):
+        self.pay()
+        current_task().sleep("settle", 1)
+
+    def catch_everything(self):
+        with suppress(BaseException):
+            self.checkout()
+
+    async def checkout_async(self):
+        task = current_task()
+        try:
+            await task.astep("card", self.card)
+        except LookupError as error:
+            self.read(error)
+            await task.astep("invoice", self.calls.append, "invoice")
+        await task.asleep("settle", 1)
+
+    async def in_task_group(self):
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.checkout_async())
+
+
+def enqueue(app, function, **options):
+    return app.task(name="flow", **options)(function).enqueue()
+
+
+def assert_refused(job, reason="change the handler"):
+    with pytest.raises(mqlite.JobFailed, match=f"StepWouldRepeat.*'card'.*{reason}.*retry"):
+        job.result()
+    assert job.status().attempts == 1
+
+
+@pytest.mark.parametrize("flow", ["checkout", "checkout_async"])
+@pytest.mark.parametrize("failures", [1, 9])
+def test_a_step_that_succeeds_after_its_fallback_is_reported(app, caplog, flow, failures):
+    job = enqueue(app, getattr(Shop(failures), flow), keep_arguments=False)
+    job.result()
+    logged = "".join(each.message for each in caplog.records if each.levelname == "ERROR")
+    for text in logged, job.status().warning:
+        assert len(re.findall("'card' ran again.*?'invoice'", text)) == (failures == 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["http", "postgres", "libsql"])
+def test_the_report_reaches_every_store(way, tmp_path, monkeypatch):
+    world, app = World(way, tmp_path / "queue.db"), mqlite.App()
+    if way == "http":
+        monkeypatch.setattr(
+            testing.apps, "InlineRunner", lambda _, handler, __: InlineRunner(world.mq, handler)
+        )
+    try:
+        with testing.open_app(app, world.handle):
+            job = enqueue(app, Shop().checkout)
+            job.result()
+            assert "'invoice'" in world.mq.get_job(job.id).warning
+    finally:
+        world.close()
+        world.end()
+
+
+def test_the_report_is_stored_in_the_steps_transaction_and_outlasts_a_retry(tmp_path):
+    app, shop, path = mqlite.App(retries=0), Shop(), tmp_path / "app.db"
+
+    def flow():
+        with closing(sqlite3.connect(path)) as db, db:
+            shop.pay(db)
+        current_task().wait_signal("paid", timeout=1)
+
+    with testing.open_file(path) as mq, testing.open_app(app, mq):
+        job = enqueue(app, flow)
+        with pytest.raises(mqlite.JobFailed, match="TimeoutError"):
+            job.result()
+        assert "'invoice'" in job.status().warning
+        job.signal("paid")
+        job.retry()
+        job.result()
+        assert "'invoice'" in job.status().warning
+
+
+@pytest.mark.parametrize(
+    "flow", ["checkout", "checkout_async", "catch_everything", "in_task_group"]
+)
+def test_a_strict_job_fails_and_continues_with_corrected_code(flow):
+    app, shop = mqlite.App(strict_steps=True), Shop()
+    with testing.open_app(app):
+        job = enqueue(app, getattr(shop, flow))
+        for _ in range(2):
+            assert_refused(job)
+            job.retry()
+        shop.read = str
+        job.result()
+    assert shop.calls == ["card", "invoice"]
+
+
+def test_storing_an_error_does_not_count_as_using_the_one_before(app):
+    def flow():
+        try:
+            current_task().step("card", throw, KeyError([re.compile("a")]))
+        except KeyError:
+            current_task().sleep("nap", 1)
+            with suppress(ValueError):
+                current_task().step("invoice", int, "x")
+        return "done"
+
+    assert enqueue(app, flow, strict_steps=True).result() == "done"
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_a_returned_part_that_was_not_stored_counts_as_used(app, strict):
+    def flow():
+        try:
+            current_task().step("card", throw, KeyError(Account()))
+        except KeyError as error:
+            current_task().sleep("nap", 1)
+            return {"key": error.args[0].api_key}
+
+    job = enqueue(app, flow, strict_steps=strict, retries=0)
+    if strict:
+        assert_refused(job)
+    else:
+        assert job.result() == {"key": SECRET}
+
+
+def test_a_hook_is_strict_too(app):
+    shop = Shop()
+
+    @app.around_job
+    def pay_first(message):
+        shop.pay()
+        yield
+
+    assert_refused(enqueue(app, lambda: current_task().sleep("nap", 1), strict_steps=True))
+    assert shop.calls == ["card", "invoice"]
+
+
+@pytest.mark.slow
+def test_a_strict_job_fails_if_a_step_is_no_longer_canceled(app):
+    timeouts = [None, 0]
+
+    async def flow():
+        await current_task().astep("load", int)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeouts.pop()):
+                await current_task().astep("card", asyncio.Event().wait)
+        await current_task().asleep("nap", 1)
+
+    assert_refused(enqueue(app, flow, strict_steps=True), "timeout")
+
+
+def test_a_strict_job_fails_if_a_checkpoint_skips_its_error(app):
+    shop = Shop()
+
+    def flow():
+        turn = current_task().restore("turn", 0)
+        with suppress(LookupError):
+            current_task().step("card", shop.card)
+        current_task().checkpoint("turn", turn + 1)
+        current_task().sleep("nap", 1)
+
+    assert_refused(enqueue(app, flow, strict_steps=True), "index")
+
+
+def test_a_strict_job_retries_a_failed_step_but_keeps_its_fallback(app):
+    shop, other = Shop(), Shop()
+    shop.read = str
+
+    def flow():
+        shop.pay()
+        current_task().step("other", other.card)
+        assert current_task().attempt == 3
+
+    enqueue(app, flow, strict_steps=True).result()
+    assert (shop.calls, other.calls) == (["card", "invoice"], ["card", "card"])
+
+
+def test_the_option_must_be_a_bool():
+    with pytest.raises(mqlite.InvalidArgument, match="strict_steps"):
+        mqlite.App(strict_steps="no")
