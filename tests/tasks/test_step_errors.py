@@ -104,6 +104,10 @@ STORED = {
     "snooze": (lambda: throw(mqlite.Snooze(timedelta(1))), lambda error: error.delay.days),
     "truth": (requests_error, lambda error: [bool(error.response), repr(error.response)]),
     "repr": (lambda: throw(KeyError({1}, 2)), repr),
+    "partial repr": (
+        lambda: throw(KeyError(Problem("a", re.compile("b")))),
+        lambda error: [repr(error), error.args[0].code],
+    ),
     "values": (
         lambda: throw(ValueError(Decimal("1.50"), b"\xff", datetime(2030, 1, 1, tzinfo=UTC))),
         lambda error: error.args,

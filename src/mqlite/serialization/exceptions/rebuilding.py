@@ -45,11 +45,23 @@ def rebuild_exception(
 
 class _Rebuilder:
     def __init__(self, on_use: Callable[[], None], on_shortened: Callable[[], None]) -> None:
-        self._on_use = lambda: None if is_muted.get() else on_use()
+        self._report_use = on_use
+        self._use_count = 0
         self._on_masked = lambda: None if is_muted.get() else on_shortened()
         self._on_shortened = on_shortened
         self._find_class = cache(classes.find_class)
         self._copy_class = cache(self._new_copy_class)
+
+    def _on_use(self) -> None:
+        self._use_count += 1
+        if not is_muted.get():
+            self._report_use()
+
+    def _uses_placeholder(self, show: Callable[[Any], str], value: Any) -> bool:
+        count = self._use_count
+        with suppress(Exception):
+            show(value)
+        return self._use_count > count
 
     def exception(self, encoded: Any) -> Exception:
         cls = next(filter(None, (self._find_class(name, Exception) for name in encoded["classes"])))
@@ -62,7 +74,7 @@ class _Rebuilder:
         overrides = self._take_unwritable(cls, encoded, attributes)
         error = self._instantiate(cls, encoded, args, attributes)
         text = str(encoded["text"])
-        if classes.text_of(error) != text:  # The class computes it from what was not stored.
+        if classes.text_of(error) != text or self._uses_placeholder(str, error):
             overrides["__str__"] = lambda _: text
         if overrides and _can_subclass(cls):
             error = self._instantiate(_subclass(cls, overrides), encoded, args, attributes)
@@ -156,8 +168,8 @@ class _Rebuilder:
             read_field = self._value(parts["error_fields"]).get
             return self._placeholder({"_class": cls, "_is_true": True, "error_field": read_field})
         attributes = {name: self._value(each) for name, each in parts.get("attributes", {}).items()}
+        public = {name: each for name, each in attributes.items() if not name.startswith("_")}
         if cls is None or (cls := self._copy_class(cls, known.get("_repr"))) is None:
-            public = {name: each for name, each in attributes.items() if not name.startswith("_")}
             return self._placeholder(public | known)
         base, content = classes.native_base(cls), parts["content"]
         if base in COLLECTIONS or base in DICTS:
@@ -171,6 +183,8 @@ class _Rebuilder:
         elif base in (list, set, bytearray):
             base.__init__(value, content)
         _set_attributes(value, attributes)
+        if known.keys() & {"_repr", "_is_masked"} and self._uses_placeholder(repr, value):
+            return self._placeholder(public | known)  # Logging the error must need no new call.
         return value
 
     def _new_copy_class(self, cls: Any, text: str | None) -> Any:
