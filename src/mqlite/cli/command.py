@@ -51,7 +51,7 @@ _READING_COMMANDS: Final = (
     *_LISTING_COMMANDS,
     *("message", "peek", "metrics", "test-filter", "failures", "attempts", "failure-groups"),
     *("jobs show", "jobs stack", "jobs wait", "tasks paused", "limits list", "task-stats"),
-    *("workers list", "health", "schedules next", "schedules runs"),
+    *("tasks list", "workers list", "health", "schedules next", "schedules runs"),
     *("backup", "copy", "doctor", "console", "mcp"),
 )
 """The commands that leave the schema of their database as it is."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import os
+import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, closing, contextmanager
 from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Unpack
@@ -26,6 +27,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.errors import Unavailable
 from mqlite.queue import MQ
 from mqlite.requests.checks import validate_bearer_token
+from mqlite.requests.name_checks import HINT_LOGGER
 from mqlite.runtime.safe_logging import LineHandler
 from mqlite.transport.endpoint import holds_token, is_same_endpoint, without_credentials
 
@@ -82,7 +84,7 @@ class CommandSession(NamedTuple):
             if self.uses_broker
             else embedded_handle(self._database_to_open())
         )
-        with connection as mq, printing_changes():
+        with connection as mq, printing_changes(), printing_hints():
             yield mq
 
     @contextmanager
@@ -90,7 +92,7 @@ class CommandSession(NamedTuple):
         """Like `connect`, for a command that inspects a running application: a missing database
         file is an error."""
         connection = self.connect() if self.uses_broker else open_existing_database()
-        with connection as mq, printing_changes():
+        with connection as mq, printing_changes(), printing_hints():
             yield mq
 
     def connect_stateless(self) -> AbstractContextManager[MQ]:
@@ -243,3 +245,23 @@ def printing_changes() -> Iterator[None]:
     finally:
         logger.removeHandler(handler)
         logger.setLevel(level)
+
+
+@contextmanager
+def printing_hints() -> Iterator[None]:
+    """Prints the hints and warnings of the handle's calls on standard error, however the application
+    that `--app` imported has configured logging."""
+
+    def print_instead(record: logging.LogRecord) -> bool:
+        streams.print_note(record.getMessage())
+        return False
+
+    HINT_LOGGER.disabled = False
+    HINT_LOGGER.setLevel(logging.WARNING)
+    HINT_LOGGER.addFilter(print_instead)
+    try:
+        with warnings.catch_warnings(action="default", category=UserWarning):
+            warnings.showwarning = lambda message, *_, **__: streams.print_note(str(message))
+            yield
+    finally:
+        HINT_LOGGER.removeFilter(print_instead)

@@ -35,7 +35,9 @@ from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time, parse_future_time
 from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ
+from mqlite.requests.base import run_requests
 from mqlite.requests.checks import parse_json_or_text
+from mqlite.requests.name_checks import get_filter_hints, log_hint
 from mqlite.types.jobs import (
     JOB_STATES,
     MAX_CONCURRENCY_OR_RATE,
@@ -200,6 +202,8 @@ def list_jobs(
             lambda job: _format_job(job, get_awaited_signal_name(mq, job)),
             empty_text="(no jobs)",
         )
+        if not jobs:
+            log_hint(*run_requests(mq, get_filter_hints(task, search["properties"], job, workflow)))
     if len(jobs) == limit:
         streams.print_note(f"there may be more: --before {jobs[-1].seq_number}")
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
-from contextlib import redirect_stdout
 from datetime import datetime
 from typing import Any, Final, get_args
 
@@ -13,6 +11,7 @@ from msgspec.structs import asdict, replace
 
 import mqlite
 from mqlite.cli import streams
+from mqlite.cli.activity.tasks import get_declared_tasks
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_fields, format_value
@@ -95,19 +94,13 @@ def _settings_from_options(
 def _job_of_task(name: str, queue: str, content: dict[str, Any]) -> OutJob:
     """Returns a call of a task. Only the application knows the task's queue, limit and other
     options, so this needs `--app`."""
-    from mqlite.cli.application.importing import import_application
     from mqlite.tasks.arguments import UnknownParameter
 
-    app_spec = click.get_current_context().params["app"]
-    app = app_spec and import_application(app_spec)
-    if not isinstance(app, mqlite.App):
+    if not (tasks := get_declared_tasks()):
         raise CommandError("--task needs --app with the task's mqlite.App, such as tasks:app")
-    with redirect_stdout(sys.stderr):  # The modules' own output must not mix with JSON output.
-        app._import_tasks()
-    if (task := app.tasks.get(name)) is None:
-        raise CommandError(
-            f"{app_spec} has no task {name!r}; it has {', '.join(sorted(app.tasks))}"
-        )
+    if (task := tasks.get(name)) is None:
+        app_spec = click.get_current_context().params["app"]
+        raise CommandError(f"{app_spec} has no task {name!r}; it has {', '.join(sorted(tasks))}")
     try:
         args, kwargs = task._arguments.decode(content.pop("body", b"{}"), {})
     except (UnknownParameter, mqlite.Reject) as error:

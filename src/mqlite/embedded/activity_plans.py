@@ -142,7 +142,9 @@ def _count_messages() -> TransactionPlan[tuple[inventory.Inventory, int]]:
 @operation(read_only=True)
 def list_jobs(request: ListJobs) -> OperationSteps[JobList]:
     """Unlike `find_jobs`, this examines as many jobs as it takes to fill the page."""
-    selection = replace(_selection_of(request), without_children=request.without_children)
+    selection = replace(
+        _selection_of(request, request.task), without_children=request.without_children
+    )
     page = yield from job_search.find_jobs(
         selection, request.before_seq, request.limit, MAX_INT64
     ).create_steps()
@@ -192,7 +194,9 @@ def bulk_step(
         criteria=criteria,
         with_plain_messages=not (request.jobs_only or request.workflow or request.job),
     )
-    selection = bulk_actions.narrow_to_action(request.action, selection, request.states)
+    selection = bulk_actions.narrow_to_action(
+        request.action, selection, request.states, restore=request.restore
+    )
     progress = yield from bulk_actions.apply_to_next_page(
         request.action,
         selection,

@@ -16,7 +16,14 @@ from typing import Any, Final
 from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.operator_log import current_operator
-from mqlite.engine.activity import job_inspection, limit_overrides, task_pauses, timeline, workers
+from mqlite.engine.activity import (
+    job_inspection,
+    limit_overrides,
+    name_hints,
+    task_pauses,
+    timeline,
+    workers,
+)
 from mqlite.engine.admin import (
     inventory,
     keys as engine_keys,
@@ -62,7 +69,7 @@ from mqlite.requests import (
     topics,
     values,
 )
-from mqlite.requests.base import Request
+from mqlite.requests.base import CheckName, Request
 from mqlite.types.limits import ReserveMemory
 from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
 
@@ -229,7 +236,8 @@ _SINGLE_ACTION_BUILDERS: Final[
     controls.UpdateJob: lambda database, r: job_updates.update_job(
         r.id,
         kwargs=r.kwargs,
-        unset=r.unset,
+        unset={*r.unset},
+        secret={*r.secret},
         priority=r.priority,
         at_ms=r.scheduled_at_ms,
         delay_ms=r.delay_ms,
@@ -264,6 +272,7 @@ action in a plan. Unlike the functions in `_OPERATION_BUILDERS`, these functions
 database, for example to read its size limit."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
+    CheckName: lambda database, r: name_hints.get_hint(r.kind, r.name, r.value),
     topics.Subscribe: plans.subscribe,
     topics.TestFilter: plans.test_filter,
     schedules.RunSchedule: lambda database, r: runs.run_now(_schedule_ref(r), force=r.force),

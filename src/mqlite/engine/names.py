@@ -41,10 +41,10 @@ def check_name(name: str, field: str = "name") -> None:
     ):
         return
     check_nonempty_text(name, field)
-    if any(ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0 for char in name):
-        raise InvalidArgument(f"{field} must not contain control characters")
     if len(name.encode()) > MAX_NAME_BYTES:
         raise InvalidArgument(f"{field} must be 1 to {MAX_NAME_BYTES} bytes of UTF-8")
+    if any(ord(char) < 0x20 or 0x7F <= ord(char) < 0xA0 for char in name):
+        raise InvalidArgument(f"{field} must not contain control characters")
 
 
 def check_nonempty_text(name: str, field: str = "queue") -> None:

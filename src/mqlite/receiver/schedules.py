@@ -46,8 +46,8 @@ PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
 """The property with which `mqlite.tasks` marks a periodic task's schedule, to distinguish it from
 one that an operator created."""
 _MIN_TIME_TO_NEXT_RUN_MS: Final = 10_000
-"""Updating a schedule can skip a run that is about to start. So an update that would only record a
-new module is postponed if the next run is within this time."""
+"""A broker before 0.5 skips a due run when it updates a schedule. So an update that would only record
+a new module is postponed if the next run is within this time."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
@@ -215,8 +215,7 @@ def _needs_update(existing: Schedule, function: CronFunction) -> RequestGenerato
         return True
     if _declaring_module(existing) == function.module:
         return False
-    # Only the recorded module differs. An update computes the next run from now, so it would skip a
-    # run that is due. If a run is near, leave the update to a later start of the worker.
+    # Only the recorded module differs. If a run is near, leave the update to a later start.
     now: int = yield READ_CLOCK
     return existing.next_run_at_ms > now + _MIN_TIME_TO_NEXT_RUN_MS
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator, WatchRequest
-from mqlite.requests.jobs import JobRef, resolve_job_id
+from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.types.activity import (
     MAX_STATS_WINDOW_MS,
     AttemptReport,
@@ -167,7 +167,7 @@ def job_stack(job: JobRef, *, timeout: Duration = "15s") -> RequestGenerator[Job
 
 
 def failure_groups(
-    queue: str = "", *, task: str = "", fresh: bool = False
+    queue: str = "", *, task: TaskRef = "", fresh: bool = False
 ) -> Request[list[FailureGroup]]:
     """List failed and retrying jobs and messages, grouped by task, exception type and location.
 
@@ -179,7 +179,7 @@ def failure_groups(
     """
     return ListFailureGroups(
         queue=checks.validate_text(queue, "queue"),
-        task=checks.validate_text(task, "task"),
+        task=resolve_task_name(task, "task"),
         fresh=checks.validate_bool(fresh, "fresh"),
     )
 

@@ -9,18 +9,27 @@ request to `mq.do`, which runs it on a database or sends it to a broker.
 from __future__ import annotations
 
 import inspect
+import re
+import time
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import suppress
 from functools import cache
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
 
 import msgspec
 
 from mqlite.clock import Clock
+from mqlite.errors import MqliteError, NotFound
 from mqlite.requests import hooks
+from mqlite.runtime.lazy_imports import asyncio
 from mqlite.types.integers import Int64
 
 P = ParamSpec("P")
 T = TypeVar("T")
+
+_MISSING_NAME: Final = re.compile(
+    r"(queue|topic) '([^'\\]+)' does not exist|.* no (schedule|subscription) '([^'\\]+)'"
+)
 
 
 class StrictStruct(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -39,13 +48,28 @@ class WatchRequest(Request[T]):
     wait_time_ms: Int64 = 0
 
 
+class CheckName(Request[str]):
+    """Returns a hint about a name, or "" if it needs none. `docs/http.md` lists the kinds."""
+
+    kind: str = ""
+    name: str = ""
+    value: str = ""
+
+
 class ReadClock:
     """A `RequestGenerator` yields this to get the time on `mq.clock`, in epoch milliseconds."""
 
 
 READ_CLOCK: Final = ReadClock()
 
-RequestGenerator = Generator[Request[Any] | ReadClock, Any, T]
+
+class Sleep(msgspec.Struct):
+    """A `RequestGenerator` yields this to pause between two polls."""
+
+    seconds: float
+
+
+RequestGenerator = Generator[Request[Any] | ReadClock | Sleep, Any, T]
 """A generator for an operation that needs several requests, or the current time. The generator
 yields each request, is sent that request's result, and finally returns a `T`."""
 
@@ -100,18 +124,21 @@ def make_sync_method(
     function: Callable[P, RequestOrGenerator[T]],
 ) -> Callable[Concatenate[RequestRunner, P], T]:
     """Turns a request function into a method of `MQ`."""
-    if inspect.isgeneratorfunction(function):
+    is_generator = inspect.isgeneratorfunction(function)
 
-        def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            result: T = run_requests(mq, function(*args, **kwargs))
-            return result
-    else:
-
-        def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-            request: Any = function(*args, **kwargs)
+    def method(mq: RequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        request: Any = function(*args, **kwargs)
+        try:
             # A fast path: a single request needs `run_requests` only for tracing.
-            result: T = run_requests(mq, request) if hooks.installed_hooks else mq.do(request)
-            return result
+            result: T = (
+                run_requests(mq, request)
+                if is_generator or hooks.installed_hooks
+                else mq.do(request)
+            )
+        except NotFound as error:
+            run_requests(mq, _add_similar_names(mq, error))
+            raise
+        return result
 
     return copy_function_metadata(method, function)
 
@@ -122,9 +149,23 @@ def make_async_method(
     """Turns a request function into a method of `AsyncMQ`."""
 
     async def method(mq: AsyncRequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await run_requests_async(mq, function(*args, **kwargs))
+        try:
+            return await run_requests_async(mq, function(*args, **kwargs))
+        except NotFound as error:
+            await run_requests_async(mq, _add_similar_names(mq, error))
+            raise
 
     return copy_function_metadata(method, function)
+
+
+def _add_similar_names(mq: object, error: NotFound) -> RequestGenerator[None]:
+    """Extends the text of an error about a missing queue, topic, subscription or schedule."""
+    is_handle = hasattr(mq, "list_queues")  # A transaction cannot look up names.
+    if is_handle and (match := _MISSING_NAME.fullmatch(str(error))):
+        kind, name = filter(None, match.groups())
+        with suppress(MqliteError):
+            if hint := (yield CheckName(kind=kind, name=name)):
+                error.args = (f"{error}; {hint}",)
 
 
 def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T]) -> T:
@@ -137,6 +178,9 @@ def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T])
     try:
         step = next(request_or_generator)
         while True:
+            if isinstance(step, Sleep):
+                time.sleep(step.seconds)
+                step = READ_CLOCK
             try:
                 value = mq.clock.now() if isinstance(step, ReadClock) else mq.do(step)
             except Exception as error:
@@ -159,6 +203,9 @@ async def run_requests_async(
     try:
         step = next(request_or_generator)
         while True:
+            if isinstance(step, Sleep):
+                await asyncio.sleep(step.seconds)
+                step = READ_CLOCK
             try:
                 value = mq.clock.now() if isinstance(step, ReadClock) else await mq.do(step)
             except Exception as error:

@@ -7,21 +7,29 @@ of messages.
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, TypedDict, Unpack
 
+from msgspec.structs import replace
+
 from mqlite.errors import InvalidArgument, Unsupported
-from mqlite.requests import checks
-from mqlite.requests.base import Request, RequestGenerator
-from mqlite.requests.jobs import FindJobs, JobRef, resolve_job_id
+from mqlite.requests import checks, name_checks, task_facts
+from mqlite.requests.activity import ListWorkers
+from mqlite.requests.base import Request, RequestGenerator, Sleep
+from mqlite.requests.jobs import FindJobs, JobRef, TaskRef, resolve_job_id, resolve_task_name
+from mqlite.requests.schedules import list_schedules
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.types.activity import BulkProgress, FailureGroup
+from mqlite.types.activity import JOBS_REMAIN_WARNING, BulkProgress, FailureGroup
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE
 from mqlite.types.limits import MAX_PRIORITY
 
 _MAX_NAMED_JOBS: Final = 10
+_MAX_PASSES: Final = 10
+_STOP_POLL_S: Final = 0.5
+_MAX_STOP_WAIT_S: Final = 60
 
 
 class BulkStep(Request[BulkProgress]):
@@ -58,7 +66,7 @@ class BulkOptions(TypedDict, total=False):
 
     queue: str
     group: FailureGroup | str
-    task: str
+    task: TaskRef
     error: str
     state: str | Iterable[str]
     jobs_only: bool
@@ -71,6 +79,7 @@ class BulkOptions(TypedDict, total=False):
     dry_run: bool
     restore: bool
     reason: str
+    until_empty: bool
     progress: Callable[[BulkProgress], object]
 
 
@@ -79,11 +88,12 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
 
     A failed message is a dead letter, and retrying it (a *redrive*) returns it to its queue.
     Matching jobs and messages that are still waiting for an automatic retry become due immediately.
+    Children that only canceled or deleted parents wanted are left out, with a warning.
 
     Give at least one filter. A job or message must match all the given filters:
 
     - `queue`: the name of its queue.
-    - `task`: the name of its task.
+    - `task`: its task, or the name of that.
     - `group`: a group of similar failures. Pass an item from `failure_groups`, or the item's id.
     - `error`: text that its latest error contains, ignoring case.
     - `state`: its state, or a list of allowed states.
@@ -98,7 +108,8 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     The other options are:
 
     - `restore`: when a job fails, the jobs that depend on it are canceled. If `restore` is true,
-      the retry also undoes these cancellations. Otherwise the dependent jobs stay canceled.
+      the retry also undoes these cancellations. Otherwise the dependent jobs stay canceled. It also
+      retries, and counts, the failed children of a matching parent that still waits.
     - `dry_run`: if true, return the number that a run would, and change nothing.
     - `progress`: a function that is called with the totals so far after each transaction. The
       totals include the ids of the dependent jobs that were restored or are still canceled, the
@@ -120,7 +131,11 @@ def cancel_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
 def delete_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Delete the messages that match, with their jobs; returns how many. Finished jobs are deleted
     too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. A job that an
-    unselected job needs is spared. Takes the options of `retry_matching`."""
+    unselected job needs is spared. Takes the options of `retry_matching`.
+
+    Warns if matching jobs have appeared meanwhile. With `until_empty`, the call deletes those too,
+    and waits up to a minute for the deleted jobs that are running, because they may enqueue more.
+    """
     return (yield from _run_steps("delete", options))
 
 
@@ -140,20 +155,106 @@ def _run_steps(
     progress = options.get("progress")
     if progress is not None and not callable(progress):
         raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
+    until_empty = checks.validate_bool(options.get("until_empty", False), "until_empty")
+    if until_empty and action != "delete":
+        raise InvalidArgument(f"until_empty is an option of delete, not of {action}")
     total = BulkProgress(warning=(yield from _describe_old_broker(request)))
-    while True:
-        step_progress: BulkProgress = yield request
-        total = _add_progress(total, step_progress)
-        if progress is not None:
-            progress(total)
-        if not step_progress.cursor:
-            break
-        request.cursor = step_progress.cursor
+    run = _delete_until_empty if until_empty else _run_pass
+    total = yield from run(request, total, progress or (lambda _: None))
+    yield from _log_hints(request, total)
     if progress is None and total.spared:
         get_logger("mqlite").warning("%s", describe_spared(total.spared))
     if progress is None and total.warning:
-        warn_at_user_code(total.warning)
+        warn_at_user_code(describe_warning(total))
     return total.count
+
+
+def _run_pass(
+    request: BulkStep, total: BulkProgress, report: Callable[[BulkProgress], object]
+) -> RequestGenerator[BulkProgress]:
+    """Goes through the matches once, and returns the new totals."""
+    while True:
+        total = _add_progress(total, (yield replace(request, cursor=total.cursor)))
+        report(total)
+        if not total.cursor:
+            return total
+
+
+def _delete_until_empty(
+    request: BulkStep, total: BulkProgress, report: Callable[[BulkProgress], object]
+) -> RequestGenerator[BulkProgress]:
+    """Repeats a delete until a pass finds nothing, and warns of whatever may add matches later."""
+
+    def without_remaining(totals: BulkProgress) -> BulkProgress:
+        return replace(totals, warning=totals.warning.replace(JOBS_REMAIN_WARNING, "").strip("; "))
+
+    problems = []
+    for _ in range(_MAX_PASSES):
+        count_before = total.count
+        total = yield from _run_pass(
+            request, replace(total, spared=()), lambda totals: report(without_remaining(totals))
+        )
+        is_empty = total.count == count_before and JOBS_REMAIN_WARNING not in total.warning
+        total = without_remaining(total)
+        if is_empty or request.dry_run:
+            break
+        total = replace(total, stopping=(yield from _wait_until_stopped(total.stopping)))
+        if total.stopping:
+            problems.append(
+                "matching jobs may remain; repeat the delete when its jobs have stopped"
+            )
+            break
+    else:
+        problems.append("matching jobs remain, because they keep arriving; stop their producer")
+    problems += yield from _describe_schedules(request)
+    total = replace(total, warning=_join_warnings(total.warning, "; ".join(problems)))
+    report(total)
+    return total
+
+
+def _wait_until_stopped(job_ids: tuple[str, ...]) -> RequestGenerator[tuple[str, ...]]:
+    """Returns the jobs that workers may still be running at the end of the wait."""
+    if not job_ids:
+        return ()
+    # An earlier heartbeat does not show a job that has only just started.
+    earlier = {(worker.id, worker.last_heartbeat_ms) for worker in (yield ListWorkers())}
+    for _ in range(int(_MAX_STOP_WAIT_S / _STOP_POLL_S)):
+        workers = [worker for worker in (yield ListWorkers()) if worker.state != "dead"]
+        running = {job.job_id for worker in workers for job in worker.running} & {*job_ids}
+        if not running and earlier.isdisjoint((w.id, w.last_heartbeat_ms) for w in workers):
+            return ()
+        yield Sleep(_STOP_POLL_S)
+    return tuple(sorted(running)) or job_ids
+
+
+def _describe_schedules(request: BulkStep) -> RequestGenerator[list[str]]:
+    """Names the schedules that store the selected properties, and will enqueue more such jobs."""
+    schedules = (yield from list_schedules()) if request.properties else []
+    return [
+        "a schedule has these properties too: "
+        + shlex.join(["mqlite", "schedules", "delete", each.name, "--queue", each.queue])
+        for each in schedules
+        if request.properties.items() <= each.message.properties.items()
+        and request.queue in ("", each.queue)
+        and request.task in ("", each.message.subject)
+    ][:_MAX_NAMED_JOBS]
+
+
+def _log_hints(request: BulkStep, total: BulkProgress) -> RequestGenerator[None]:
+    hints = []
+    if not (total.count or total.spared or total.orphaned):
+        hints = [f"the filter matched nothing to {request.action}"]
+        hints += yield from name_checks.get_filter_hints(
+            request.task, request.properties, request.job, request.workflow
+        )
+    for alias in (yield from task_facts.get_other_names(request.task)) if request.task else ():
+        if not (yield from name_checks.get_hint("task", alias)):
+            hints.append(f"this task also has jobs under the name {alias!r}, which are left out")
+    if total.stopping:
+        hints.append(
+            f"these deleted jobs may still run and enqueue others: {_name(total.stopping)}"
+        )
+    name_checks.log_hint(*hints)
 
 
 def _describe_old_broker(request: BulkStep) -> RequestGenerator[str]:
@@ -170,10 +271,16 @@ def _describe_old_broker(request: BulkStep) -> RequestGenerator[str]:
 
 
 def describe_spared(ids: Sequence[str]) -> str:
-    named = ", ".join(map(repr, ids[:_MAX_NAMED_JOBS])) + (
-        ", and more" if ids[_MAX_NAMED_JOBS:] else ""
-    )
-    return f"these jobs are spared, because an unselected job needs them: {named}"
+    return f"these jobs are spared, because an unselected job needs them: {_name(ids)}"
+
+
+def describe_warning(total: BulkProgress) -> str:
+    return f"{total.warning}: {_name(total.orphaned)}" if total.orphaned else total.warning
+
+
+def _name(ids: Sequence[str]) -> str:
+    more = ", and more" if ids[_MAX_NAMED_JOBS:] else ""
+    return ", ".join(map(repr, ids[:_MAX_NAMED_JOBS])) + more
 
 
 def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
@@ -191,9 +298,15 @@ def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
         cursor=step.cursor,
         restored=tuple(dict.fromkeys(total.restored + step.restored))[:MAX_JOBS_PER_PAGE],
         still_canceled=tuple(dict.fromkeys(unrestored))[:MAX_JOBS_PER_PAGE],
-        spared=(total.spared + step.spared)[:MAX_JOBS_PER_PAGE],
-        warning=total.warning or step.warning,
+        spared=tuple(dict.fromkeys(total.spared + step.spared))[:MAX_JOBS_PER_PAGE],
+        warning=_join_warnings(total.warning, step.warning),
+        orphaned=(total.orphaned + step.orphaned)[:MAX_JOBS_PER_PAGE],
+        stopping=(total.stopping + step.stopping)[:MAX_JOBS_PER_PAGE],
     )
+
+
+def _join_warnings(earlier: str, new: str) -> str:
+    return earlier if new in earlier else "; ".join(filter(None, (earlier, new)))
 
 
 def _first_step(action: str, options: BulkOptions) -> BulkStep:
@@ -214,7 +327,7 @@ def _first_step(action: str, options: BulkOptions) -> BulkStep:
         action=action,
         queue=checks.validate_text(queue, "queue"),
         group=checks.validate_text(group, "group"),
-        task=checks.validate_text(options.get("task", ""), "task"),
+        task=resolve_task_name(options.get("task", ""), "task"),
         error=checks.validate_text(options.get("error", ""), "error"),
         states=[checks.validate_text(each, "state") for each in states],
         jobs_only=checks.validate_bool(options.get("jobs_only", False), "jobs_only"),
@@ -222,7 +335,7 @@ def _first_step(action: str, options: BulkOptions) -> BulkStep:
         workflow=resolve_job_id(options.get("workflow", ""), "workflow"),
         message_id=checks.validate_text(options.get("message_id", ""), "message_id"),
         group_id=checks.validate_text(options.get("group_id", ""), "group_id"),
-        properties=checks.validate_properties(options.get("properties", {})),
+        properties=checks.validate_job_properties(options.get("properties", {})),
         expr=checks.validate_text(options.get("expr", ""), "expr"),
         dry_run=checks.validate_bool(options.get("dry_run", False), "dry_run"),
         restore=checks.validate_bool(options.get("restore", False), "restore"),

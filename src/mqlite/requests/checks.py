@@ -162,7 +162,9 @@ def is_uuid(value: object) -> bool:
 
 
 def validate_job_id(value: Any, field: str) -> str:
-    """Returns a job's id as text; it may be given as a `UUID`."""
+    """Returns a job's id as text; it may be given as a `UUID`, or as the job."""
+    # An empty id is refused, because as a filter it would select every job.
+    value = getattr(value, "id", None) or value
     return str(value) if is_uuid(value) else validate_text(value, field)
 
 
@@ -361,3 +363,13 @@ def validate_properties(properties: dict[str, str]) -> dict[str, str]:
         validate_text(key, "a key of properties"): validate_text(value, "a value of properties")
         for key, value in properties.items()
     }
+
+
+def validate_job_properties(properties: Any) -> dict[str, str]:
+    """Like `validate_properties`, but stores an integer or `UUID`, such as a tenant's id, as text."""
+    if isinstance(properties, dict):
+        properties = {
+            key: str(value) if type(value) is int or is_uuid(value) else value
+            for key, value in properties.items()
+        }
+    return validate_properties(properties)

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from mqlite.durations import to_epoch_ms, to_ms
-from mqlite.errors import InvalidArgument
-from mqlite.requests import checks
+from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.requests import checks, task_facts
 from mqlite.requests.base import Request, RequestGenerator
-from mqlite.requests.jobs import JobRef, resolve_job_id
+from mqlite.requests.jobs import GetJob, JobRef, TaskRef, resolve_job_id, resolve_task_name
+from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.serialization.encoders import to_json
+from mqlite.serialization.secret_values import has_secret
 from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedTask
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, Job
@@ -72,21 +77,56 @@ class UpdateJob(Request[Job]):
     priority: Int64 | None = None
     scheduled_at_ms: Int64 | None = None
     delay_ms: Int64 | None = None
+    secret: list[str] = []
+    """The names of the `kwargs` that listings must mask."""
 
 
-def pause_task(name: str) -> RequestGenerator[None]:
+def pause_task(name: TaskRef) -> RequestGenerator[None]:
     """Hold a task's present and future jobs, in all queues, until `resume_task`.
 
     Running jobs finish. A held job is `deferred`, keeps its place, and uses no attempt and no slot
-    of its limit. Warns of workers that are too old to obey.
+    of its limit. Given the task itself, the call also pauses its aliases; given a name, it logs those
+    that it misses. Warns of workers that are too old to obey.
     """
-    if warning := (yield PauseTask(name=checks.validate_text(name, "name"))):
+    names = names_of(name)
+    hints = []
+    for each in names:
+        warning = yield PauseTask(name=each)
+        hints.append((yield from get_hint("task", each)))
+    log_hint(hints[0] if all(hints) else "", (yield from _describe_missed(names[0], "pause")))
+    if warning:
         warn_at_user_code(warning)
 
 
-def resume_task(name: str) -> Request[None]:
-    """Let a paused task's jobs run. Does nothing if the task is not paused."""
-    return ResumeTask(name=checks.validate_text(name, "name"))
+def resume_task(name: TaskRef) -> RequestGenerator[None]:
+    """Let a paused task's jobs run, with aliases as in `pause_task`. Only logs a hint if the task is
+    not paused."""
+    names = names_of(name)
+    hints = []
+    for each in names:
+        hints.append((yield from get_hint("paused_task", each)))
+        yield ResumeTask(name=each)
+    log_hint(hints[0] if all(hints) else "", (yield from _describe_missed(names[0], "resume")))
+
+
+def names_of(task: TaskRef) -> list[str]:
+    """Returns a name alone, or a task's name followed by its aliases."""
+    name = resolve_task_name(task, "name")
+    get_facts = None if isinstance(task, str) else task_facts.DECLARED.get(name)
+    return [name, *(get_facts().other_names if get_facts else ())]
+
+
+def _describe_missed(name: str, action: str) -> RequestGenerator[str]:
+    """Names the task's aliases that the action, "pause" or "resume", has not covered."""
+    if not (others := (yield from task_facts.get_other_names(name))):
+        return ""
+    paused = {each.name for each in (yield ListPausedTasks())}
+    return "; ".join(
+        f"this task also has the name {each!r}, which is not {action}d:"
+        f" mqlite tasks {action} {shlex.quote(each)}"
+        for each in others
+        if (each in paused) == (action == "resume")
+    )
 
 
 def list_paused_tasks() -> Request[list[PausedTask]]:
@@ -95,7 +135,7 @@ def list_paused_tasks() -> Request[list[PausedTask]]:
 
 
 def set_limit(
-    key: str,
+    key: TaskRef,
     *,
     concurrency: int | None = None,
     rate: int | None = None,
@@ -106,11 +146,9 @@ def set_limit(
 
     Whatever is not given stays as it is; the period of a new rate is one minute by default.
     `paused` is True, False or a duration, which never shortens an earlier pause. Warns of workers
-    that are too old to obey.
+    that are too old to obey. A task stands for its name, which is the key of a `limit=2`.
     """
-    request = SetLimit(
-        key=checks.validate_text(key, "key"), per_ms=checks.to_positive_ms(per, "per")
-    )
+    request = SetLimit(key=resolve_task_name(key, "key"), per_ms=checks.to_positive_ms(per, "per"))
     if concurrency is not None:
         request.concurrency = checks.validate_integer(
             concurrency, "concurrency", 1, MAX_CONCURRENCY_OR_RATE
@@ -121,13 +159,18 @@ def set_limit(
         request.paused = paused
     else:
         request.pause_ms = max(to_ms(paused, "paused"), 1)  # A `Retry-After` may be 0.
-    if warning := (yield request):
+    warning = yield request
+    log_hint((yield from get_hint("limit", request.key)))
+    if warning:
         warn_at_user_code(warning)
 
 
-def reset_limit(key: str) -> Request[None]:
+def reset_limit(key: TaskRef) -> RequestGenerator[None]:
     """Remove a key's override and pause, if it has any, so that each job's own limit applies."""
-    return ResetLimit(key=checks.validate_text(key, "key"))
+    request = ResetLimit(key=resolve_task_name(key, "key"))
+    hint = yield from get_hint("override", request.key)
+    yield request
+    log_hint(hint)
 
 
 def list_limits() -> RequestGenerator[list[LimitInfo]]:
@@ -147,12 +190,13 @@ def update_job(
     unset: Iterable[str] = (),
     priority: int | None = None,
     at: When | None = None,
-) -> Request[Job]:
+) -> RequestGenerator[Job]:
     """Correct a waiting or failed job. It keeps its id, keys and dependents, and the returned job
     names its `kept_steps` and `kept_signals`. A failed job then needs `retry_job`.
 
     `kwargs` replaces or adds the named arguments, also those that were passed by position, and
-    `unset` removes arguments. The worker checks them when the job runs.
+    `unset` removes arguments. The worker checks them when the job runs. The call warns if the job
+    has children, which keep their arguments.
 
     Raises InvalidArgument for a running job, for the arguments of a job with a unique key, and for
     `at` if the job has failed or is in a wait. Raises NotFound, MessageTooLarge.
@@ -162,8 +206,10 @@ def update_job(
     request = UpdateJob(id=resolve_job_id(job, "job"))
     for name, value in (kwargs or {}).items():
         request.kwargs[checks.validate_text(name, "a key of kwargs")] = msgspec.Raw(
-            to_json(value, f"argument {name!r}")
+            to_json(value, f"argument {name!r}", reveal_secrets=has_secret(value))
         )
+        if has_secret(value):
+            request.secret.append(name)
     request.unset = [
         checks.validate_text(name, "unset") for name in checks.validate_collection(unset, "unset")
     ]
@@ -176,4 +222,25 @@ def update_job(
         request.scheduled_at_ms = to_epoch_ms(due, "at", now=0)
     elif due is not None:
         request.delay_ms = to_ms(due, "at")
-    return request
+    updated = yield from _send_update(request)
+    if updated.kept_children:
+        warn_at_user_code(
+            f"the {updated.kept_children} existing children of job {updated.id!r} keep their old"
+            " arguments; update each waiting or failed one too (mqlite jobs list --workflow"
+            f" {shlex.quote(updated.id)}), or cancel the job and enqueue it again to redo them all"
+        )
+    return updated
+
+
+def _send_update(request: UpdateJob) -> RequestGenerator[Job]:
+    """Adds the secret parameters that this process knows of, since no worker may have stored them."""
+    job: Job
+    if request.kwargs and task_facts.DECLARED:
+        job = yield GetJob(id=request.id)
+        if get_facts := task_facts.DECLARED.get(job.subject):
+            secret = [*request.secret, *request.kwargs.keys() & get_facts().secret_parameters]
+            with suppress(Unsupported):  # An older broker masks only the secrets that a job had.
+                job = yield replace(request, secret=secret)
+                return job
+    job = yield request
+    return job

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from datetime import datetime
 from time import time_ns
-from typing import TYPE_CHECKING, Any, Final, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast
 
 import msgspec
 
@@ -32,8 +32,25 @@ from mqlite.types.limits import MAX_LIST_ITEMS, MAX_WAIT_MS
 from mqlite.types.messages import Body, MessageFields, OutMessage, SendFields
 from mqlite.types.times import Duration, When
 
-JobRef = Job | OutJob | str
+
+class HasId(Protocol):
+    """Any object that has a job's id, such as a `TaskJob`."""
+
+    @property
+    def id(self) -> str: ...
+
+
+class HasName(Protocol):
+    """A task of an app or of Django."""
+
+    @property
+    def name(self) -> str: ...
+
+
+JobRef = Job | OutJob | HasId | str
 """A job, or its id."""
+TaskRef = HasName | str
+"""A task, or its name."""
 
 
 class JobOptions(MessageFields, total=False):
@@ -89,6 +106,7 @@ class ListJobs(Request[JobList]):
     limit: Int64 = 0
     properties: dict[str, str] = {}
     without_children: bool = False
+    task: str = ""
 
 
 class FindJobs(Request[JobPage]):
@@ -178,6 +196,8 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     assigned now, so enqueueing it twice creates one job."""
     if fields:
         checks.check_known_keys(fields, JobFields, "field")
+        if fields.get("properties"):
+            fields["properties"] = checks.validate_job_properties(fields["properties"])
     new_job = OutJob(queue=checks.validate_text(queue, "queue"), message=_PLACEHOLDER_MESSAGE)
     if not _JOB_OPTION_NAMES.isdisjoint(fields):
         _move_options_to_job(new_job, fields)
@@ -199,7 +219,7 @@ def _move_options_to_job(new_job: OutJob, fields: JobFields) -> None:
     if limit is not None and not isinstance(limit, Limit):
         raise InvalidArgument(f"limit must be made by mqlite.limit, got {type(limit).__name__}")
     if after != ():
-        is_single_job = isinstance(after, JobRef) or checks.is_uuid(after)
+        is_single_job = isinstance(getattr(after, "id", after), str) or checks.is_uuid(after)
         predecessors: list[Any] = (
             [after] if is_single_job else checks.validate_collection(cast(Any, after), "after")
         )
@@ -333,17 +353,19 @@ def list_jobs(
     *,
     state: JobState | None = None,
     workflow: JobRef = "",
+    task: TaskRef = "",
     properties: dict[str, str] | None = None,
     before_seq: int = 0,
     limit: int = DEFAULT_JOBS_PER_PAGE,
 ) -> RequestGenerator[list[Job]]:
-    """List jobs, newest first, without their results. `queue`, `state`, `workflow` and `properties`
-    narrow the list. A job's `workflow` is all jobs that are connected to it by `after`, and the
-    children that they created. For the next page, pass the last `seq_number` as `before_seq`.
+    """List jobs, newest first, without their results. `queue`, `state`, `workflow`, `task` and
+    `properties` narrow the list. A job's `workflow` is all jobs that are connected to it by `after`,
+    and the children that they created. For the next page, pass the last `seq_number` as `before_seq`.
 
     Warns if the properties of some jobs are unknown. Raises NotFound for an unknown queue."""
     listed: JobList = yield ListJobs(
-        properties=checks.validate_properties({} if properties is None else properties),
+        task=resolve_task_name(task, "task"),
+        properties=checks.validate_job_properties({} if properties is None else properties),
         queue=checks.validate_text(queue, "queue"),
         state=checks.validate_text(state or "", "state"),
         workflow=resolve_job_id(workflow, "workflow"),
@@ -360,7 +382,7 @@ def find_jobs(
     *,
     state: JobState | None = None,
     workflow: JobRef = "",
-    task: str = "",
+    task: TaskRef = "",
     error: str = "",
     arguments: str = "",
     properties: dict[str, str] | None = None,
@@ -375,10 +397,10 @@ def find_jobs(
         queue=checks.validate_text(queue, "queue"),
         state=checks.validate_text(state or "", "state"),
         workflow=resolve_job_id(workflow, "workflow"),
-        task=checks.validate_text(task, "task"),
+        task=resolve_task_name(task, "task"),
         error=checks.validate_text(error, "error"),
         arguments=checks.validate_text(arguments, "arguments"),
-        properties=checks.validate_properties({} if properties is None else properties),
+        properties=checks.validate_job_properties({} if properties is None else properties),
         job=resolve_job_id(job, "job"),
         before_seq=checks.validate_non_negative(before_seq, "before_seq"),
         limit=checks.validate_integer(limit, "limit", 1, MAX_JOBS_PER_PAGE),
@@ -401,7 +423,8 @@ def retry_job(job: JobRef) -> Request[Job]:
     such a dependent afterwards, pass the dependent to `retry_job`.
 
     The call also repairs a job that a wait has failed, and that waits for its next attempt. It
-    revives a canceled child of a job that can still run.
+    retries the failed children of a parent that still waits, and revives a canceled child of a job
+    that can still run.
 
     Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
     message or queue was deleted.
@@ -429,11 +452,16 @@ def report_progress(
 def resolve_job_id(job: JobRef, field: str) -> str:
     """Returns the id of a job that is given as a job object, a string or a `UUID`. `field` names
     the argument in errors."""
-    if checks.is_uuid(job):
-        return str(job)
-    if not isinstance(job, JobRef):
+    if not (isinstance(getattr(job, "id", job), str) or checks.is_uuid(job)):
         raise InvalidArgument(f"{field} must be a job or its id, got {type(job).__name__}")
-    return checks.validate_text(job if isinstance(job, str) else job.id, field)
+    return checks.validate_job_id(job, field)
+
+
+def resolve_task_name(task: TaskRef, field: str) -> str:
+    """Returns the name under which a task's jobs are stored."""
+    if rules := getattr(task, "_rules", None):
+        return str(rules.name)
+    return checks.validate_text(getattr(task, "module_path", cast(str, task)), field)
 
 
 def _validated_job_copies(jobs: Iterable[Any], field: str) -> list[OutJob]:

@@ -16,7 +16,10 @@ from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, Unsupported
 from mqlite.requests import checks, queues
 from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.jobs import TaskRef, resolve_task_name
+from mqlite.requests.name_checks import get_hint
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import SendFields
@@ -119,7 +122,8 @@ def create_schedule(
     """Create a schedule, which sends a message to a queue or topic at the times that `cron` gives.
 
     With a `job`, such as `task.job(...)`, each run enqueues a copy of that job in the job's queue.
-    Creating an equal schedule of a job again returns the existing one.
+    Creating an equal schedule of a job again returns the existing one. The call warns if another
+    queue has a schedule of this name and task.
 
     Otherwise `settings` has the message's `body` and its other fields, as for `send`. In both cases
     it can have these options, which `ScheduleConfig` explains in full:
@@ -150,6 +154,12 @@ def create_schedule(
         if existing is None or not matches_config(existing, config):
             raise
         schedule = existing
+    if (
+        job
+        and job.message.subject
+        and (hint := (yield from get_hint("moved_schedule", name, schedule.queue)))
+    ):
+        warn_at_user_code(hint)
     return schedule
 
 
@@ -163,7 +173,8 @@ def update_schedule(
     **settings: Unpack[ScheduleSettings],
 ) -> RequestGenerator[Schedule]:
     """Replace a schedule. Omitted settings return to their defaults, and the next run is computed
-    from the current time. If that replaces a `job` with a plain message, the call logs a warning.
+    from the current time. A run that is due stays due, unless the times change. Replacing a `job`
+    with a plain message logs a warning.
 
     To detect concurrent changes, pass the `version` of the schedule that you last read. The call
     then raises VersionConflict if the schedule has changed since. It can also raise the errors of
@@ -214,24 +225,24 @@ def _target_of(queue: str, job: OutJob | None) -> str:
     return job.queue if job else queue
 
 
-def pause_schedule(name: str, *, queue: str = "") -> Request[None]:
+def pause_schedule(name: TaskRef, *, queue: str = "") -> Request[None]:
     """Pause a schedule. `queue` is needed if the name is ambiguous. Raises NotFound."""
-    return PauseSchedule(queue=queue, name=name)
+    return PauseSchedule(queue=queue, name=resolve_task_name(name, "name"))
 
 
-def resume_schedule(name: str, *, queue: str = "") -> Request[None]:
+def resume_schedule(name: TaskRef, *, queue: str = "") -> Request[None]:
     """Resume a paused schedule. Its `misfire_policy` decides whether it makes up for the runs that
     it missed during the pause. Raises NotFound."""
-    return ResumeSchedule(queue=queue, name=name)
+    return ResumeSchedule(queue=queue, name=resolve_task_name(name, "name"))
 
 
-def delete_schedule(name: str, *, queue: str = "") -> Request[None]:
+def delete_schedule(name: TaskRef, *, queue: str = "") -> Request[None]:
     """Delete a schedule and its history of runs. The messages that it has already sent are not
     deleted. Raises NotFound."""
-    return DeleteSchedule(queue=queue, name=name)
+    return DeleteSchedule(queue=queue, name=resolve_task_name(name, "name"))
 
 
-def run_schedule(name: str, *, queue: str = "", force: bool = False) -> Request[ScheduleRun]:
+def run_schedule(name: TaskRef, *, queue: str = "", force: bool = False) -> Request[ScheduleRun]:
     """Start an extra run now, even if the schedule is paused. The regular runs keep their times.
 
     If the previous run's message is still unfinished, the schedule's `overlap_policy` may skip or
@@ -239,11 +250,15 @@ def run_schedule(name: str, *, queue: str = "", force: bool = False) -> Request[
 
     Raises NotFound, NoSubscription or GroupRequired.
     """
-    return RunSchedule(queue=queue, name=name, force=checks.validate_bool(force, "force"))
+    return RunSchedule(
+        queue=queue,
+        name=resolve_task_name(name, "name"),
+        force=checks.validate_bool(force, "force"),
+    )
 
 
 def schedule_runs(
-    name: str, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_LISTED_RUNS
+    name: TaskRef, *, queue: str = "", before_ms: int = 0, limit: int = DEFAULT_LISTED_RUNS
 ) -> Request[list[ScheduleRun]]:
     """List a schedule's latest runs, newest first.
 
@@ -253,7 +268,7 @@ def schedule_runs(
     """
     return ScheduleRuns(
         queue=queue,
-        name=name,
+        name=resolve_task_name(name, "name"),
         before_ms=checks.validate_integer(before_ms, "before_ms", 0, MAX_INT64),
         limit=checks.validate_integer(limit, "limit", 1, MAX_LISTED_RUNS),
     )

@@ -35,16 +35,18 @@ def mask_secrets(body: bytes) -> bytes:
     return _MARKED.sub(f'"{MASK}"'.encode(), body) if has_marked_secret(body) else body
 
 
-def restore_marks(old_body: bytes, kwargs: dict[str, msgspec.Raw]) -> dict[str, msgspec.Raw]:
-    """Marks the keyword arguments that replace those of a body with secrets. A new name might be
-    that of a secret too, so only the names that were shown before stay unmarked."""
-    if not has_marked_secret(old_body):
-        return kwargs
-    shown = {}
-    with suppress(ValueError):  # another sender's white space may look like a mark
-        shown = msgspec.json.decode(mask_secrets(old_body)).get("kwargs", {})
+def restore_marks(
+    old_body: bytes, kwargs: dict[str, msgspec.Raw], secret: set[str]
+) -> dict[str, msgspec.Raw]:
+    """Marks the `secret` ones among a body's new keyword arguments. If the body had secrets, a new
+    name might be that of a secret too, so only the names that were shown before stay unmarked."""
+    if has_marked_secret(old_body):
+        shown = {}
+        with suppress(ValueError):  # another sender's white space may look like a mark
+            shown = msgspec.json.decode(mask_secrets(old_body)).get("kwargs", {})
+        secret = secret | {name for name in kwargs if shown.get(name, MASK) == MASK}
     return {
-        name: msgspec.Raw(mark_secret(bytes(value))) if shown.get(name, MASK) == MASK else value
+        name: msgspec.Raw(mark_secret(bytes(value))) if name in secret else value
         for name, value in kwargs.items()
     }
 

@@ -7,14 +7,22 @@ A job's message carries the name of its task as its `subject`. For each task, th
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
 from mqlite.api.messages import BaseMessage
 from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.routes import Route
-from mqlite.receiver.signatures import effective_signature, is_async, is_generator
-from mqlite.requests import checks
+from mqlite.receiver.signatures import (
+    effective_signature,
+    is_async,
+    is_generator,
+    parameters_of,
+    resolve_annotation,
+)
+from mqlite.requests import checks, task_facts
+from mqlite.serialization.secret_values import is_secret_type
 from mqlite.tasks.arguments import UnknownParameter
 from mqlite.tasks.execution import build_task_route
 from mqlite.tasks.names import Declaration, default_name
@@ -22,6 +30,7 @@ from mqlite.tasks.options import DEFAULT_QUEUE, TaskOptions, warn_at_user_code
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.task import Task, TaskOwner
 from mqlite.tasks.unknown_tasks import UnknownTasks
+from mqlite.types.controls import TaskFacts
 from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_PRIORITY
 
@@ -67,6 +76,7 @@ class TaskRegistry:
         self.tasks[name] = task
         self._name_by_alias |= dict.fromkeys(aliases, name)
         self._declarations[name] = declaration, options
+        declare_facts(function, name, *aliases)
         return task
 
     def find_route(self, message: BaseMessage) -> Route:
@@ -134,6 +144,20 @@ class TaskRegistry:
             if owner is not None and owner != task_name:
                 raise InvalidArgument(f"the name {name!r} already belongs to task {owner!r}")
         return aliases
+
+
+def declare_facts(function: Any, *names: str) -> None:
+    """Makes a task's names and secret parameters known to this process's operator calls."""
+
+    def get_facts(name: str) -> TaskFacts:
+        secrets = (
+            each.name
+            for each in parameters_of(function)
+            if is_secret_type(resolve_annotation(function, each.annotation, include_extras=True))
+        )
+        return TaskFacts(tuple(each for each in names if each != name), tuple(secrets))
+
+    task_facts.DECLARED.update({name: partial(get_facts, name) for name in names})
 
 
 def _check_task_function(function: Any) -> None:

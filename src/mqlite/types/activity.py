@@ -269,6 +269,13 @@ class FailureGroup(msgspec.Struct, kw_only=True):
         return self.dead + self.retrying
 
 
+JOBS_REMAIN_WARNING: Final = (
+    "matching jobs remain, because they appeared during the delete; repeat it with until_empty=True"
+    " or --until-empty"
+)
+"""Clients recognize this text, so it must not change."""
+
+
 class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     """The progress of a bulk action. Of the `examined` messages, `count` matched and were changed
     (in a dry run, would be changed). `cursor` continues the action, and is empty at the end.
@@ -277,8 +284,9 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     `still_canceled`, at most 1,000 of each.
 
     `spared` has the ids of up to 1,000 matching jobs that were left alone, because an unselected job
-    needs them. `warning` is set if the filter cannot be evaluated for some jobs, or if the state
-    `deferred` leaves out blocked or limited jobs.
+    needs them. Likewise, `orphaned` lists the children that a retry has left out because their
+    parents were canceled or deleted, and `stopping` the deleted jobs that may still be running.
+    `warning` is set if the action may have missed other jobs than the spared ones.
     """
 
     examined: int = 0
@@ -288,6 +296,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     still_canceled: tuple[str, ...] = ()
     spared: tuple[str, ...] = ()
     warning: str = ""
+    orphaned: tuple[str, ...] = ()
+    stopping: tuple[str, ...] = ()
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -1,10 +1,13 @@
-"""Paused tasks, and limits with their overrides."""
+"""Paused tasks, facts about tasks, and limits with their overrides."""
 
 from __future__ import annotations
 
 from typing import Final
 
 import msgspec
+
+from mqlite.runtime.lazy_imports import hashlib
+from mqlite.types.values import StoredValue
 
 LIMITS_PER_PAGE: Final = 200
 
@@ -16,6 +19,25 @@ class PausedTask(msgspec.Struct, kw_only=True):
     held: int = 0
     changed_at_ms: int = 0
     changed_by: str = ""
+
+
+class TaskFacts(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What operators' calls need to know of a task's code; see `requests.task_facts`."""
+
+    other_names: tuple[str, ...] = ()
+    """The aliases of a name, or the name and the other aliases of an alias."""
+    secret_parameters: tuple[str, ...] = ()
+
+    @staticmethod
+    def key_of(name: str) -> str:
+        return f"mqlite.task:{hashlib.sha256(name.encode()).hexdigest()[:32]}"
+
+    @classmethod
+    def decode(cls, found: list[StoredValue]) -> TaskFacts:
+        try:
+            return msgspec.json.decode(found[0].data, type=cls)
+        except (IndexError, ValueError):
+            return cls()
 
 
 class LimitOverride(msgspec.Struct, kw_only=True):

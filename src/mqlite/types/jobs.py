@@ -175,6 +175,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The names of up to 1,000 signals. Only `update_job` returns them."""
     warning: str = ""
     """Set if a step ran again and succeeded after its fallback had completed. Listings omit it."""
+    kept_children: int = 0
+    """How many children `update_job` has left with their old arguments."""
 
     @property
     def finished(self) -> bool:

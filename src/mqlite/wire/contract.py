@@ -33,7 +33,7 @@ from mqlite.requests import (
     topics,
     values,
 )
-from mqlite.requests.base import Request
+from mqlite.requests.base import CheckName, Request
 from mqlite.types.activity import (
     BulkProgress,
     FailureGroup,
@@ -343,6 +343,7 @@ RPCS: Final = (
     # A limit's key can contain a job's arguments, so a monitor may not list it.
     _queue_rpc(controls.ListLimits, single_field_response_type("limits", list[LimitInfo]), READ),
     _settlement_rpc(controls.PauseOwnLimit),
+    _admin_rpc(CheckName, single_field_response_type("hint", str), READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from mqlite.cli import streams
+from mqlite.cli.activity.tasks import get_declared_tasks
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_fields, format_value
@@ -12,7 +13,7 @@ from mqlite.cli.parsing.parameter_types import DURATION, Integer
 from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.times import format_time
 from mqlite.requests.checks import parse_json, to_positive_ms
-from mqlite.requests.controls import PauseTask, SetLimit
+from mqlite.requests.controls import names_of
 from mqlite.types.controls import LimitInfo, LimitOverride, PausedTask
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 from mqlite.types.limits import MAX_PRIORITY
@@ -21,26 +22,21 @@ from mqlite.types.limits import MAX_PRIORITY
 @session_command("tasks pause", help="Hold a task's present and future jobs. Running jobs finish.")
 @positional("name", "<task>")
 def pause(session: CommandSession, name: str) -> None:
+    task = get_declared_tasks().get(name, name)
     with session.connect_existing() as mq:
-        warning = mq.do(PauseTask(name=name))
-        held = sum(task.held for task in mq.list_paused_tasks() if task.name == name)
-        is_known = held or mq.find_jobs(task=name, limit=1).jobs
+        mq.pause_task(task)
+        held = sum(each.held for each in mq.list_paused_tasks() if each.name in names_of(task))
     session.out.print_confirmation(action="tasks-pause", task=name, held=held)
-    if not is_known:
-        streams.print_note("this task has no jobs; 'mqlite task-stats' lists the names of tasks")
-    if warning:
-        streams.print_note(warning)
+    if aliases := names_of(task)[1:]:
+        streams.print_note(f"its aliases are paused too: {', '.join(map(format_value, aliases))}")
 
 
 @session_command("tasks resume", help="Let a paused task's jobs run.")
 @positional("name", "<task>")
 def resume(session: CommandSession, name: str) -> None:
     with session.connect_existing() as mq:
-        was_paused = any(task.name == name for task in mq.list_paused_tasks())
-        mq.resume_task(name)
+        mq.resume_task(get_declared_tasks().get(name, name))
     session.out.print_confirmation(action="tasks-resume", task=name)
-    if not was_paused:
-        streams.print_note("this task was not paused; 'mqlite tasks paused' lists those that are")
 
 
 @session_command("tasks paused", help="List the paused tasks.")
@@ -76,19 +72,17 @@ def _format_task(task: PausedTask) -> str:
 def set_limit(session: CommandSession, key: str, **given: Any) -> None:
     if sum(bool(given[name]) for name in ("pause", "pause_for", "resume")) > 1:
         raise streams.CommandError("give only one of --pause, --pause-for and --resume")
-    request = SetLimit(
-        key=key,
-        concurrency=given["concurrency"] or 0,
-        rate=given["rate"] or 0,
-        per_ms=to_positive_ms(given["per"], "--per"),
-        paused=False if given["resume"] else given["pause"] or None,
-        pause_ms=to_positive_ms(given["pause_for"], "--pause-for"),
-    )
+    to_positive_ms(given["pause_for"], "--pause-for")  # The method would accept 0.
+    paused = False if given["resume"] else given["pause"] or given["pause_for"]
     with session.connect_existing() as mq:
-        warning = mq.do(request)
+        mq.set_limit(
+            key,
+            concurrency=given["concurrency"],
+            rate=given["rate"],
+            per=given["per"],
+            paused=paused,
+        )
     session.out.print_confirmation(action="limits-set", key=key)
-    if warning:
-        streams.print_note(warning)
 
 
 @session_command("limits reset", help="Remove a limit's override and pause.")
@@ -135,6 +129,7 @@ def _number_fields(limit: LimitInfo | LimitOverride) -> dict[str, str]:
 @option("--at", metavar="time", help="earliest start: an RFC 3339 time, or a duration from now")
 def update_job(session: CommandSession, job_id: str, kwargs: str | None, **changes: Any) -> None:
     arguments = None if kwargs is None else parse_json(kwargs, "--kwargs")
+    get_declared_tasks()  # Importing them makes their secret parameters known.
     with session.connect_existing() as mq:
         job = mq.update_job(job_id, kwargs=arguments, **changes)
     if session.out.is_json:

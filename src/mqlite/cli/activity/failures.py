@@ -21,7 +21,9 @@ from mqlite.cli.parsing.parameters import (
     positional,
 )
 from mqlite.cli.times import format_time
-from mqlite.requests.bulk import describe_spared
+from mqlite.requests.base import run_requests
+from mqlite.requests.bulk import describe_spared, describe_warning
+from mqlite.requests.name_checks import get_filter_hints, log_hint
 from mqlite.types.activity import BulkProgress, FailureGroup, JobAttempt
 from mqlite.types.jobs import JOB_STATES
 from mqlite.types.limits import MAX_PRIORITY
@@ -92,6 +94,8 @@ def failure_groups(session: CommandSession, queue: str, task: str) -> None:
     with session.connect_existing() as mq:
         # Without `fresh`, large counts may be up to a minute old.
         groups = mq.failure_groups(queue, task=task, fresh=True)
+        if not groups:
+            log_hint(*run_requests(mq, get_filter_hints(task, {})))
     session.out.print_rows(groups, _format_group, empty_text="(no failures)")
 
 
@@ -159,6 +163,7 @@ def _bulk_command(
             restored=totals.restored,
             still_canceled=totals.still_canceled,
             spared=totals.spared,
+            orphaned=totals.orphaned,
         )
         if totals.warning and session.out.is_json:
             dependent_fields["warning"] = totals.warning
@@ -169,7 +174,7 @@ def _bulk_command(
         if totals.spared:
             streams.print_note(describe_spared(totals.spared))
         if totals.warning:
-            streams.print_note(totals.warning)
+            streams.print_note(describe_warning(totals))
         if (
             action == "delete"
             and prop
@@ -200,7 +205,7 @@ retry: Final = _bulk_command(
     count_label="retried",
     help="Retry failed jobs and messages now, including those that wait for a retry.",
     extra_options=[
-        flag("--restore", help="also restore the dependents that their failures have canceled")
+        flag("--restore", help="also restore canceled dependents, and retry failed children")
     ],
 )
 cancel: Final = _bulk_command(
@@ -210,7 +215,15 @@ cancel: Final = _bulk_command(
     extra_options=[option("--reason", default="", help="reason; stored as each job's error")],
 )
 delete: Final = _bulk_command(
-    "delete", count_label="deleted", help="Delete messages and their jobs."
+    "delete",
+    count_label="deleted",
+    help="Delete messages and their jobs.",
+    extra_options=[
+        flag(
+            "--until-empty",
+            help="also delete what running jobs create meanwhile, and wait for them",
+        )
+    ],
 )
 update: Final = _bulk_command(
     "update",

@@ -11,6 +11,7 @@ if not TYPE_CHECKING:
         "failure_groups",
         "job_inspection",
         "limit_overrides",
+        "name_hints",
         "task_pauses",
         "finished_counts",
         "task_counts",

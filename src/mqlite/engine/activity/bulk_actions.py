@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mqlite.engine import filters
-from mqlite.engine.activity import bulk_selection, job_inspection
+from mqlite.engine.activity import bulk_selection, job_graph, job_inspection
 from mqlite.engine.activity.bulk_changes import apply_to_messages
 from mqlite.engine.activity.bulk_cursor import BulkCursor
 from mqlite.engine.jobs import job_retry, job_search, job_selection, job_updates
@@ -34,7 +34,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.types.activity import BulkProgress
+from mqlite.types.activity import JOBS_REMAIN_WARNING, BulkProgress
 from mqlite.types.jobs import JOB_STATES, MAX_JOBS_PER_PAGE
 from mqlite.types.messages import MESSAGE_STATES
 
@@ -48,6 +48,9 @@ _STATES_BY_ACTION: Final = {
     "update": job_states.UNFINISHED - {"running"} | {"failed"},
 }
 """The states to which each action can apply."""
+_ORPHANS_WARNING: Final = (
+    "children whose parents were canceled or deleted are left out; to run one, retry it by its id"
+)
 
 SELECT_HIGHEST_SEQS: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
@@ -66,6 +69,10 @@ class _ProgressTally(msgspec.Struct):
     restore_outcomes: list[dependents.RestoreOutcome] = []
     kept: list[Candidate] = []
     """The matching jobs that remain, because another job or a worker needs them."""
+    orphaned: list[Candidate] = []
+    stopping: list[str] = []
+    new_children: list[int] = []
+    """The matching children that deleted jobs have created since the action began."""
 
     def to_progress(self, cursor: BulkCursor, examined: int, warning: str) -> BulkProgress:
         outcomes = self.restore_outcomes
@@ -84,10 +91,14 @@ class _ProgressTally(msgspec.Struct):
             still_canceled=tuple(still_canceled)[:MAX_JOBS_PER_PAGE],
             spared=tuple(job.job_id for job in self.kept[:MAX_JOBS_PER_PAGE]),
             warning=warning,
+            orphaned=tuple(job.job_id for job in self.orphaned[:MAX_JOBS_PER_PAGE]),
+            stopping=tuple(self.stopping[:MAX_JOBS_PER_PAGE]),
         )
 
 
-def narrow_to_action(action: str, selection: JobSelection, states: Sequence[str]) -> JobSelection:
+def narrow_to_action(
+    action: str, selection: JobSelection, states: Sequence[str], *, restore: bool = False
+) -> JobSelection:
     """Restricts a selection to the requested states of jobs or messages, or else to the action's
     default states. Raises InvalidArgument."""
     check_choice("action", action, tuple(_STATES_BY_ACTION))
@@ -98,6 +109,9 @@ def narrow_to_action(action: str, selection: JobSelection, states: Sequence[str]
     elif selection.with_plain_messages and not (states or selection.criteria.is_search):
         raise InvalidArgument(f"{action} needs a filter: a queue, group, task, state or error")
     allowed = _STATES_BY_ACTION[action]
+    with_waiting_parents = restore and not selection.criteria.matches_only_failed
+    if with_waiting_parents:
+        allowed |= job_states.UNFINISHED - {"running"}
     if states:
         allowed &= {*map(job_states.of_message, states)}
     elif selection.with_plain_messages:
@@ -107,6 +121,7 @@ def narrow_to_action(action: str, selection: JobSelection, states: Sequence[str]
         states=allowed,
         needs_dead_letter=selection.with_plain_messages or action != "delete",
         needs_failure=action == "retry",
+        with_waiting_parents=with_waiting_parents,
     )
 
 
@@ -131,7 +146,7 @@ def apply_to_next_page(
         raise InvalidArgument("update needs a priority, and no other action takes one")
     job_updates.check_priority(priority or 0)
     if cursor_text:
-        cursor, warning = BulkCursor.decode(cursor_text), ""
+        cursor, warnings = BulkCursor.decode(cursor_text), []
     else:
         if selection.criteria.expr:
             yield BlockingCall(partial(filters.compile_or_raise, selection.criteria.expr))
@@ -139,13 +154,13 @@ def apply_to_next_page(
         held = yield from bulk_selection.describe_unselected_held_jobs(
             selection, cursor.highest_seq
         )
-        warning = "; ".join(filter(None, (unchecked, held)))
+        warnings = [unchecked, held]
     tally, examined = _ProgressTally(), 0
     if dry_run:
         cursor.pending, cursor.needed = [], []
     if not cursor.has_work:
-        chosen, tally.kept, examined = yield from bulk_selection.choose_next(
-            action, selection, cursor, PAGE_SIZE, restore=restore
+        chosen, tally.kept, examined, orphaned = yield from bulk_selection.choose_next(
+            action, selection, cursor, PAGE_SIZE, restore=restore, dry_run=dry_run
         )
         if not dry_run:
             cursor.pending = _in_order_of_change(chosen)
@@ -153,24 +168,41 @@ def apply_to_next_page(
             tally = yield _preview_retry(chosen, restore)
         else:
             tally.count = len(chosen)
+        if orphaned:
+            tally.orphaned = orphaned
+            warnings.append(_ORPHANS_WARNING)
     change = (
-        partial(_delete, selection)
+        partial(_delete, selection, cursor.highest_seq)
         if action == "delete"
         else partial(_change, action, selection, restore, reason, operator)
     )
     if priority is not None:
         change = partial(_update, priority, operator)
-    yield from _change_next_page(change, selection, cursor, restore, tally)
-    return tally.to_progress(cursor, examined, warning)
+    yield from _change_next_page(change, cursor, restore, tally)
+    if action == "delete" and not dry_run and cursor.is_at_end:
+        highest_seq = yield _read_highest_seq()
+        if (
+            yield from bulk_selection.finds_deletable_jobs(
+                selection, cursor.highest_seq, highest_seq, PAGE_SIZE
+            )
+        ):
+            warnings.append(JOBS_REMAIN_WARNING)
+    return tally.to_progress(cursor, examined, "; ".join(filter(None, warnings)))
+
+
+@operation(read_only=True)
+def _read_highest_seq() -> OperationSteps[int]:
+    [(message_seq, job_seq)] = yield Statement(SELECT_HIGHEST_SEQS)
+    return max(message_seq or 0, job_seq or 0)
 
 
 @operation(read_only=True)
 def _start(selection: JobSelection) -> OperationSteps[tuple[BulkCursor, str]]:
     yield from job_search.check_queue_is_known(selection.queue)
-    [(message_seq, job_seq)] = yield Statement(SELECT_HIGHEST_SEQS)
+    highest_seq = yield from _read_highest_seq().create_steps()
     named = yield from job_selection.read_named_jobs(selection)
     warning = yield from job_search.describe_unchecked(selection, named)
-    return BulkCursor(max(message_seq or 0, job_seq or 0)), warning
+    return BulkCursor(highest_seq), warning
 
 
 def _in_order_of_change(chosen: Sequence[Candidate]) -> list[int]:
@@ -193,7 +225,6 @@ def _preview_retry(chosen: Sequence[Candidate], restore: bool) -> OperationSteps
 
 def _change_next_page(
     change: Callable[[list[int]], OperationSteps[_ProgressTally]],
-    selection: JobSelection,
     cursor: BulkCursor,
     restore: bool,
     tally: _ProgressTally,
@@ -207,9 +238,11 @@ def _change_next_page(
         tally.count += done.count
         tally.restore_outcomes += done.restore_outcomes
         cursor.needed += [job.seq for job in done.kept]
+        cursor.pending += done.new_children
+        tally.stopping += done.stopping
     if not cursor.pending:
         seqs, cursor.needed = cursor.needed[:PAGE_SIZE], cursor.needed[PAGE_SIZE:]
-        for done in (yield from _run_in_chunks(partial(_delete, selection), seqs)):
+        for done in (yield from _run_in_chunks(change, seqs)):
             tally.count += done.count
             tally.kept += done.kept
 
@@ -219,13 +252,16 @@ def _change(
 ) -> OperationSteps[_ProgressTally]:
     """Applies an action, "retry" or "cancel", to those of `seqs` that are still in a selected state."""
     tally = _ProgressTally()
-    states = job_states.message_states(selection.states)
+    selected = selection.states
+    if restore and not selected <= _STATES_BY_ACTION[action]:
+        selected = _STATES_BY_ACTION[action]  # Waiting parents were replaced by their children.
+    states = job_states.message_states(selected)
     # An earlier change may have canceled a chosen dependent or child, or retried a chosen child.
     reached: set[str] = set()
     if action == "cancel":
         reached = {"canceled"}
     elif restore:
-        reached = {*job_states.ALL} - selection.states - {"failed", "canceled"}
+        reached = {*job_states.ALL} - selected - {"failed", "canceled"}
     chosen = yield from job_selection.read_candidates(seqs, with_plain_messages=True)
     linked = {each.seq for each in chosen if each.is_linked}
     for queue_id, in_queue in _by_queue(chosen).items():
@@ -245,13 +281,20 @@ def _update(priority: int, operator: str, seqs: list[int]) -> OperationSteps[_Pr
     return _ProgressTally((yield from job_updates.set_priority(seqs, priority, operator)))
 
 
-def _delete(selection: JobSelection, seqs: list[int]) -> OperationSteps[_ProgressTally]:
+def _delete(
+    selection: JobSelection, highest_seq: int, seqs: list[int]
+) -> OperationSteps[_ProgressTally]:
     tally = _ProgressTally()
     states = job_states.message_states(selection.states)
     chosen = yield from job_selection.read_candidates(seqs, with_plain_messages=True)
     for queue_id, in_queue in _by_queue([each for each in chosen if not each.job_id]).items():
         tally.count += (yield from apply_to_messages("delete", queue_id, states, in_queue))[0]
     jobs = [each for each in chosen if each.job_id]
+    if not (selection.job_id or selection.needs_message):
+        # Once their parents are gone, a selection by workflow could no longer find these.
+        new_children = yield from job_graph.find_new_children(jobs, highest_seq)
+        new_children = yield from job_selection.keep_matching(selection, new_children)
+        tally.new_children = _in_order_of_change(new_children)
     for queue_id, in_queue in _by_queue([job for job in jobs if job.has_message]).items():
         yield from apply_to_messages("delete", queue_id, states, in_queue)
     left = yield from job_selection.read_candidates([job.seq for job in jobs])
@@ -259,7 +302,7 @@ def _delete(selection: JobSelection, seqs: list[int]) -> OperationSteps[_Progres
     ended = [
         job for job in left if not job.has_message and job.state in {*selection.states, "canceled"}
     ]
-    yield from job_retention.erase([job.job_id for job in ended])
+    tally.stopping = yield from job_retention.erase([job.job_id for job in ended])
     tally.kept = yield from job_selection.read_candidates([job.seq for job in ended])
     tally.count += len(jobs) - len(left) + len(ended) - len(tally.kept)
     return tally

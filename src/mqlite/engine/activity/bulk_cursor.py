@@ -33,9 +33,13 @@ class BulkCursor(msgspec.Struct):
     def has_work(self) -> bool:
         return bool(self.pending or self.needed)
 
+    @property
+    def is_at_end(self) -> bool:
+        return self.position >= self.highest_seq and not self.has_work
+
     def encode(self) -> str:
         """Returns "" at the end of the action."""
-        if self.position >= self.highest_seq and not self.has_work:
+        if self.is_at_end:
             return ""
         lists = [self.highest_seq, self.position], self.decided, self.pending, self.needed
         # Differences between neighbours repeat, and so compress well.

@@ -14,8 +14,8 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from mqlite.engine.activity.bulk_cursor import BulkCursor
-from mqlite.engine.activity.job_graph import JobGraph
-from mqlite.engine.jobs import job_search, job_selection
+from mqlite.engine.activity.job_graph import JobGraph, find_orphans
+from mqlite.engine.jobs import fatal_waits, job_search, job_selection
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.messages.views import browse
 from mqlite.engine.state import chunks, job_states
@@ -26,6 +26,7 @@ from mqlite.types.messages import PeekedMessages
 
 _MESSAGES_PER_READ: Final = 1_000
 _MAX_EXAMINED_HELD_JOBS: Final = 100_000
+_MAX_RECHECKED_PAGES: Final = 5
 
 SELECT_LIMITED: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE limit_key = ? AND phase = 'limited'"
@@ -37,10 +38,18 @@ class BulkChoice(NamedTuple):
     spared: list[Candidate]
     """The matching jobs that are left alone, because an unselected job needs them."""
     examined: int
+    orphaned: list[Candidate]
+    """The matching children that a retry leaves out; see `find_orphans`."""
 
 
 def choose_next(
-    action: str, selection: JobSelection, cursor: BulkCursor, page_size: int, *, restore: bool
+    action: str,
+    selection: JobSelection,
+    cursor: BulkCursor,
+    page_size: int,
+    *,
+    restore: bool,
+    dry_run: bool,
 ) -> TransactionPlan[BulkChoice]:
     """Decides the next page and its related jobs, and moves the cursor past them."""
     page, named, end, examined = yield _read_page(selection, cursor, page_size)
@@ -53,6 +62,9 @@ def choose_next(
         ahead = replace(cursor, position=end)
         graph, related, candidates = yield _read_related(selection, matches, ahead, restore)
         matches += (yield from _check_messages(selection, candidates, cursor.highest_seq))[0]
+    orphaned: list[Candidate] = []
+    if action == "retry" and any(each.is_linked for each in matches):
+        matches, orphaned = yield _follow_gathers(selection, matches, cursor if dry_run else None)
     cursor.position = end
     cursor.decided = sorted(seq for seq in (*cursor.decided, *related) if seq > end)
 
@@ -68,7 +80,51 @@ def choose_next(
         [each for each in matches if each.seq not in spared],
         [each for each in matches if each.seq in spared],
         examined + len(related),
+        orphaned,
     )
+
+
+@operation(read_only=True)
+def _follow_gathers(
+    selection: JobSelection, matches: Sequence[Candidate], counted: BulkCursor | None
+) -> OperationSteps[tuple[list[Candidate], list[Candidate]]]:
+    """Returns the jobs to retry, in which a waiting parent's failed children take its place, and
+    the orphans. `counted` is the position of a dry run, whose earlier pages have changed nothing."""
+    failed = [each for each in matches if each.awaits_retry]
+    orphans = set() if selection.job_id else (yield from find_orphans(failed))
+    by_queue = yield from fatal_waits.find_failed_descendants(
+        [each.seq for each in matches if not each.awaits_retry]
+    )
+    seqs = {seq for each in by_queue.values() for seq in each.values()}
+    children = yield from job_selection.read_candidates(sorted(seqs - {job.seq for job in failed}))
+    left_out = {*orphans}
+    if counted:
+        passed = [job for job in children if job.seq <= counted.position]
+        passed = yield from job_selection.keep_matching(selection, passed)
+        left_out.update(counted.decided, (job.seq for job in passed))
+    return (
+        [each for each in failed + children if each.seq not in left_out],
+        [each for each in failed if each.seq in orphans],
+    )
+
+
+def finds_deletable_jobs(
+    selection: JobSelection, start_seq: int, highest_seq: int, page_size: int
+) -> TransactionPlan[bool]:
+    """Returns whether a delete that began at `start_seq` would find more jobs if it were repeated.
+
+    On PostgreSQL a transaction can commit a lower number late, so the search starts from 0. If no
+    index brings it to the new jobs within one page, it skips ahead.
+    """
+    of_jobs, cursor = replace(selection, with_plain_messages=False), BulkCursor(highest_seq)
+    for _ in range(_MAX_RECHECKED_PAGES):
+        choice = yield from choose_next(
+            "delete", of_jobs, cursor, page_size, restore=False, dry_run=True
+        )
+        if choice.chosen or cursor.position >= highest_seq:
+            break
+        cursor.position = max(cursor.position, start_seq - page_size)
+    return bool(choice.chosen)
 
 
 def describe_unselected_held_jobs(

@@ -144,3 +144,43 @@ class JobGraph:
                 if not may_run:
                     level.add(seq)
         return canceled
+
+
+def find_orphans(jobs: Sequence[Candidate]) -> OperationSteps[set[int]]:
+    """Returns those of the jobs that only canceled or deleted parents wanted, directly or through
+    other children that have ended."""
+    children = {job.seq for job in jobs if job.parent_id}
+    wanted: set[int] = set()
+    children_by_parent: dict[int, set[int]] = defaultdict(set)
+    level, seen = children, {*children}
+    while level:
+        links = yield from job_selection.read_in_batches(SELECT_WAITING, level)
+        found = yield from job_selection.read_candidates({link[0] for link in links})
+        by_seq, level = {job.seq: job for job in found}, set()
+        for waiting, awaited, is_child in links:
+            if (job := by_seq.get(waiting)) is None or (is_child and job.state == "canceled"):
+                continue
+            if job.is_unfinished or not job.parent_id:
+                wanted.add(awaited)
+            elif is_child:
+                children_by_parent[waiting].add(awaited)
+                level.add(waiting)
+        level -= seen
+        seen |= level
+    to_visit = [*wanted]
+    while to_visit:
+        below = children_by_parent.pop(to_visit.pop(), set())
+        wanted |= below
+        to_visit += below
+    return children - wanted
+
+
+def find_new_children(jobs: Sequence[Candidate], after_seq: int) -> OperationSteps[list[Candidate]]:
+    """Returns the children beyond `after_seq` that these jobs have created, and share with no other
+    parent."""
+    parents = {job.seq for job in jobs if job.has_parked}
+    rows = yield from job_selection.read_in_batches(job_selection.SELECT_CREATED_CHILDREN, parents)
+    new = {seq for seq, _ in rows if seq > after_seq}
+    links = yield from job_selection.read_in_batches(SELECT_WAITING, new)
+    shared = {child for parent, child, is_child in links if is_child and parent not in parents}
+    return (yield from job_selection.read_candidates(sorted(new - shared)))

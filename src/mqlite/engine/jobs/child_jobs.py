@@ -73,13 +73,20 @@ def enqueue_children(
 ) -> OperationSteps[bool]:
     """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
     have to wait for another job. Raises the errors of an ordinary enqueue."""
-    inherited = yield from job_properties.read_of_unfinished(parent_id)
+    inherited, hidden = yield from job_properties.read_of_unfinished(parent_id)
     inherited[PARENT_PROPERTY] = parent_id
     requested = [
         replace(job, message=replace(job.message, properties=inherited | job.message.properties))
         for job in requested
     ]
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
+    if hidden:
+        stored = {
+            child.seq_number: job
+            for child, job in zip(children, requested, strict=True)
+            if job.debounce_ms or not child.duplicate
+        }
+        yield from job_properties.hide(stored, hidden)
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job
     # with `duplicate` set. The parent then waits for the existing job.
     if new_ids := [child.id for child in children if not child.duplicate]:

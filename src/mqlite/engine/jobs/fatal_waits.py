@@ -59,6 +59,36 @@ LOCK_AWAITING_ATTEMPT: Final = Sql.for_update("""
 """)
 """Locks each given job that has a fatal wait, and waits for its next attempt. A parked job is left
 out, because its task has since handled the error."""
+SELECT_CHILDREN_OF_OPEN_GATHERS: Final = Sql.no_lock(f"""
+    SELECT child.queue_id, child.job_id, child.seq, cm.state = 'dead_lettered' OR (
+        cm.state = 'scheduled' AND (SELECT w.fatal FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in) = 1)
+      FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
+     CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+     CROSS JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
+     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     CROSS JOIN mqlite_messages AS cm ON cm.seq = child.seq
+     WHERE j.seq IN (SELECT value FROM json_each(?)) AND m.state || '' NOT IN ('locked', 'dead_lettered')
+       AND (c.state = 'waiting' OR c.fatal = 1) AND {waits.IS_LINK_OF_WAIT_SQL}
+       AND (child.phase || '' = 'failed' OR child.parked_in > 0)
+""")
+"""Selects the children that have failed or may have children themselves, and whether each needs a
+retry. A gather is open until its task has handled the outcome."""
+
+
+def find_failed_descendants(seqs: Collection[int]) -> OperationSteps[dict[int, dict[str, int]]]:
+    """Returns the jobs whose failure these waiting jobs have yet to meet, through any number of
+    waiting children. The result has the form of `reset_fatal_waits`."""
+    failed: dict[int, dict[str, int]] = defaultdict(dict)
+    seen = {*seqs}
+    while seqs:
+        rows = yield Statement(SELECT_CHILDREN_OF_OPEN_GATHERS, (json.dumps([*seqs]),))
+        for queue_id, job_id, seq, needs_retry in rows:
+            if needs_retry:
+                failed[queue_id][job_id] = seq
+        seqs = {seq for _, _, seq, needs_retry in rows if not needs_retry} - seen
+        seen |= seqs
+    return failed
 
 
 def start_next_attempts(seqs: Collection[int]) -> OperationSteps[dict[str, int]]:

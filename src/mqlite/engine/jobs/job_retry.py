@@ -18,7 +18,11 @@ from typing import Final
 from mqlite.engine.catalog import Queue
 from mqlite.engine.jobs import child_reviving, job_tracking
 from mqlite.engine.jobs.dependent_restoring import restore_dependents
-from mqlite.engine.jobs.fatal_waits import reset_fatal_waits, start_next_attempts
+from mqlite.engine.jobs.fatal_waits import (
+    find_failed_descendants,
+    reset_fatal_waits,
+    start_next_attempts,
+)
 from mqlite.engine.messages import redriving
 from mqlite.engine.messages.dependents import RestoreOutcome
 from mqlite.engine.names import check_name
@@ -43,6 +47,7 @@ def retry_job(job_id: str) -> TransactionPlan[Job]:
     `job_id` can also name:
 
     - a job that a wait has failed, and that waits for its next attempt;
+    - a parent that still waits, although some of its children have failed;
     - a canceled child of a job that can still run;
     - a canceled dependent, if the failed jobs that it depends on have been redriven.
 
@@ -80,7 +85,10 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
         seq_by_job_id |= yield from child_reviving.revive(job_id)
         can_restore = True
     else:
-        can_restore = bool((yield from start_next_attempts([seq])))
+        seq_by_job_id = (yield from start_next_attempts([seq])) or (
+            yield from _redrive_children((yield from find_failed_descendants([seq])))
+        )
+        can_restore = bool(seq_by_job_id)
     if not can_restore:
         raise _cannot_retry_error((yield from _read_job(job_id)))
     outcome = yield from restore_dependents_and_waits(seq_by_job_id)
@@ -158,4 +166,8 @@ def _redrive_children(
             redriven |= {id_: seq for id_, seq in seq_by_child_id.items() if seq in redriven_seqs}
             # An earlier redrive may have left a child repeating the failure of its own wait.
             redriven |= yield from start_next_attempts({*seq_by_child_id.values()} - redriven_seqs)
+    # A child that was retried earlier may be waiting with failed children of its own.
+    waiting = {seq for each in children_by_queue_id.values() for seq in each.values()}
+    if below := (yield from find_failed_descendants(waiting - {*redriven.values()})):
+        redriven |= yield from _redrive_children(below)
     return redriven

@@ -31,7 +31,7 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT j.seq, j.queue_id, j.queue_name, j.subject, {job_states.state_sql("m.state")}, m.failure_count,
            j.job_id, substr(j.error, 1, {MAX_NOTE_CHARS}), {job_properties.IS_INDEXED_SQL},
            j.limit_key, j.workflow, j.if_failed,
-           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0
+           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0
       FROM {JOBS_WITH_MESSAGES} WHERE j.seq {_IN_LIST}
 """)
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
@@ -80,6 +80,11 @@ class Candidate(NamedTuple):
     parent_id: str = ""
     is_linked: bool = False
     """Whether it may have a predecessor, dependent, parent or child."""
+    has_parked: bool = False
+
+    @property
+    def awaits_retry(self) -> bool:
+        return self.state == "failed" or (self.state == "scheduled" and bool(self.failure_count))
 
     @property
     def has_message(self) -> bool:
@@ -107,7 +112,9 @@ class JobSelection(msgspec.Struct, frozen=True, kw_only=True):
     needs_dead_letter: bool = False
     """Leaves out the failed jobs whose dead letter is gone."""
     needs_failure: bool = False
-    """Leaves out the scheduled jobs that have never failed."""
+    """Leaves out the jobs that have neither failed nor wait for an automatic retry."""
+    with_waiting_parents: bool = False
+    """Exempts the jobs that may be waiting for children from `needs_failure`."""
     only_unchecked: bool = False
     """Selects instead the jobs for which `criteria` cannot be evaluated."""
 
@@ -204,7 +211,11 @@ def keep_matching(
         and task in ("", each.task)
         and (not each.job_id or error in each.error.casefold())
         and not (selection.needs_dead_letter and each.state == "failed" and not each.has_message)
-        and not (selection.needs_failure and each.state == "scheduled" and not each.failure_count)
+        and (
+            not selection.needs_failure
+            or each.awaits_retry
+            or (selection.with_waiting_parents and each.has_parked)
+        )
     ]
     needs_message = selection.needs_message
     if selection.only_unchecked:

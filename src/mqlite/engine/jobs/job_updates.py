@@ -13,7 +13,7 @@ from mqlite.engine.effects import MessagesReady
 from mqlite.engine.jobs import debouncing, job_tracking
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.state import delayed, job_transitions
+from mqlite.engine.state import delayed, job_transitions, stored_values
 from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
@@ -28,6 +28,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.serialization.secret_values import restore_marks
+from mqlite.types.controls import TaskFacts
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, UPDATED_PROPERTY, Job
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.messages import OutMessage
@@ -54,7 +55,7 @@ COPY_ARGUMENTS: Final = Sql.write(f"""
      WHERE seq = ? AND arguments IS NOT NULL
 """)
 SELECT_RECORDS: Final = Sql.no_lock(
-    "SELECT id, kind, name FROM mqlite_checkpoints WHERE job_id = ? AND id + 0 > 0"
+    "SELECT id, kind, name, children FROM mqlite_checkpoints WHERE job_id = ? AND id + 0 > 0"
 )
 LOCK_STATES: Final = Sql.for_update(
     f"SELECT seq, state, queue_id FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
@@ -75,7 +76,8 @@ def update_job(
     job_id: str,
     *,
     kwargs: Mapping[str, msgspec.Raw],
-    unset: Sequence[str],
+    unset: set[str],
+    secret: set[str],
     priority: int | None,
     at_ms: int | None,
     delay_ms: int | None,
@@ -109,7 +111,7 @@ def update_job(
         raise InvalidArgument(f"at cannot be set: job {job_id!r} {reason}")
 
     if kwargs or unset:
-        needs_new_worker = yield from _replace_arguments(job, kwargs, unset, max_bytes)
+        needs_new_worker = yield from _replace_arguments(job, kwargs, unset, secret, max_bytes)
         if needs_new_worker and (
             old := (yield from describe_old_workers("updated positional arguments").create_steps())
         ):
@@ -125,8 +127,12 @@ def update_job(
 
     job = yield from job_tracking.get_job(job_id).create_steps()
     records = sorted((yield Statement(SELECT_RECORDS, (job_id,))))
-    job.kept_steps = [name for _, kind, name in records if kind != "signal"][:MAX_JOBS_PER_PAGE]
-    job.kept_signals = [name for _, kind, name in records if kind == "signal"][:MAX_JOBS_PER_PAGE]
+    job.kept_steps = [name for _, kind, name, _ in records if kind != "signal"][:MAX_JOBS_PER_PAGE]
+    job.kept_signals = [name for _, kind, name, _ in records if kind == "signal"][
+        :MAX_JOBS_PER_PAGE
+    ]
+    if kwargs or unset:
+        job.kept_children = sum(children for *_, children in records)
     return job
 
 
@@ -140,7 +146,7 @@ def _due_time(at_ms: int | None, delay_ms: int | None, now: int) -> int | None:
 
 
 def _replace_arguments(
-    job: Job, kwargs: Mapping[str, msgspec.Raw], unset: Sequence[str], max_bytes: int
+    job: Job, kwargs: Mapping[str, msgspec.Raw], unset: set[str], secret: set[str], max_bytes: int
 ) -> OperationSteps[bool]:
     """Returns whether the worker may have to replace an argument that is stored by position."""
     [(data, stored_properties, content_type, payload_id)] = yield Statement(
@@ -163,7 +169,9 @@ def _replace_arguments(
     body["kwargs"] = {name: value for name, value in named.items() if name not in unset} | {
         **kwargs
     }
-    body["kwargs"] = restore_marks(bytes(data), body["kwargs"])
+    facts = yield from stored_values.get_values([TaskFacts.key_of(job.subject)], {}).create_steps()
+    secret = secret.union(TaskFacts.decode(facts).secret_parameters)
+    body["kwargs"] = restore_marks(bytes(data), body["kwargs"], secret)
     properties = content.decode_properties(stored_properties)
     if positional and (
         added := [name for name in kwargs if name not in named and name.isidentifier()]

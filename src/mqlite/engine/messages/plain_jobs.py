@@ -44,7 +44,7 @@ from mqlite.types.messages import Lease
 #   ?4  1 if the disk has space to keep the arguments of completed jobs, and otherwise -1
 
 _IS_PLAIN_JOB: Final = """
-    forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
+    forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0 AND call_id + 0 < 0
     AND (keep_arguments = 1 OR (
         SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = mqlite_jobs.job_id LIMIT 1) IS NULL)
 """
@@ -57,6 +57,7 @@ _IS_PLAIN_JOB: Final = """
 - `parked_in`, which is set if the job has ever paused to wait for something.
 
 A job that must not keep its arguments is plain only without steps, whose errors need deleting.
+A job of mqlite 0.3, whose `call_id` is not negative, needs its properties copied.
 """
 _IS_PLAIN_MESSAGE: Final = f"""
     m.queue_id = ?2 AND m.state || '' = 'locked' AND {lease_is_live_sql("?3", "m.")}

@@ -10,6 +10,7 @@ field `queue` holds the target's name, even if the target is a topic.
 from __future__ import annotations
 
 import json
+from operator import attrgetter
 from typing import Final, NamedTuple, get_args
 
 import msgspec
@@ -54,6 +55,9 @@ SELECT_NAMED_ANYWHERE: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules WHERE name = ? ORDER BY target LIMIT 2
 """)
 """Finds schedules by name in all targets. Two rows suffice to show that the name is ambiguous."""
+SELECT_NAMESAKES: Final = Sql.no_lock(
+    f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE name = ? ORDER BY target LIMIT 20"
+)
 SELECT_SCHEDULES: Final = Sql.no_lock(
     f"SELECT {_COLUMNS} FROM mqlite_schedules ORDER BY target, name"
 )
@@ -101,6 +105,7 @@ DELETE_SCHEDULES: Final = Sql.write(
 )
 """Deletes a target's schedule of the given name, or all its schedules if the name is NULL."""
 
+_get_times: Final = attrgetter("cron", "timezone", "clock_change")
 _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
 _job_decoder: Final = msgspec.msgpack.Decoder(RunJob)
 
@@ -133,9 +138,9 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> OperationStep
 def update(
     ref: ScheduleRef, config: ScheduleConfig, expected_version: int | None, max_bytes: int
 ) -> OperationSteps[Schedule]:
-    """Replaces a schedule's whole configuration, and computes its next run from now. If
-    `expected_version` is given and differs from the schedule's version, raises VersionConflict.
-    Also raises the errors of `create`."""
+    """Replaces a schedule's whole configuration, and computes its next run from now. A run that is
+    due stays due, unless the times change. Raises VersionConflict if `expected_version` is given
+    and differs from the schedule's version, and the errors of `create`."""
     now: int = yield GET_TIME
     first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     schedule = yield from require_schedule(ref)
@@ -148,6 +153,8 @@ def update(
         )
     if config.name != schedule.name:
         yield from _check_name_is_free(schedule.queue, config.name)
+    if _get_times(config) == _get_times(schedule) and 0 < schedule.next_run_at_ms <= now:
+        first_run_at = schedule.next_run_at_ms
     yield Statement(UPDATE_SCHEDULE, (*_config_values(config, first_run_at, now), row_id(schedule)))
     yield WorkDue(SCHEDULE_RUN_DUE, first_run_at)
     return (yield from require_schedule(ScheduleRef(id=schedule.id)))

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.effects import WorkDue
 from mqlite.engine.state import fifo, follow_ups, removal, superseded
-from mqlite.engine.state.jobs import job_phases, job_propagation, waits, workflows
+from mqlite.engine.state.jobs import held_jobs, job_phases, job_propagation, waits, workflows
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
@@ -106,6 +106,11 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
     yield from removal.delete_canceled_job_messages(canceled)
 
     yield from _check_waits(names_by_kind[follow_ups.CHECK_WAITS])
+
+    if tasks := names_by_kind[follow_ups.RELEASE_IF_RESUMED]:
+        for task in sorted(tasks & {*(yield from held_jobs.find_resumed_tasks().create_steps())}):
+            if (yield from held_jobs.release_held(task, 0).create_steps()):
+                yield from follow_ups.record_retry(follow_ups.RELEASE_IF_RESUMED, [task])
 
     # Let receivers take the first message of each FIFO group, and the jobs that limits now allow.
     for queue_id, groups in groups_by_queue.items():

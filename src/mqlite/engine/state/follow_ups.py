@@ -21,7 +21,7 @@ from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
-FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits"]
+FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits", "held"]
 """The stored values of the constants below."""
 PROMOTE_GROUP_HEAD: Final = "group"
 """For a FIFO group: make its first message available to receivers."""
@@ -36,6 +36,9 @@ CANCEL_IF_SUPERSEDED: Final = "superseded"
 CHECK_WAITS: Final = "waits"
 """For a job: resume the job or its parent jobs, if the event that they are waiting for has
 happened. If the job is canceled, cancel its child jobs."""
+RELEASE_IF_RESUMED: Final = "held"
+"""For a task: release its held jobs if it is no longer paused. Earlier versions drop this kind, and
+leave the jobs to their periodic check."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
 """Identifies the timer that starts the maintenance task for follow-ups. The same task also handles

@@ -119,7 +119,7 @@ END_JOBS: Final = Sql.write(
     UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
      WHERE {SEQ_IN_LIST} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
-              keep_arguments
+              keep_arguments, call_id >= 0
     """,
     stores_error_text=True,
 )

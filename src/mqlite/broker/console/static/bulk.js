@@ -54,17 +54,23 @@ async function confirm(action, filter, noun) {
   const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(action === "update" && { priority: state.priority ?? 0 }), ...(state.restore && { restore: true }), ...(state.reason && { reason: state.reason }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
-  // Only a dry run without `restore` lists the canceled steps.
   const noteOmissions = ({ warning, spared = [] }) => update({ warning: state.warning || warning, spared: (state.spared ?? 0) + spared.length });
-  run(buildRequest({ dry_run: true, restore: undefined }), () => state.open && !state.busy, (found, _, stopped) => update({ found, stopped }), noteOmissions).then((ended) => update({ counted: ended }), fail);
+  const preview = (restore, report, onStep) => run(buildRequest({ dry_run: true, restore }), () => state.open && !state.busy, report, onStep);
+  // Only a dry run without `restore` lists the canceled steps, and only one with it counts the children of waiting parents.
+  const mayMatchParents = action === "retry" && !filter.group && !filter.error && !filter.states?.length;
+  preview(undefined, (found, _, stopped) => update({ found, stopped }), noteOmissions)
+    .then((ended) => (ended && mayMatchParents ? preview(true, (found) => update({ found: Math.max(found, state.found) })) : ended))
+    .then((ended) => update({ counted: ended }), fail);
 
   const submit = (close) => async (event) => {
     event.preventDefault();
     if (action === "delete" && event.target.elements.typed.value !== "delete") return update({ problem: "Type delete to confirm." });
     update({ busy: true, problem: "", changed: 0 });
     try {
-      const ended = await run(buildRequest(), () => state.open, (changed, ...steps) => update({ changed, outcome: outcomeOfRetry(...steps) }));
+      let warning;
+      const ended = await run(buildRequest(), () => state.open, (changed, ...steps) => update({ changed, outcome: outcomeOfRetry(...steps) }), (step) => (warning = step.warning || warning));
       notify(`${count(state.changed)} ${done}${state.outcome}${ended ? "" : ", then stopped"}`);
+      if (warning && warning !== state.warning) notify(warning, "warn");
       close();
     } catch (problem) {
       fail(problem);

@@ -19,7 +19,7 @@ import msgspec
 
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.state import failure_history, job_transitions
-from mqlite.engine.state.jobs import hidden_records, job_phases, waits
+from mqlite.engine.state.jobs import hidden_records, job_phases, job_properties, waits
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport
@@ -69,6 +69,8 @@ class EndedJob(NamedTuple):
     is_awaited: int
     """The column `awaited`: above 0 if a parent job has paused until this job ends."""
     keeps_arguments: int
+    is_unindexed: bool
+    """Whether only its message has its properties; see `job_properties`."""
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
@@ -124,6 +126,8 @@ def mark_ended(
     else:
         row_lists = yield tuple(statements)  # one list of rows for each statement
     ended = [EndedJob(*row) for row in sorted(chain.from_iterable(row_lists))]
+    if keep_arguments != _KEEP_NO_ARGUMENTS and (old := [j.seq for j in ended if j.is_unindexed]):
+        yield from job_properties.copy_from_messages(old)
     # The errors of a job's steps can quote its arguments.
     private_ids = [job.job_id for job in ended if not job.keeps_arguments]
     if private_ids and ending != "failed":  # A failed job keeps them for a retry, like its message.

@@ -30,11 +30,11 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import job_transitions
+from mqlite.engine.state import follow_ups, job_transitions
 from mqlite.engine.state.jobs import job_dependents, waits
 from mqlite.engine.state.limits import admission, job_limits, slot_changes
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
-from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
+from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
@@ -86,6 +86,8 @@ def set_phases_of_due_jobs(
     rows = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
     if held := [(paused, seq) for seq, phase, _, paused in rows if paused and phase == "open"]:
         yield ExecuteMany(RECORD_HELD, held)
+        if (yield IN_APP_TRANSACTION):  # A resume before the commit cannot see these jobs.
+            yield from follow_ups.record(follow_ups.RELEASE_IF_RESUMED, (task for task, _ in held))
     if seqs_to_defer := [seq for seq, phase, _, paused in rows if paused or phase != "open"]:
         yield ExecuteMany(slot_changes.DEFER, [(json.dumps(seqs_to_defer),)])
         limit_keys = [*freed_keys, *(key for _, phase, key, _ in rows if phase == "limited")]

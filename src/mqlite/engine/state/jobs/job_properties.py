@@ -5,14 +5,15 @@ One of a job's rows also has all its properties as JSON, unless the job keeps no
 
 mqlite 0.3 may share the database, and writes no such rows. To distinguish its jobs from jobs without
 properties at no cost, this version stores `call_id` as a negative number. Any other job is
-*unindexed*: its properties are read from its message, which 0.3 may change. Maintenance copies them
-to rows, which count once the message is gone.
+*unindexed*: its properties are read from its message, which 0.3 may change. They are copied to rows,
+which count once the message is gone: when this version ends the job, and by maintenance in case 0.3
+ends it.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import Final
 
@@ -55,7 +56,14 @@ DELETE: Final = Sql.write(
 )
 MOVE: Final = Sql.write("UPDATE mqlite_job_properties SET seq = ? WHERE seq = ?")
 SELECT_OF_MESSAGE: Final = Sql.no_lock(
-    f"SELECT {OF_MESSAGE_SQL} FROM mqlite_jobs AS j WHERE j.job_id = ?"
+    f"SELECT {OF_MESSAGE_SQL}, {SHOWN_SQL}, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = ?"
+)
+SELECT_ENDED: Final = Sql.no_lock(f"""
+    SELECT j.seq, j.job_id, j.keep_arguments, j.parent_id, {OF_MESSAGE_SQL}
+      FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))
+""")
+SET_SHOWN: Final = Sql.write(
+    "UPDATE mqlite_job_properties SET properties = ? WHERE seq = ? AND properties <> ''"
 )
 SELECT_WITH_OWNERS: Final = Sql.no_lock("""
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
@@ -66,7 +74,7 @@ SELECT_UNCOPIED: Final = Sql.no_lock(f"""
            CASE WHEN j.parent_id <> '' OR {_HAS_ROWS} THEN '' ELSE {OF_MESSAGE_SQL} END
       FROM mqlite_jobs AS j WHERE j.call_id >= 0 AND j.phase = ? AND j.seq > ? ORDER BY j.seq LIMIT ?
 """)
-"""A child of mqlite 0.3 has inherited nothing. It gets no rows, so that filters still warn of it."""
+"""A child of mqlite 0.3 has inherited nothing. It gets no rows here, so that filters warn of it."""
 MARK_UNINDEXED: Final = Sql.write("""
     UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
@@ -120,9 +128,57 @@ def delete(seqs: Iterable[int]) -> OperationSteps[None]:
         yield ExecuteMany(DELETE, [(json.dumps(seq_list),)])
 
 
-def read_of_unfinished(job_id: str) -> OperationSteps[dict[str, str]]:
-    [(stored,)] = yield Statement(SELECT_OF_MESSAGE, (job_id,))
-    return decode(stored)
+def read_of_unfinished(job_id: str) -> OperationSteps[tuple[dict[str, str], dict[str, str]]]:
+    """Returns a job's properties, and those of them that it hides."""
+    [(stored, shown, _)] = yield Statement(SELECT_OF_MESSAGE, (job_id,))
+    properties = decode(stored)
+    return properties, _without(properties, decode(shown))
+
+
+def hide(jobs_by_seq: Mapping[int, OutJob], hidden: Mapping[str, str]) -> OperationSteps[None]:
+    """Keeps these stored jobs from showing some properties. Filters still find them."""
+    if rows := [
+        (content.encode_properties(_without(indexed(job.message.properties), hidden)), seq)
+        for seq, job in jobs_by_seq.items()
+    ]:
+        yield ExecuteMany(SET_SHOWN, rows)
+
+
+def _without(properties: Mapping[str, str], others: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in properties.items() if others.get(name) != value}
+
+
+def copy_from_messages(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Gives rows to unindexed jobs that are ending. A child can then also be found by the
+    properties of its ancestors."""
+    rows: list[tuple[int, str, str, str]] = []
+    inherited: dict[str, dict[str, str] | None] = {}
+    jobs = yield Statement(SELECT_ENDED, (json.dumps(seqs),))
+    for seq, job_id, keep_arguments, parent_id, stored in jobs:
+        if parent_id not in inherited:
+            inherited[parent_id] = yield from _read_with_ancestors(parent_id)
+        if stored is not None and (of_ancestors := inherited[parent_id]) is not None:
+            own = decode(stored)
+            texts = dict.fromkeys(digests(of_ancestors | own), "")
+            texts |= _text_by_digest(own, keep_arguments)
+            rows += [(seq, digest, job_id, text) for digest, text in texts.items()]
+    if rows:
+        yield from delete({row[0] for row in rows})  # An earlier copy may predate a debounce.
+        yield ExecuteMany(INSERT, rows)
+
+
+def _read_with_ancestors(job_id: str) -> OperationSteps[dict[str, str] | None]:
+    """Returns None if the job or one of its ancestors has no message."""
+    properties: dict[str, str] = {}
+    seen = {""}  # An id that is used again can make a job its own ancestor.
+    while job_id not in seen:
+        seen.add(job_id)
+        rows = yield Statement(SELECT_OF_MESSAGE, (job_id,))
+        if not rows or rows[0][0] is None:
+            return None
+        [(stored, _, job_id)] = rows
+        properties = decode(stored) | properties
+    return properties
 
 
 @operation(try_without_write_lock=True)

@@ -72,7 +72,7 @@ ERASE_CANCELED: Final = Sql.write(f"""
        SET retain_ms = {job_states.ERASED_RETAIN_MS}, forget_at = lease_until + {MAX_WAIT_MS}, keep_arguments = 0,
            arguments = NULL, result = NULL, last_attempt = NULL, error = 'it was deleted', note = '',
            former_key = '', debounce_key = ''
-     WHERE {_ID_IN_LIST} AND phase || '' = 'canceled' RETURNING seq, job_id
+     WHERE {_ID_IN_LIST} AND phase || '' = 'canceled' RETURNING seq, job_id, lease_until
 """)
 DELETE_FAILURES: Final = Sql.write(
     "DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?))"
@@ -114,15 +114,21 @@ def delete_finished(job_ids: Sequence[str]) -> OperationSteps[None]:
     yield from _delete_traces((yield from _delete_jobs(finished_ids - needed_ids)))
 
 
-def erase(job_ids: Sequence[str]) -> OperationSteps[None]:
+def erase(job_ids: Sequence[str]) -> OperationSteps[list[str]]:
     """Like `delete_finished`, but a canceled job that must be kept loses all its data, and is no
-    longer listed. Its worker or parent needs to know only that it was canceled."""
+    longer listed. Its worker or parent needs to know only that it was canceled.
+
+    Returns the ids of the jobs that a worker may still be running.
+    """
     yield from delete_finished(job_ids)
-    if job_ids and (erased := dict((yield Statement(ERASE_CANCELED, (json.dumps(job_ids),))))):
+    rows = (yield Statement(ERASE_CANCELED, (json.dumps(job_ids),))) if job_ids else []
+    if erased := {seq: job_id for seq, job_id, _ in rows}:
         yield Statement(DELETE_CHECKPOINTS, (json.dumps([*erased.values()]),))
         yield from job_properties.delete(erased)
         yield from job_notes.delete(erased)
         yield from _delete_traces([*erased])
+    now: int = yield GET_TIME
+    return [job_id for _, job_id, lease_until in rows if lease_until > now]
 
 
 def _delete_traces(seqs: Sequence[int]) -> OperationSteps[None]:

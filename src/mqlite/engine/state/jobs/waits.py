@@ -37,10 +37,13 @@ _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
 A job can wait for children several times, so each wait has its own range of places. If
 `MAX_JOBS_PER_ENQUEUE` were 10, wait 1 would use -10 to -1, and wait 2 would use -20 to -11.
 """
+IS_LINK_OF_WAIT_SQL: Final = (
+    f"link.place >= {_FIRST_CHILD_PLACE} AND link.place < {_FIRST_CHILD_PLACE} + c.children"
+)
 _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS link CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
     WHERE link.job_id = c.job_id
-      AND link.place >= {_FIRST_CHILD_PLACE} AND link.place < {_FIRST_CHILD_PLACE} + c.children"""
+      AND {IS_LINK_OF_WAIT_SQL}"""
 """The FROM and WHERE parts of a query for the children of the wait `c`. The column `c.children`
 is the number of children."""
 WAIT_IS_OVER_SQL: Final = f"""CASE c.kind

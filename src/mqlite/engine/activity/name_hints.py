@@ -1,0 +1,154 @@
+"""Checks whether a name is in use, and finds similar ones. Each check reads a bounded sample."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final
+
+from mqlite.engine.activity import limit_overrides, task_history
+from mqlite.engine.jobs import job_selection, job_tracking
+from mqlite.engine.jobs.job_windows import WindowRange
+from mqlite.engine.names import check_choice, check_name
+from mqlite.engine.schedules import schedules
+from mqlite.engine.state.jobs import job_properties
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import BlockingCall, OperationSteps, Statement, TransactionPlan, operation
+from mqlite.runtime.similar_names import describe_similar
+from mqlite.types.limits import MAX_NAME_BYTES
+
+_MAX_NAMES: Final = 200
+_MAX_RECENT_ROWS: Final = 2_000
+_FIRST_JOB: Final = WindowRange(0, 1, newest_first=False)
+
+SELECT_NEIGHBOURS: Final = {
+    f"{kind} {order}": Sql.no_lock(
+        f"SELECT DISTINCT {column} FROM {rows} {column} {beyond} ? ORDER BY {column} {order} LIMIT {_MAX_NAMES}"
+    )
+    for kind, (column, rows) in {
+        "queue": ("name", "mqlite_queues WHERE deleted_at IS NULL AND"),
+        "topic": ("name", "mqlite_topics WHERE"),
+        "schedule": ("name", "mqlite_schedules WHERE"),
+        "slot": ("limit_key", "mqlite_slots WHERE"),
+        "override": ("limit_key", "mqlite_limit_overrides WHERE"),
+        "pause": ("task", "mqlite_paused_tasks WHERE"),
+    }.items()
+    for beyond, order in ((">=", "ASC"), ("<", "DESC"))
+}
+SELECT_NEXT_TASK: Final = Sql.no_lock(
+    "SELECT subject FROM mqlite_jobs WHERE subject > ? ORDER BY subject LIMIT 1"
+)
+SELECT_RECENT_KEYS: Final = Sql.no_lock(
+    f"SELECT limit_key FROM mqlite_jobs WHERE seq > 0 ORDER BY seq DESC LIMIT {_MAX_RECENT_ROWS}"
+)
+SELECT_RECENT_PROPERTIES: Final = Sql.no_lock(f"""
+    SELECT CASE WHEN length(properties) < 4096 THEN properties END FROM mqlite_job_properties
+     WHERE seq > 0 ORDER BY seq DESC LIMIT {_MAX_RECENT_ROWS}
+""")
+
+_Finding = tuple[str, str, Iterable[str]] | None
+"""What is wrong, the word that may be mistyped, and the existing words."""
+
+
+def get_hint(kind: str, name: str, value: str) -> TransactionPlan[str]:
+    """Raises InvalidArgument."""
+    check_choice("kind", kind, tuple(_CHECKS))
+    check_name(name)
+    if (finding := (yield _check_name_in_use(kind, name, value))) is None:
+        return ""
+    problem, word, existing = finding
+    similar: str = yield BlockingCall(partial(describe_similar, word, existing))
+    return "; ".join(filter(None, (problem, similar)))
+
+
+@operation(read_only=True)
+def _check_name_in_use(kind: str, name: str, value: str) -> OperationSteps[_Finding]:
+    return (yield from _CHECKS[kind](name, value))
+
+
+def _read_neighbours(name: str, *kinds: str) -> OperationSteps[set[str]]:
+    row_lists = yield tuple(
+        Statement(SELECT_NEIGHBOURS[f"{kind} {order}"], (name,))
+        for kind in kinds
+        for order in ("ASC", "DESC")
+    )
+    return {each for rows in row_lists for (each,) in rows}
+
+
+def _check_listed(kinds: str, problem: str, name: str, _: str) -> OperationSteps[_Finding]:
+    names = yield from _read_neighbours(name, *kinds.split())
+    return None if name in names else (problem.format(name), name, names)
+
+
+def _check_task(name: str, _: str) -> OperationSteps[_Finding]:
+    if (yield _FIRST_JOB.select("task", name)):
+        return None
+    names = [""]
+    while len(names) <= _MAX_NAMES and (rows := (yield Statement(SELECT_NEXT_TASK, (names[-1],)))):
+        names.append(rows[0][0])
+    names += [json.loads(row[1])[1] for row in (yield Statement(task_history.SELECT_TASKS))]
+    return f"task {name!r} has no jobs", name, () if name in names else names
+
+
+def _check_limit(key: str, _: str) -> OperationSteps[_Finding]:
+    if (yield Statement(limit_overrides.SELECT_OWN_NUMBERS, (key,))):
+        return None
+    keys = yield from _read_neighbours(key, "slot")
+    # No index has the keys of scheduled, held or finished jobs.
+    keys.update(each for (each,) in (yield Statement(SELECT_RECENT_KEYS)))
+    if key in keys:
+        return None
+    keys |= yield from _read_neighbours(key, "override")
+    return f"no due, running or recent job has the limit key {key!r}", key, keys
+
+
+def _check_property(name: str, value: str) -> OperationSteps[_Finding]:
+    pair = job_properties.indexed({name: value})
+    if not pair or (yield _FIRST_JOB.select("property", *job_properties.digests(pair))):
+        return None
+    # These texts have only the properties that jobs show.
+    recent = [
+        job_properties.decode(text) for (text,) in {*(yield Statement(SELECT_RECENT_PROPERTIES))}
+    ]
+    problem = f"no job has the property {name!r} with the value {value[:MAX_NAME_BYTES]!r}"
+    if values := {each[name] for each in recent if name in each}:
+        return problem, value, values
+    return problem, name, {other for each in recent for other in each}
+
+
+def _check_job(job_id: str, _: str) -> OperationSteps[_Finding]:
+    if (yield Statement(job_selection.SELECT_NAMED, (job_id,))):
+        return None
+    return str(job_tracking.job_not_found_error(job_id)), job_id, ()
+
+
+def _check_moved_schedule(name: str, queue: str) -> OperationSteps[_Finding]:
+    created = yield from schedules.require_schedule(schedules.ScheduleRef(queue, name))
+    task = created.message.subject
+    rows = yield Statement(schedules.SELECT_NAMESAKES, (name,))
+    for other in map(schedules.schedule_from_row, rows):
+        if other.queue != queue and other.message.subject == task:
+            command = shlex.join(["mqlite", "schedules", "delete", name, "--queue", other.queue])
+            problem = (
+                f"queue {other.queue!r} also has a schedule {name!r} of task {task!r}, so both"
+                f" run; if the task has moved, delete that one: {command}"
+            )
+            return problem, name, ()
+    return None
+
+
+_CHECKS: Final[dict[str, Callable[[str, str], OperationSteps[_Finding]]]] = {
+    "queue": partial(_check_listed, "queue topic", ""),
+    "topic": partial(_check_listed, "topic", ""),
+    "subscription": partial(_check_listed, "queue", ""),
+    "schedule": partial(_check_listed, "schedule", ""),
+    "moved_schedule": _check_moved_schedule,
+    "task": _check_task,
+    "paused_task": partial(_check_listed, "pause", "task {!r} was not paused"),
+    "limit": _check_limit,
+    "override": partial(_check_listed, "override", "the limit key {!r} had no override"),
+    "property": _check_property,
+    "job": _check_job,
+}

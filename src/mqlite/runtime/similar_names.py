@@ -1,0 +1,41 @@
+"""Finds the existing names that a mistyped or shortened one may stand for."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from heapq import nsmallest
+from typing import Final
+
+_MAX_SUGGESTIONS: Final = 3
+_MAX_COMPARED_CHARS: Final = 100
+_MIN_SIMILARITY: Final = 0.7
+_MAX_GAP_TO_BEST: Final = 0.05
+
+
+def find_similar(name: str, existing: Iterable[str]) -> list[str]:
+    """Returns the nearest names first. A name also resembles those that have it as a part, as
+    `documents.page` has `page`."""
+    from difflib import SequenceMatcher
+
+    word = name[-_MAX_COMPARED_CHARS:].casefold()
+    last_part = word.rpartition(".")[2]
+    matcher = SequenceMatcher(b=word)
+    scores = {}
+    for each in {*existing} - {name, ""}:
+        whole = each[-_MAX_COMPARED_CHARS:].casefold()
+        score = 0.9 if whole.rpartition(".")[2] == last_part else 0.0
+        for part in {whole, *re.split("[.:/]", whole)}:
+            matcher.set_seq1(part)
+            if matcher.quick_ratio() >= _MIN_SIMILARITY:
+                score = max(score, matcher.ratio())
+        scores[each] = score
+    lowest = max(_MIN_SIMILARITY, max(scores.values(), default=0) - _MAX_GAP_TO_BEST)
+    near = (each for each, score in scores.items() if score >= lowest)
+    return nsmallest(_MAX_SUGGESTIONS, near, key=lambda each: (-scores[each], each))
+
+
+def describe_similar(name: str, existing: Iterable[str]) -> str:
+    """Returns a question such as "did you mean 'orders'?", or "" if no name is similar."""
+    similar = find_similar(name, existing)
+    return f"did you mean {' or '.join(map(repr, similar))}?" if similar else ""
