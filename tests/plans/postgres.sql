@@ -1315,6 +1315,19 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND fatal = 1 AND kind = 'gather' RETURNING job_id, id, children;
 
+-- fatal_waits.SELECT_CHILDREN_OF_OPEN_GATHERS (no_lock, uses_jobs_table)
+    SELECT child.queue_id, child.job_id, child.seq, cm.state = 'dead_lettered' OR (
+        cm.state = 'scheduled' AND (SELECT w.fatal FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in) = 1)
+      FROM mqlite_jobs AS j
+     JOIN mqlite_messages AS m ON m.seq = j.seq
+     JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+     JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
+     JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     JOIN mqlite_messages AS cm ON cm.seq = child.seq
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND m.state || '' NOT IN ('locked', 'dead_lettered')
+       AND (c.state = 'waiting' OR c.fatal = 1) AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children
+       AND (child.phase || '' = 'failed' OR child.parked_in > 0);
+
 -- fatal_waits.SELECT_UNSUCCESSFUL_CHILDREN (no_lock, uses_jobs_table)
     SELECT child.queue_id, child.job_id, child.seq
       FROM mqlite_dependencies AS link
@@ -1937,8 +1950,14 @@ INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, 
 -- job_properties.MOVE (write, may_wait_for_row_lock)
 UPDATE mqlite_job_properties SET seq = $1 WHERE seq = $2;
 
+-- job_properties.SELECT_ENDED (no_lock, uses_jobs_table)
+    SELECT j.seq, j.job_id, j.keep_arguments, j.parent_id, (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq)
+      FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
 -- job_properties.SELECT_OF_MESSAGE (no_lock, uses_jobs_table)
-SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) FROM mqlite_jobs AS j WHERE j.job_id = $1;
+SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq), CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
+    CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
+    (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = $1;
 
 -- job_properties.SELECT_UNCOPIED (no_lock, uses_jobs_table)
     SELECT j.seq, j.job_id, j.keep_arguments,
@@ -1948,6 +1967,9 @@ SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.prope
 -- job_properties.SELECT_WITH_OWNERS (no_lock, uses_jobs_table)
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > $1 ORDER BY own.seq LIMIT nullif($2::bigint, -1);
+
+-- job_properties.SET_SHOWN (write, may_wait_for_row_lock)
+UPDATE mqlite_job_properties SET properties = $1 WHERE seq = $2 AND properties <> '';
 
 -- job_results.SELECT_FREED_BYTES (no_lock)
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
@@ -1987,7 +2009,7 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
        SET retain_ms = -1, forget_at = lease_until + 20000, keep_arguments = 0,
            arguments = NULL, result = NULL, last_attempt = NULL, error = 'it was deleted', note = '',
            former_key = '', debounce_key = ''
-     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND phase || '' = 'canceled' RETURNING seq, job_id;
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND phase || '' = 'canceled' RETURNING seq, job_id, lease_until;
 
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
     SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0 AND lease_until <= $2
@@ -2035,7 +2057,7 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
            j.job_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, (j.call_id < 0 OR m.state IS NULL AND (SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = j.seq LIMIT 1) IS NOT NULL),
            j.limit_key, j.workflow, j.if_failed,
-           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0
+           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0
       FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_selection.SELECT_MESSAGES (no_lock)
@@ -2142,7 +2164,7 @@ UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0
            result = coalesce(convert_to(((SELECT $8::text::jsonb) ->> seq::text), 'UTF8'), result), last_attempt = ((SELECT $9::text::jsonb) ->> seq::text)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint)) AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
-              keep_arguments;
+              keep_arguments, call_id >= 0;
 
 -- job_transitions.PARK_JOB (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, limit_key;
@@ -2200,7 +2222,7 @@ SELECT CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_pa
       FROM mqlite_jobs AS j JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq = $1;
 
 -- job_updates.SELECT_RECORDS (no_lock)
-SELECT id, kind, name FROM mqlite_checkpoints WHERE job_id = $1 AND id + 0 > 0;
+SELECT id, kind, name, children FROM mqlite_checkpoints WHERE job_id = $1 AND id + 0 > 0;
 
 -- job_updates.SET_JOB_ID (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET job_id = $1 WHERE seq = $2;
@@ -2426,6 +2448,52 @@ UPDATE mqlite_slots SET free_at = free_at - per_ms + $1, per_ms = $2 WHERE id = 
 -- limit_overrides.UNMARK_SLOTS (write, may_wait_for_row_lock)
 UPDATE mqlite_slots SET kept_until = abs(kept_until) WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- name_hints.SELECT_NEIGHBOURS[override ASC] (no_lock)
+SELECT DISTINCT limit_key FROM mqlite_limit_overrides WHERE limit_key >= $1 ORDER BY limit_key ASC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[override DESC] (no_lock)
+SELECT DISTINCT limit_key FROM mqlite_limit_overrides WHERE limit_key < $1 ORDER BY limit_key DESC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[pause ASC] (no_lock)
+SELECT DISTINCT task FROM mqlite_paused_tasks WHERE task >= $1 ORDER BY task ASC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[pause DESC] (no_lock)
+SELECT DISTINCT task FROM mqlite_paused_tasks WHERE task < $1 ORDER BY task DESC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[queue ASC] (no_lock)
+SELECT DISTINCT name FROM mqlite_queues WHERE deleted_at IS NULL AND name >= $1 ORDER BY name ASC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[queue DESC] (no_lock)
+SELECT DISTINCT name FROM mqlite_queues WHERE deleted_at IS NULL AND name < $1 ORDER BY name DESC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[schedule ASC] (no_lock)
+SELECT DISTINCT name FROM mqlite_schedules WHERE name >= $1 ORDER BY name ASC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[schedule DESC] (no_lock)
+SELECT DISTINCT name FROM mqlite_schedules WHERE name < $1 ORDER BY name DESC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[slot ASC] (no_lock)
+SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key >= $1 ORDER BY limit_key ASC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[slot DESC] (no_lock)
+SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key < $1 ORDER BY limit_key DESC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[topic ASC] (no_lock)
+SELECT DISTINCT name FROM mqlite_topics WHERE name >= $1 ORDER BY name ASC LIMIT 200;
+
+-- name_hints.SELECT_NEIGHBOURS[topic DESC] (no_lock)
+SELECT DISTINCT name FROM mqlite_topics WHERE name < $1 ORDER BY name DESC LIMIT 200;
+
+-- name_hints.SELECT_NEXT_TASK (no_lock, uses_jobs_table)
+SELECT subject FROM mqlite_jobs WHERE subject > $1 ORDER BY subject LIMIT 1;
+
+-- name_hints.SELECT_RECENT_KEYS (no_lock, uses_jobs_table)
+SELECT limit_key FROM mqlite_jobs WHERE seq > 0 ORDER BY seq DESC LIMIT 2000;
+
+-- name_hints.SELECT_RECENT_PROPERTIES (no_lock)
+    SELECT CASE WHEN length(properties) < 4096 THEN properties END FROM mqlite_job_properties
+     WHERE seq > 0 ORDER BY seq DESC LIMIT 2000;
+
 -- paging.SELECT_EARLIEST[active] (no_lock)
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 AND seq >= $2 ORDER BY seq LIMIT nullif($3::bigint, -1);
@@ -2619,7 +2687,7 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
            result = coalesce(convert_to(((SELECT $1::text::jsonb) -> seq::text ->> 1), 'UTF8'), result), last_attempt = ((SELECT $1::text::jsonb) -> seq::text ->> 2)
          WHERE seq = ANY (ARRAY(
             SELECT seq FROM mqlite_jobs WHERE
-    forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
+    forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0 AND call_id + 0 < 0
     AND (keep_arguments = 1 OR (
         SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = mqlite_jobs.job_id LIMIT 1) IS NULL)
  AND seq = ANY (ARRAY(
@@ -2629,7 +2697,7 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
     AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
  AND seq = ANY (ARRAY(
                     SELECT seq FROM mqlite_jobs WHERE
-    forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0
+    forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0 AND call_id + 0 < 0
     AND (keep_arguments = 1 OR (
         SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = mqlite_jobs.job_id LIMIT 1) IS NULL)
                        AND seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))))
@@ -3031,6 +3099,12 @@ SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
  FROM mqlite_schedules WHERE name = $1 ORDER BY target LIMIT 2;
+
+-- schedules.SELECT_NAMESAKES (no_lock)
+SELECT id, target, version, paused, created_at,
+    name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
+    updated_at, clock_change, job
+ FROM mqlite_schedules WHERE name = $1 ORDER BY target LIMIT 20;
 
 -- schedules.SELECT_SCHEDULE (for_update, may_wait_for_row_lock)
 SELECT id, target, version, paused, created_at,

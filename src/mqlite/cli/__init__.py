@@ -115,6 +115,7 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry(
             "jobs update", "activity.controls.update_job", "correct a waiting or failed job"
         ),
+        CommandEntry("tasks list", "activity.tasks.list_tasks", "list tasks and their jobs"),
         CommandEntry("tasks pause", "activity.controls.pause", "hold the jobs of one task"),
         CommandEntry("tasks resume", "activity.controls.resume", "let a paused task run"),
         CommandEntry("tasks paused", "activity.controls.list_paused", "list the paused tasks"),

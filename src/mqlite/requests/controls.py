@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -234,13 +234,10 @@ def update_job(
 
 def _send_update(request: UpdateJob) -> RequestGenerator[Job]:
     """Adds the secret parameters that this process knows of, since no worker may have stored them."""
-    job: Job
     if request.kwargs and task_facts.DECLARED:
         job = yield GetJob(id=request.id)
         if get_facts := task_facts.DECLARED.get(job.subject):
             secret = [*request.secret, *request.kwargs.keys() & get_facts().secret_parameters]
             with suppress(Unsupported):  # An older broker masks only the secrets that a job had.
-                job = yield replace(request, secret=secret)
-                return job
-    job = yield request
-    return job
+                return cast(Job, (yield replace(request, secret=secret)))
+    return cast(Job, (yield request))

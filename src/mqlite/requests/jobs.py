@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from datetime import datetime
+from numbers import Real
 from time import time_ns
 from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast
 
@@ -438,7 +439,7 @@ def report_progress(
     """Record the progress of a locked message's job, from 0 to 1, with a note of up to 1000
     characters. Does nothing for a message that is not a job. Raises NotFound, LockLost."""
     seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
-    if not isinstance(progress, int | float) or not 0 <= progress <= 1:
+    if not isinstance(progress, int | float | Real) or not 0 <= progress <= 1:
         raise InvalidArgument(f"progress must be a number from 0 to 1, got {progress!r}")
     return ReportProgress(
         queue=queue,

@@ -14,7 +14,7 @@ from mqlite.receiver.options import MAX_CONCURRENCY, RunOptions, validate_receiv
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import log
 from mqlite.receiver.signatures import is_async
-from mqlite.requests import checks, jobs
+from mqlite.requests import checks, jobs, task_facts
 from mqlite.requests.base import RequestGenerator
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.private_frames import hides_locals
@@ -226,7 +226,7 @@ class App:
         new_jobs = _flatten_and_validate(calls, self._properties)
         return self._to_task_jobs(await self._connection.enqueue_async(new_jobs, self.queues, on))
 
-    def get_job(self, id: str | UUID) -> TaskJob[Any]:
+    def get_job(self, id: jobs.JobRef | UUID) -> TaskJob[Any]:
         """Return the `TaskJob` with this id, whichever task it belongs to."""
         return TaskJob(self, checks.validate_job_id(id, "id"))
 
@@ -352,6 +352,7 @@ class App:
             if task._rules.cron
         }
         known_names = self._registry.names_and_aliases()
+        yield from task_facts.store(known_names)
         try:
             yield from periodic.sync_schedules(
                 schedules, self.queues, is_known_task=lambda name: name in known_names

@@ -12,8 +12,9 @@ Users pass options in three places:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, Protocol, TypedDict
+from typing import Any, Final, TypedDict
 
+from mqlite.requests.jobs import HasId
 from mqlite.runtime.user_warnings import warn_at_user_code as warn_at_user_code
 from mqlite.types.jobs import Limit
 from mqlite.types.times import Duration, When
@@ -29,13 +30,6 @@ def warn_of_ineffective_options(options: Mapping[str, Any]) -> None:
         warn_at_user_code(
             "max_backoff has no effect on a backoff function; limit the pause in the function"
         )
-
-
-class HasId(Protocol):
-    """Any object that has a job's id. The option `after` takes these, to name jobs to wait for."""
-
-    @property
-    def id(self) -> str: ...
 
 
 class TaskDefaults(TypedDict, total=False):

@@ -280,7 +280,7 @@ class Task(TaskCaller[P, V_co], Generic[P, Ret_co, V_co]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Ret_co:
         return direct_calls.call_task_directly(self.function, args, kwargs)
 
-    def get_job(self, id: str | UUID) -> TaskJob[V_co]:
+    def get_job(self, id: jobs.JobRef | UUID) -> TaskJob[V_co]:
         """Return the `TaskJob` of a job that was enqueued earlier, perhaps by another process."""
         return TaskJob(self._app, checks.validate_job_id(id, "id"))
 

@@ -1,0 +1,156 @@
+"""Retries, updates and deletes that reach beyond one job."""
+
+import pytest
+
+import mqlite
+from contract.looks import one, states
+from contract.test_gather_repair import gather
+from mqlite import job
+from mqlite.engine.activity import bulk_actions
+
+ACME = {"tenant": "acme"}
+
+
+@pytest.fixture(autouse=True)
+def _(mq):
+    mq.create_queue("q")
+    mq.create_queue("kids")
+
+
+def half_failed(mq, **options):
+    mq.enqueue("q", json={"kwargs": {}}, id="top", subject="top", properties=ACME, **options)
+    gather(mq, "q", job("q", id="middle"), job("q", id="late", delay="1h"))
+    gather(mq, "q", job("kids", id="bad"), job("kids", id="good", properties={"own": "1"}))
+    one(mq, "kids").reject("down")
+
+
+@pytest.mark.parametrize(
+    "filters", [{"task": "top"}, {"properties": ACME}, {"job": "top", "state": "blocked"}, None]
+)
+def test_a_retry_reaches_the_failed_children_of_waiting_parents(mq, filters, monkeypatch):
+    monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 1)
+    half_failed(mq)
+    assert mq.retry_matching(task="top") == 0
+    if filters:
+        counts = [mq.retry_matching(**filters, restore=True, dry_run=dry) for dry in (True, False)]
+        assert counts == [1, 1]
+    else:
+        assert mq.retry_job("top").restored == ["bad"]
+    assert states(mq, "top", "middle", "bad", "late") == ["blocked"] * 2 + ["queued", "scheduled"]
+    assert mq.retry_matching(task="top", restore=True) == 0
+
+
+def test_a_retry_reaches_the_children_of_a_parent_that_is_about_to_fail(mq):
+    half_failed(mq)
+    one(mq, "kids").complete()
+    assert states(mq, "middle") == ["queued"]
+    assert mq.retry_matching(task="top", restore=True) == 1
+    gather(mq, "q")
+    assert states(mq, "middle", "bad") == ["blocked", "queued"]
+
+
+@pytest.mark.parametrize("action", ["cancel", "delete"])
+def test_a_bulk_retry_reports_the_children_that_no_parent_wants(mq, action):
+    half_failed(mq)
+    one(mq, "kids").complete()
+    one(mq, "q").reject("its child failed")
+    getattr(mq, f"{action}_matching")(job="top")
+    reports = []
+    assert mq.retry_matching(state="failed", dry_run=True, progress=reports.append) == 0
+    assert reports[-1].orphaned == ("middle", "bad")
+    with pytest.warns(UserWarning, match="canceled or deleted.*'middle', 'bad'"):
+        assert mq.retry_matching(state="failed", restore=True) == 0
+    assert mq.retry_matching(job="bad") == 1
+
+
+def test_a_child_that_another_parent_wants_is_retried(mq):
+    half_failed(mq)
+    mq.enqueue("q", id="other")
+    gather(mq, "q", job("kids", id="bad"), job("kids", id="good"))
+    mq.cancel_job("top")
+    assert mq.retry_matching(queue="kids") == 1
+
+
+def test_an_update_of_arguments_warns_of_children(mq):
+    half_failed(mq)
+    assert mq.update_job("top", priority=1).kept_children == 0
+    with pytest.warns(UserWarning, match="2 existing children.*jobs list --workflow top"):
+        mq.update_job("top", kwargs={"language": "de"})
+
+
+def test_descendants_hide_the_properties_that_their_ancestor_hides(mq):
+    half_failed(mq, keep_arguments=False)
+    shown = {each.id: each.properties for each in mq.list_jobs(properties=ACME)}
+    assert shown == {"top": {}, "middle": {}, "late": {}, "bad": {}, "good": {"own": "1"}}
+    assert mq.get_job("bad").properties == {}
+
+
+@pytest.mark.parametrize("until_empty", [False, True])
+def test_a_delete_takes_new_children_along_and_reports_other_new_jobs(mq, monkeypatch, until_empty):
+    monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 1)
+    mq.enqueue_batch(job("q", properties=ACME) for _ in range(2))
+    reports = []
+
+    def work_once(progress):
+        if not reports:
+            gather(mq, "q", job("kids"))
+            mq.enqueue("q", id="follow-up", properties=ACME)
+        reports.append(progress)
+
+    count = mq.delete_matching(
+        properties=ACME, jobs_only=True, progress=work_once, until_empty=until_empty
+    )
+    outcome = count, [each.id for each in mq.list_jobs()], "jobs remain" in reports[-1].warning
+    assert outcome == ((4, [], False) if until_empty else (3, ["follow-up"], True))
+
+
+def test_an_erasure_names_what_keeps_it_from_being_complete(mq, caplog):
+    mq.enqueue("q", id="runs", properties=ACME)
+    one(mq, "q")
+    mq.delete_matching(properties=ACME)
+    assert "may still run and enqueue others: 'runs'" in caplog.text
+
+    mq.create_schedule("a b", cron="@daily", job=job("q", properties=ACME))
+    mq.enqueue("q", properties=ACME)
+    reports = []
+    mq.delete_matching(
+        properties=ACME,
+        until_empty=True,
+        progress=lambda each: (reports.append(each), mq.enqueue("q", properties=ACME)),
+    )
+    assert "keep arriving" in reports[-1].warning
+    assert "mqlite schedules delete 'a b' --queue q" in reports[-1].warning
+    with pytest.raises(mqlite.InvalidArgument, match="option of delete"):
+        mq.cancel_matching(queue="q", until_empty=True)
+
+
+def test_creating_the_schedule_of_a_moved_task_warns(mq):
+    mq.create_queue("third")
+    mq.create_schedule("digest", cron="@daily", job=job("q", subject="send"))
+    mq.create_schedule("digest", cron="@daily", job=job("third", subject="unrelated"))
+    with pytest.warns(UserWarning, match="mqlite schedules delete digest --queue q$"):
+        mq.create_schedule("digest", cron="@daily", job=job("kids", subject="send"))
+
+
+@pytest.mark.parametrize(("cron", "runs"), [("@hourly", 1), ("@yearly", 0)])
+def test_an_update_keeps_a_due_run_unless_the_times_change(world, mq, cron, runs):
+    mq.create_schedule("digest", cron="@hourly", job=job("q"))
+    mq.pause_schedule("digest")  # Otherwise the run would start before the update.
+    world.later(3_600_000)
+    mq.update_schedule("digest", cron=cron, job=job("q"))
+    mq.resume_schedule("digest")
+    world.later(1)
+    assert len(mq.list_jobs()) == runs
+
+
+def test_hints_name_what_exists(mq, caplog):
+    limit = mqlite.limit("api:acme", concurrency=1)
+    mq.enqueue("q", subject="shop.send", properties=ACME, limit=limit, delay="1h")
+    mq.set_limit("api:acme", concurrency=2)
+    assert "limit key" not in caplog.text
+    mq.set_limit("api", concurrency=2)
+    mq.cancel_matching(task="send", properties={"tenant": "acne"})
+    for name in "api:acme", "shop.send", "acme":
+        assert f"did you mean {name!r}?" in caplog.text
+    with pytest.raises(mqlite.NotFound, match="did you mean 'kids'"):
+        mq.send("kid", "x")
