@@ -17,6 +17,13 @@ def _(mq):
     mq.create_queue("kids")
 
 
+@pytest.fixture
+def blocking(mq):
+    """A handle that a `progress` function can call, since an async one would wait for its own loop."""
+    with getattr(mq, "inner", mq).blocking() as handle:
+        yield handle
+
+
 def half_failed(mq, **options):
     mq.enqueue("q", json={"kwargs": {}}, id="top", subject="top", properties=ACME, **options)
     gather(mq, "q", job("q", id="middle"), job("q", id="late", delay="1h"))
@@ -86,7 +93,10 @@ def test_descendants_hide_the_properties_that_their_ancestor_hides(mq):
 
 
 @pytest.mark.parametrize("until_empty", [False, True])
-def test_a_delete_takes_new_children_along_and_reports_other_new_jobs(mq, monkeypatch, until_empty):
+def test_a_delete_takes_new_children_along_and_reports_other_new_jobs(
+    blocking, monkeypatch, until_empty
+):
+    mq = blocking
     monkeypatch.setattr(bulk_actions, "PAGE_SIZE", 1)
     mq.enqueue_batch(job("q", properties=ACME) for _ in range(2))
     reports = []
@@ -104,7 +114,8 @@ def test_a_delete_takes_new_children_along_and_reports_other_new_jobs(mq, monkey
     assert outcome == ((4, [], False) if until_empty else (3, ["follow-up"], True))
 
 
-def test_an_erasure_names_what_keeps_it_from_being_complete(mq, caplog):
+def test_an_erasure_names_what_keeps_it_from_being_complete(blocking, caplog):
+    mq = blocking
     mq.enqueue("q", id="runs", properties=ACME)
     one(mq, "q")
     mq.delete_matching(properties=ACME)

@@ -2137,7 +2137,9 @@ SELECT j.error, j.result,
          THEN (SELECT note.data FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) END,
     (SELECT note.data FROM mqlite_job_notes AS note
-        WHERE note.seq = j.seq AND note.kind = 'updated_by' ORDER BY note.id DESC LIMIT 1) FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
+        WHERE note.seq = j.seq AND note.kind = 'updated_by' ORDER BY note.id DESC LIMIT 1),
+    (SELECT note.data FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'warning' ORDER BY note.id DESC LIMIT 1) FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
 
 -- job_tracking.SELECT_JOBS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase

@@ -136,3 +136,15 @@ def test_cron_with_seconds_points_to_every(app):
     with pytest.raises(mqlite.InvalidArgument, match="every='10s'"):
         app.task(add, cron="*/10 * * * * *")
     app.task(add, every="10s")
+
+
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [("__main__.add", "move it to a module"), ("tasks.add", "same path"), ("new", "Restart")],
+)
+def test_an_unknown_task_is_reported_with_the_names_of_the_worker(mq, caplog, name, fix):
+    job = mqlite.App(mq).task(add, name=name).enqueue()
+    work(mq, "shop.tasks.add")
+    for said in (caplog.text, notes(job)):
+        assert "The worker has shop.tasks.add" in said
+        assert fix in said

@@ -316,6 +316,7 @@ def _detail_fields(job: Job) -> dict[str, str]:
         "paused": job.paused and f"its {job.paused} is paused",
         "canceled-by": job.canceled_by,
         "updated-by": job.updated_by,
+        "warning": job.warning,
         "queue": job.queue,
         "seq": str(job.seq_number),
         "subject": job.subject,

@@ -85,7 +85,7 @@ class TaskRegistry:
         name = self._name_by_alias.get(message.subject, message.subject)
         if route := self.routes.get(name):
             return route
-        return self._unknown_tasks.route(f"task {name[:255]!r} is not declared")
+        return self._unknown_tasks.route(f"task {name[:255]!r} is not declared", self.tasks)
 
     def decode_result(self, job: Job) -> Any:
         """Returns the job's result, converted to its task's return type if the task is known."""

@@ -43,6 +43,7 @@ from mqlite.integrations.django.enqueue_checks import (
 from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import DjangoTask
 from mqlite.receiver.routes import Route
+from mqlite.requests import task_facts
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settings import to_stored_settings
 from mqlite.tasks import periodic
@@ -258,6 +259,7 @@ class MqliteBackend(BaseTaskBackend):
             for task in tasks
             if task.backend == self.alias
         }
+        yield from task_facts.store([*filter(self._has_imported_task, task_facts.DECLARED)])
         yield from warn_of_cutoffs(dict.fromkeys(self.queues, ()))
         yield from periodic.sync_schedules(schedules, self.queues, self._has_imported_task)
 

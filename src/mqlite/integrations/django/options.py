@@ -12,6 +12,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.receiver.signatures import parameters_of
 from mqlite.requests import checks
 from mqlite.tasks.options import TaskBehavior
+from mqlite.tasks.registry import declare_facts
 from mqlite.tasks.rules import TaskRules
 
 T = TypeVar("T")
@@ -50,6 +51,7 @@ def task_options(**options: Unpack[_DjangoTaskOptions]) -> Callable[[T], T]:
             if (owner := path_by_alias.get(name, path)) != path:
                 raise InvalidArgument(f"the name {name!r} already belongs to task {owner!r}")
         path_by_alias.update(dict.fromkeys(aliases, path))
+        declare_facts(function, path, *aliases)
         if rules.cron:
             periodic_task_paths[path] = None
         setattr(function, _OPTIONS_ATTRIBUTE, options)
