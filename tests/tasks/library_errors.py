@@ -157,6 +157,11 @@ def read_response(error):
     ]
 
 
+def read_and_close(error):
+    with error:
+        return [error.code, error.reason, error.headers["Retry-After"], json.load(error)]
+
+
 def read_causes(error):
     return error and [
         repr(error),
@@ -171,7 +176,7 @@ ERRORS = {
     "requests": (with_requests, read_response),
     "httpx connection": (lambda: with_httpx("drop"), read_causes),
     "requests connection": (lambda: with_requests("drop"), read_causes),
-    "urllib": (with_urllib, lambda e: [e.code, e.reason, e.headers["Retry-After"], json.load(e)]),
+    "urllib": (with_urllib, read_and_close),
     "sqlalchemy": (with_sqlalchemy, lambda e: [e.statement, e.orig.sqlite_errorname, e.code]),
     "sqlite3": (with_sqlite, lambda e: e.sqlite_errorcode),
     "pydantic": (

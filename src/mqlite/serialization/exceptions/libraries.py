@@ -15,6 +15,7 @@ from mqlite.serialization.exceptions.classes import has_base
 
 PYDANTIC_ERROR: Final = "pydantic_core._pydantic_core:ValidationError"
 PSYCOPG2_ERROR: Final = "psycopg2:Error"
+_URLLIB_ERROR: Final = "urllib.error:HTTPError"
 
 
 def is_lazy_text(cls: type) -> bool:
@@ -71,7 +72,7 @@ def new_pydantic_error(cls: Any, state: Any) -> Any:
 def record_body_when_read(error: Any, encoded: dict[str, Any], room: int) -> None:
     """Adds the body of urllib's error to `encoded` once the handler reads it. Reading it here could
     block a task that has no use for it."""
-    if not has_base(type(error), "urllib.error:HTTPError") or error.fp is None:
+    if not has_base(type(error), _URLLIB_ERROR) or error.fp is None:
         return
     read_original = error.read
 
@@ -85,8 +86,17 @@ def record_body_when_read(error: Any, encoded: dict[str, Any], room: int) -> Non
     error.read = read
 
 
-def replay_body(error: Any, body: str, unstored: Callable[[], Any]) -> None:
-    bodies = iter([body.encode("latin-1")])
-    vars(error)["read"] = lambda *args, **kwargs: (
-        unstored() if args or kwargs else next(bodies, b"")
+def replay_body(error: Any, body: str | None, placeholder: Callable[[dict[str, Any]], Any]) -> None:
+    """Lets a handler close urllib's rebuilt error, and read the body that was recorded."""
+    if not has_base(type(error), _URLLIB_ERROR) or vars(error).get("fp") is None:
+        return
+    unread = [body]
+
+    def read(*args: Any, **kwargs: Any) -> Any:
+        if args or kwargs or body is None:
+            return placeholder({}).read()
+        return str(unread.pop()).encode("latin-1") if unread else b""
+
+    vars(error).update(
+        read=read, close=lambda: None, fp=placeholder({"closed": False, "_is_true": True})
     )

@@ -80,8 +80,7 @@ class _Rebuilder:
             error = self._instantiate(_subclass(cls, overrides), encoded, args, attributes)
         if encoded.get("text_is_cut") or (overrides and type(error) is cls):
             self._on_shortened()
-        if encoded.get("body") is not None:
-            libraries.replay_body(error, encoded["body"], self._placeholder({}))
+        libraries.replay_body(error, encoded.get("body"), self._placeholder)
         for link in encoded.keys() & {"cause", "context"}:
             try:
                 linked = self.exception(encoded[link])
