@@ -100,6 +100,8 @@ are shown. A state that is not listed here has rank 0."""
     help="how many attempts with the same --limit-key may start in each --per period",
 )
 @option("--per", type=DURATION, help="the period of --rate (default: 1m)")
+@option("--share", metavar="name", help="jobs of one --limit-key take turns by this name")
+@option("--count", type=OneOf("attempts", "starts"), help="what --rate bounds (default: attempts)")
 @option(
     "--ttl",
     type=DURATION,
@@ -132,7 +134,9 @@ def enqueue(
 
 def _limit_from_options(option_values: dict[str, Any]) -> Limit | None:
     limit_options = {
-        name: option_values[name] for name in ("concurrency", "rate", "per") if option_values[name]
+        name: option_values[name]
+        for name in ("concurrency", "rate", "per", "share", "count")
+        if option_values[name]
     }
     if "per" in limit_options and "rate" not in limit_options:
         raise CommandError("--per is the period of --rate, which is missing")

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any, Final, get_args
 
 import click
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 import mqlite
 from mqlite.cli import streams
@@ -37,7 +37,6 @@ from mqlite.types.schedules import (
     MAX_NEXT_RUNS,
     MisfirePolicy,
     OverlapPolicy,
-    RunJob,
     Schedule,
     ScheduleRun,
 )
@@ -108,13 +107,11 @@ def _job_of_task(name: str, queue: str, content: dict[str, Any]) -> OutJob:
     return task.using(queue=queue or task.queue, **content).job(*args, **kwargs)
 
 
-def _keep_job(stored: Schedule, options: RunJob, settings: dict[str, Any]) -> None:
+def _keep_job(stored: Schedule, settings: dict[str, Any]) -> None:
     """Adds a schedule's job to the settings. Any message fields among them move into the job."""
     fields = {name: settings.pop(name) for name in settings.keys() & MessageFields.__annotations__}
     fields["properties"] = stored.message.properties | fields.get("properties", {})
-    settings["job"] = OutJob(
-        queue=stored.queue, message=replace(stored.message, **fields), **asdict(options)
-    )
+    settings["job"] = stored._build_job(stored.queue, replace(stored.message, **fields))
     settings["clock_change"] = stored.clock_change
 
 
@@ -175,7 +172,7 @@ def update(
         if not settings.keys() & {"body", "subject", "job"}:
             stored = run_requests(mq, find_schedule(name, queue))
             if stored and stored.job:
-                _keep_job(stored, stored.job, settings)
+                _keep_job(stored, settings)
                 version = (
                     version or stored.version
                 )  # a concurrent change of the job must not be lost

@@ -365,11 +365,13 @@ def validate_properties(properties: dict[str, str]) -> dict[str, str]:
     }
 
 
+def id_to_text(value: Any) -> Any:
+    """Converts an integer or `UUID`, such as a tenant's id, and leaves other values as they are."""
+    return str(value) if type(value) is int or is_uuid(value) else value
+
+
 def validate_job_properties(properties: Any) -> dict[str, str]:
-    """Like `validate_properties`, but stores an integer or `UUID`, such as a tenant's id, as text."""
+    """Like `validate_properties`, but also accepts ids as values."""
     if isinstance(properties, dict):
-        properties = {
-            key: str(value) if type(value) is int or is_uuid(value) else value
-            for key, value in properties.items()
-        }
+        properties = {key: id_to_text(value) for key, value in properties.items()}
     return validate_properties(properties)

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from datetime import datetime
 from numbers import Real
 from time import time_ns
-from typing import TYPE_CHECKING, Any, Final, Protocol, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Unpack, cast
 
 import msgspec
 
@@ -294,10 +294,26 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
     return chained
 
 
-def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m") -> Limit:
+def limit(
+    key: str,
+    *,
+    concurrency: int = 0,
+    rate: int = 0,
+    per: Duration = "1m",
+    share: str = "",
+    count: Literal["attempts", "starts"] = "attempts",
+) -> Limit:
     """Build a limit for `enqueue`. It applies to all jobs with this key, in all queues and
     processes: at most `concurrency` run at a time, and at most `rate` during any period `per`.
-    Every attempt counts. Raises InvalidArgument."""
+    Every attempt counts, until `per` after its end, or with `count="starts"` after its start.
+
+    Jobs with different values of `share`, such as a tenant's name, take turns. In a task's
+    declaration, `share` is a template like `key`. Raises InvalidArgument.
+    """
+    if count not in ("attempts", "starts"):
+        raise InvalidArgument(f"count must be 'attempts' or 'starts', got {count!r}")
+    if count == "starts" and not rate:
+        raise InvalidArgument("count='starts' needs a rate")
     min_concurrency = 0 if rate else 1  # At least one of the two limits must be set.
     return Limit(
         checks.validate_text(key, "key"),
@@ -306,6 +322,8 @@ def limit(key: str, *, concurrency: int = 0, rate: int = 0, per: Duration = "1m"
         ),
         checks.validate_integer(rate, "rate", 0, MAX_CONCURRENCY_OR_RATE),
         checks.to_positive_ms(per, "per") if rate else 0,
+        checks.validate_text(checks.id_to_text(share), "share"),
+        count,
     )
 
 

@@ -349,7 +349,7 @@ def build_schedule_config(
             settings.get("overlap_policy", "skip"), "overlap_policy"
         ),
         clock_change=checks.validate_text(settings.get("clock_change", "literal"), "clock_change"),
-    )
+    )._with_limit_options_apart()
 
 
 def _check_repeatable(job: object, settings: ScheduleSettings) -> None:

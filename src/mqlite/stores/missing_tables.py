@@ -37,6 +37,7 @@ _OPTIONAL_TABLES: Final[tuple[str, ...]] = (
     "mqlite_job_notes",
     "mqlite_task_snoozes",
     "mqlite_first_due",
+    "mqlite_used_rates",
 )
 """The tables whose rows only accompany something that version 0.3.0 can also store. If one is
 missing, its rows are dropped, as that version would do. Any other insert is refused."""

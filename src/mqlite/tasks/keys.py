@@ -45,6 +45,12 @@ def to_storable_key(key: str) -> str:
     return hashlib.sha256(data).hexdigest()
 
 
+def _with_storable_keys(limit: Limit, key: str, share: str) -> Limit:
+    return msgspec.structs.replace(
+        limit, key=to_storable_key(key), share=share and to_storable_key(share)
+    )
+
+
 class TaskKeys:
     """The `unique` and `limit` options of one task."""
 
@@ -86,6 +92,7 @@ class TaskKeys:
     def _check_limit_option(self, limit: object) -> None:
         if isinstance(limit, Limit):
             self._check_template(limit.key, "limit")
+            self._check_template(limit.share, "share")
         elif not (limit is None or isinstance(limit, int) or callable(limit)):
             raise InvalidArgument(
                 f"limit must be a number, made by mqlite.limit, or a function, got {limit!r}"
@@ -99,6 +106,7 @@ class TaskKeys:
         """
         limit = options.get("limit")
         keys = {"unique": options.get("unique"), "limit": getattr(limit, "key", None)}
+        keys["share"] = getattr(limit, "share", None)
         for option, key in keys.items():
             if isinstance(key, str) and (name := self._guess_intended_parameter(key)):
                 warn_at_user_code(
@@ -163,7 +171,8 @@ class TaskKeys:
             return None
         if isinstance(limit, Limit):
             key = self._fill_template(limit.key, "limit", args, kwargs)
-            return msgspec.structs.replace(limit, key=to_storable_key(key))
+            share = limit.share and self._fill_template(limit.share, "share", args, kwargs)
+            return _with_storable_keys(limit, key, share)
         returned_limit = limit(*args, **kwargs)
         if not isinstance(returned_limit, Limit | None):
             raise InvalidArgument(
@@ -172,7 +181,7 @@ class TaskKeys:
             )
         if returned_limit is None:
             return None
-        return msgspec.structs.replace(returned_limit, key=to_storable_key(returned_limit.key))
+        return _with_storable_keys(returned_limit, returned_limit.key, returned_limit.share)
 
     def _fill_template(
         self, template: str, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]

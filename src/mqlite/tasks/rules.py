@@ -66,6 +66,7 @@ class JobTemplate(NamedTuple):
             for option, key in (
                 ("unique", job.unique),
                 ("limit", job.limit.key if job.limit else ""),
+                ("share", job.limit.share if job.limit else ""),
             ):
                 if key:
                     self.keys.warn_if_key_reveals_arguments(

@@ -53,6 +53,14 @@ class LimitOverride(msgspec.Struct, kw_only=True):
     changed_by: str = ""
 
 
+class ShareInfo(msgspec.Struct, kw_only=True):
+    """The jobs of one share of a limit key. The jobs without a share have an empty name."""
+
+    name: str
+    running: int = 0
+    waiting: int = 0
+
+
 class LimitInfo(msgspec.Struct, kw_only=True):
     """A limit key. The numbers are those that its next job was enqueued with, or 0 without a job."""
 
@@ -64,3 +72,5 @@ class LimitInfo(msgspec.Struct, kw_only=True):
     running: int = 0
     waiting: int = 0
     """The due jobs that wait for a slot or a worker."""
+    shares: list[ShareInfo] = []
+    """The five shares with the most jobs, if the key has shares."""

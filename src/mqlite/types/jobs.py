@@ -74,12 +74,19 @@ def new_call_id() -> int:
 class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A limit on all jobs with this `key`, in any queue: at most `concurrency` run at a time, and
     at most `rate` during any period of `per_ms`. 0 means unlimited. Create one with
-    `mqlite.limit`."""
+    `mqlite.limit`, which explains `share` and `count`."""
 
     key: str = ""
     concurrency: Int64 = 0
     rate: Int64 = 0
     per_ms: Int64 = 0
+    share: str = ""
+    count: str = "attempts"
+
+    @property
+    def has_options(self) -> bool:
+        """Whether it has a `share`, or a `count` other than the default."""
+        return bool(self.share) or self.count != "attempts"
 
 
 class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

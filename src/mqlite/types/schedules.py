@@ -5,12 +5,13 @@ expression.
 from __future__ import annotations
 
 from datetime import datetime
-from typing import Final, Literal
+from typing import Final, Literal, Self
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from mqlite.types.integers import Int64
-from mqlite.types.jobs import Limit
+from mqlite.types.jobs import Limit, OutJob
 from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, from_epoch_ms
 
@@ -53,7 +54,9 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
     such a time is due as often as the clock shows it: never, or twice. With `once`, it is due
     exactly once.
 
-    With `job`, each run is a job, whose id is the run's `message_id`.
+    With `job`, each run is a job, whose id is the run's `message_id`. The `share` and `count` of its
+    limit are in `limit_share` and `limit_count`, because clients of version 0.4.0 refuse a `job` with
+    unknown fields.
     """
 
     name: str = ""
@@ -65,6 +68,23 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
     overlap_policy: str = "skip"
     clock_change: str = "literal"
     job: RunJob | None = None
+    limit_share: str = ""
+    limit_count: str = "attempts"
+
+    def _with_limit_options_apart(self) -> Self:
+        if not (self.job and (limit := self.job.limit) and limit.has_options):
+            return self
+        job = replace(self.job, limit=replace(limit, share="", count="attempts"))
+        return replace(self, job=job, limit_share=limit.share, limit_count=limit.count)
+
+    def _build_job(self, queue: str, message: OutMessage) -> OutJob:
+        """Returns the job that a run enqueues."""
+        job = OutJob(
+            id=message.message_id, queue=queue, message=message, **asdict(self.job or RunJob())
+        )
+        if job.limit:
+            job.limit = replace(job.limit, share=self.limit_share, count=self.limit_count)
+        return job
 
 
 class ScheduleSettings(SendFields, total=False):

@@ -106,6 +106,9 @@ def _format_limit(limit: LimitInfo) -> str:
         fields["paused"] = "true" if override.paused else ""
         fields["until"] = format_time(override.paused_until_ms) if override.paused_until_ms else ""
         fields["by"] = override.changed_by
+    fields["largest-shares"] = ",".join(
+        f"{share.name or '-'}:{share.running + share.waiting}" for share in limit.shares
+    )
     return f"{format_value(limit.key)} running={limit.running} waiting={limit.waiting}{format_fields(fields)}"
 
 

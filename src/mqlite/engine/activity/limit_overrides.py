@@ -10,9 +10,9 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.jobs import checkpoints
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.state import follow_ups
+from mqlite.engine.state import control_sql, follow_ups
 from mqlite.engine.state.jobs import held_jobs
-from mqlite.engine.state.limits import admission, slot_queries, standbys
+from mqlite.engine.state.limits import admission, slot_queries, standbys, used_rates
 from mqlite.engine.state.limits.slot_queries import Override
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -25,12 +25,13 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitOverride
+from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitOverride, ShareInfo
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
 _FOREVER: Final = 2**62
 _MAX_DURATION_MS: Final = 100 * 365 * 24 * 3600 * 1000
 _MAX_PAUSE_BY_JOB_MS: Final = 3600 * 1000
+_MAX_LISTED_SHARES: Final = 5
 _COLUMNS: Final = "concurrency, rate, per_ms, paused_until, changed_at, changed_by"
 _ID_IN_LIST: Final = "id IN (SELECT value FROM json_each(?))"
 _HAS_ENDED: Final = "concurrency + rate = 0 AND paused_until > 0 AND paused_until <= ?"
@@ -66,7 +67,17 @@ _COUNT_HOLDERS: Final = """(
        AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = '{}')"""
 COUNT_RUNNING_AND_WAITING: Final = Sql.no_lock(f"""
     SELECT {_COUNT_HOLDERS.format("locked")}, {_COUNT_HOLDERS.format("active")}
-           + (SELECT count(*) FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited')
+           + (SELECT count(*) FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'), {control_sql.has_shares("?1")}
+""")
+SELECT_LARGEST_SHARES: Final = Sql.no_lock(f"""
+    SELECT share, sum(running), count(*) - sum(running) FROM (
+        SELECT coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = jobs.seq), '') AS share, running
+          FROM (SELECT seq, 0 AS running FROM mqlite_jobs WHERE limit_key = ?1 AND phase = 'limited'
+                UNION ALL
+                SELECT s.seq, CASE WHEN m.state = 'locked' THEN 1 ELSE 0 END
+                  FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
+                 WHERE s.limit_key = ?1 AND s.free_at IS NULL AND m.state || '' IN ('locked', 'active')) AS jobs
+        ) AS named GROUP BY share ORDER BY count(*) DESC, share LIMIT {_MAX_LISTED_SHARES}
 """)
 SELECT_OVERRIDDEN_KEYS: Final = Sql.no_lock(f"""
     SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > ? AND NOT ({_HAS_ENDED})
@@ -175,7 +186,12 @@ def _replace_override(
         own = yield Statement(SELECT_OWN_NUMBERS, (key,))
         if own or new.per_ms != old.per_ms:
             period = new.period_ms(own[0][2] if own else 0)
-            yield ExecuteMany(SET_PERIOD, [(period, period, json.dumps([id_ for id_, _ in slots]))])
+            started = {seq for (seq,) in (yield Statement(slot_queries.SELECT_STARTED, (key,)))}
+            ids = [id_ for id_, seq in slots if seq not in started and (own or period or not seq)]
+            if not old.per_ms:  # Otherwise the attempts were remembered when they ended.
+                yield ExecuteMany(used_rates.REMEMBER_ENDED, [(key,)])
+            yield ExecuteMany(SET_PERIOD, [(period, period, json.dumps(ids))])
+            yield from used_rates.restore(key, period if own or new.per_ms else None)
             yield WorkDue(LIMIT_SLOT_DUE, now)
     if not (yield from held_jobs.apply_controls([seq for _, seq in slots if seq])):
         yield from admission.assign_slots([key])
@@ -201,7 +217,7 @@ def list_limits(after_key: str, only_overridden: bool) -> OperationSteps[list[Li
     overrides = yield from slot_queries.select_each(SELECT_OVERRIDE, keys)
     counts = yield from slot_queries.select_each(COUNT_RUNNING_AND_WAITING, keys)
     limits = []
-    for key, own, override, [(running, waiting)] in zip(
+    for key, own, override, [(running, waiting, has_shares)] in zip(
         keys, numbers, overrides, counts, strict=True
     ):
         limit = LimitInfo(key=key[0], running=running, waiting=waiting)
@@ -209,6 +225,11 @@ def list_limits(after_key: str, only_overridden: bool) -> OperationSteps[list[Li
             [(limit.concurrency, limit.rate, limit.per_ms)] = own
         if override and key in overridden:
             limit.override = _override_from_row(override[0], now)
+        if has_shares and not only_overridden:  # The console's overview polls for overrides.
+            limit.shares = [
+                ShareInfo(name=name, running=int(runs), waiting=int(waits))
+                for name, runs, waits in (yield Statement(SELECT_LARGEST_SHARES, key))
+            ]
         limits.append(limit)
     return limits
 

@@ -205,7 +205,7 @@ def set_priority(seqs: Sequence[int], priority: int, operator: str) -> Operation
     jobs = yield Statement(SET_JOB_PRIORITY, parameters)
     yield ExecuteMany(SET_SLOT_PRIORITY, [parameters])
     yield from job_notes.add("updated_by", [(seq, operator) for seq, _ in jobs])
-    yield from admission.assign_slots(key for _, key in jobs if key)
+    yield from admission.assign_slots((key for _, key in jobs if key), changed_seqs=waiting)
     # A claim may have skipped these messages while they were locked.
     for queue_id in {queue_id for _, state, queue_id in rows if state == "active"}:
         yield MessagesReady(queue_id, 1)

@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import Final
 
 from mqlite.engine.messages import send
-from mqlite.engine.names import check_name, check_range
+from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.types.jobs import (
     MAX_CONCURRENCY_OR_RATE,
@@ -74,5 +74,11 @@ def _check_job(job: OutJob) -> None:
         check_range("limit.concurrency", limit.concurrency, 0, MAX_CONCURRENCY_OR_RATE)
         check_range("limit.rate", limit.rate, 0, MAX_CONCURRENCY_OR_RATE)
         check_range("limit.per_ms", limit.per_ms, 0, _MAX_TIME_MS)
+        if limit.has_options:
+            check_choice("limit.count", limit.count, ("attempts", "starts"))
+            if limit.count == "starts" and not limit.rate:
+                raise InvalidArgument("limit.count 'starts' needs a rate")
+            if limit.share:
+                check_name(limit.share, "limit.share")
         if not (limit.concurrency or limit.rate) or bool(limit.rate) != bool(limit.per_ms):
             raise InvalidArgument("limit needs a concurrency, or a rate and its period, or both")

@@ -12,6 +12,7 @@ from typing import Final
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, finished, first_due, removal
 from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
+from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql
@@ -212,6 +213,7 @@ _IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_failures": failure_history.IS_ORPHANED_SQL,
     "mqlite_first_due": first_due.IS_ORPHANED_SQL,
     "mqlite_runs": _RUN_HAS_NO_SCHEDULE,
+    "mqlite_schedule_limits": "NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_schedule_limits.id)",
     "mqlite_job_notes": job_notes.IS_ORPHANED_SQL,
 }
 """For each table, the SQL condition that a row's message or schedule no longer exists."""
@@ -251,6 +253,7 @@ def delete_orphans() -> TransactionPlan[None]:
     for phase in job_properties.PHASES_WITH_MESSAGE:
         while after_seq := (yield job_properties.copy_unindexed_properties(phase, after_seq)):
             pass
+    yield from limit_options.clean_up()
     yield from delete_expired_receipts(full_scan=True)
 
 

@@ -281,8 +281,12 @@ SELECT_OBSTACLES: Final = Sql.no_lock(f"""
 Parameters: the queue id, the current time, the message limit, and the current time again.
 """
 
+_HAS_USED_START: Final = """(
+    SELECT o.started_slot = coalesce((SELECT s.id FROM mqlite_slots AS s WHERE s.seq = o.seq AND s.seq IS NOT NULL), -1)
+      FROM mqlite_job_limits AS o WHERE o.seq = this.seq AND o.counts_starts + 0 = 1)"""
+"""Whether the job has already started with its slot, or NULL if its limit does not count starts."""
 LOCK_NEXT_READY_ROWS: Final = Sql.skip_locked(
-    f"SELECT seq, standby FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT ?"
+    f"SELECT seq, standby, {_HAS_USED_START} FROM mqlite_messages AS this WHERE {_READY_IN_ORDER} LIMIT ?"
 )
 """Locks the candidates' rows until the commit, so that the caller can decide whether those on
 standby may run. Parameters: the queue id, the current time and the message limit."""

@@ -24,7 +24,7 @@ from mqlite.engine.messages.receive_and_delete import delete_ready_messages
 from mqlite.engine.names import index_key_of
 from mqlite.engine.sizes import size_of
 from mqlite.engine.state import follow_up_runner, lease_tokens, worker_leases
-from mqlite.engine.state.limits import standbys
+from mqlite.engine.state.limits import standbys, starts
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.steps import (
     FOLLOW_UPS_EXPECTED,
@@ -78,7 +78,8 @@ def claim(
       maintenance reclaims them.
     - `max_last_deliveries`: how many messages of the batch may be on their *last delivery*: the
       final one that the queue's `max_delivery_count` allows. If the receiver crashes, these
-      messages get no further chance. None means any number.
+      messages get no further chance. None means any number. Workers pass the number of handlers
+      that can start immediately.
     - `served_queues`: all the queues that the receiver reads, if it reads several. When jobs in
       different queues share a concurrency or rate limit, the claim uses this list to choose a job.
     - `strict_order`: the receiver always tries `served_queues` in the given order.
@@ -106,6 +107,7 @@ def claim(
             yield MessagesReady(queue.id, count=1)
             return claimed
 
+    idle_handlers = limit if max_last_deliveries is None else max_last_deliveries
     # `max_last_deliveries` is normally enforced after leasing, by giving messages back. That needs
     # a transaction, which costs two extra round trips. Two kinds of queue can do without it.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
@@ -135,6 +137,7 @@ def claim(
     # Take the messages. A try can find nothing although the queue is not empty, for example if it
     # is still undecided whether a job's concurrency limit lets it run. `remove_obstacles` deals
     # with such a cause, and the loop tries again.
+    counting_starts: set[int] = set()
     for try_number in range(_MAX_TRIES):
         if mode == "receive_and_delete":
             yield from delete_ready_messages(
@@ -158,9 +161,18 @@ def claim(
             break
         claimant = standbys.Claimant(for_worker, served_queues, strict_order)
         should_retry = yield from remove_obstacles(
-            queue, limit, now, claimant, is_first_try=try_number == 0, may_commit=may_commit
+            queue,
+            limit,
+            now,
+            claimant,
+            counting_starts,
+            is_first_try=try_number == 0,
+            may_commit=may_commit,
         )
-        if not should_retry:
+        if counting_starts:
+            # The claim counts as the start, so the job must not wait in the worker.
+            limit, may_commit = min(limit, idle_handlers), False
+        if not (should_retry and limit):
             break
     else:
         # The tries are used up, but ready messages might remain.
@@ -168,6 +180,8 @@ def claim(
 
     if max_last_deliveries is not None and mode == "peek_lock":
         yield from release_excess_last_deliveries(queue, claimed, max_last_deliveries, now)
+    if counting_starts:
+        yield from starts.record(counting_starts, [message.seq_number for message in claimed])
     if claimed and attempt_id:
         yield from receive_attempts.record_attempt(queue, claimed, mode, now)
     if claimed.has_more:

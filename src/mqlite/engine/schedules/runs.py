@@ -383,7 +383,7 @@ def _record_and_send(
             target.name, [publication], max_bytes=None, routes=routes
         ).create_steps()
     elif schedule.job is not None:
-        job = schedules.build_job_for_run(schedule.job, schedule.queue, OutMessage(**fields))
+        job = schedule._build_job(schedule.queue, OutMessage(**fields))
         [enqueued] = yield from job_enqueueing.enqueue([job], max_bytes=MAX_INT64).create_steps()
         if enqueued.duplicate:
             reason = f"job {enqueued.id} has its unique key, and is not finished"

@@ -27,7 +27,6 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
 from mqlite.serialization.unknown_fields import decode_known_fields
-from mqlite.types.jobs import OutJob
 from mqlite.types.limits import MAX_NAME_BYTES
 from mqlite.types.messages import OutMessage
 from mqlite.types.schedules import (
@@ -44,7 +43,11 @@ _CONFIG_COLUMNS: Final = """
     updated_at, clock_change, job
 """
 """The columns that both `create` and `update` write."""
-_COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG_COLUMNS}"
+_LIMIT_COLUMNS: Final = ", ".join(
+    f"(SELECT o.{column} FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id)"
+    for column in ("limit_key", "limit_share", "limit_count")
+)
+_COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG_COLUMNS}, {_LIMIT_COLUMNS}"
 _TARGET_INDEX: Final = 1
 
 SELECT_SCHEDULE: Final = Sql.for_update(f"SELECT {_COLUMNS} FROM mqlite_schedules WHERE id = ?")
@@ -100,11 +103,22 @@ DELETE_QUEUED_RUNS: Final = Sql.write("""
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name))
 """)
 """Deletes the queued runs of the schedules that `DELETE_SCHEDULES` deletes."""
+INSERT_LIMIT_OPTIONS: Final = Sql.write("""
+    INSERT INTO mqlite_schedule_limits (id, limit_key, limit_share, limit_count)
+    SELECT id, ?, ?, ? FROM mqlite_schedules WHERE target = ? AND name = ?
+""")
+DELETE_LIMIT_OPTIONS: Final = Sql.write("""
+    DELETE FROM mqlite_schedule_limits
+     WHERE id IN (SELECT s.id FROM mqlite_schedules AS s WHERE s.target = ?1 AND s.name = coalesce(?2, s.name))
+""")
+DELETE_LIMIT_OPTIONS_BY_ID: Final = Sql.write("DELETE FROM mqlite_schedule_limits WHERE id = ?")
 DELETE_SCHEDULES: Final = Sql.write(
     "DELETE FROM mqlite_schedules WHERE target = ? AND name = coalesce(?, name)"
 )
 """Deletes a target's schedule of the given name, or all its schedules if the name is NULL."""
 
+_get_limit_options: Final = attrgetter("limit_share", "limit_count")
+_NO_LIMIT_OPTIONS: Final = _get_limit_options(ScheduleConfig())
 _get_times: Final = attrgetter("cron", "timezone", "clock_change")
 _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
 _job_decoder: Final = msgspec.msgpack.Decoder(RunJob)
@@ -125,10 +139,12 @@ def create(target: str, config: ScheduleConfig, max_bytes: int) -> OperationStep
     when its last subscription is removed. Raises InvalidArgument, MessageTooLarge, GroupRequired,
     NotFound, NameConflict."""
     now: int = yield GET_TIME
+    config = config._with_limit_options_apart()
     first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     yield from _check_target(target, config)
     yield from _check_name_is_free(target, config.name)
     yield Statement(INSERT_SCHEDULE, (target, now, *_config_values(config, first_run_at, now)))
+    yield from _store_limit_options(target, config)
     yield Statement(MAKE_TOPIC_PERMANENT, (target,))
     yield WorkDue(SCHEDULE_RUN_DUE, first_run_at)
     return (yield from require_schedule(ScheduleRef(target, config.name)))
@@ -142,6 +158,7 @@ def update(
     due stays due, unless the times change. Raises VersionConflict if `expected_version` is given
     and differs from the schedule's version, and the errors of `create`."""
     now: int = yield GET_TIME
+    config = config._with_limit_options_apart()
     first_run_at = _validate_and_get_first_run_time(config, max_bytes, now)
     schedule = yield from require_schedule(ref)
     if not ref.id:  # read the row again by id, because only that query locks it on PostgreSQL
@@ -156,6 +173,8 @@ def update(
     if _get_times(config) == _get_times(schedule) and 0 < schedule.next_run_at_ms <= now:
         first_run_at = schedule.next_run_at_ms
     yield Statement(UPDATE_SCHEDULE, (*_config_values(config, first_run_at, now), row_id(schedule)))
+    yield Statement(DELETE_LIMIT_OPTIONS_BY_ID, (row_id(schedule),))
+    yield from _store_limit_options(schedule.queue, config)
     yield WorkDue(SCHEDULE_RUN_DUE, first_run_at)
     return (yield from require_schedule(ScheduleRef(id=schedule.id)))
 
@@ -181,6 +200,7 @@ def delete_schedules_of_target(target: str, name: str | None = None) -> Operatio
     """Deletes one schedule of a queue or topic, or all of them if `name` is None. Runs that are
     queued (waiting to start) are deleted too; maintenance deletes the other runs later."""
     yield Statement(DELETE_QUEUED_RUNS, (target, name))
+    yield Statement(DELETE_LIMIT_OPTIONS, (target, name))
     yield Statement(DELETE_SCHEDULES, (target, name))
 
 
@@ -278,8 +298,10 @@ def schedule_from_row(row: Row) -> Schedule:
         updated_at,
         clock_change,
         job,
+        limit_key,
+        *limit_options,
     ) = row
-    return Schedule(
+    schedule = Schedule(
         id=encode_row_uuid("schedule", id_),
         queue=target,
         version=version,
@@ -297,6 +319,16 @@ def schedule_from_row(row: Row) -> Schedule:
         clock_change=clock_change,
         job=None if job is None else decode_known_fields(_job_decoder, job),
     )
+    # Version 0.4.0 may have given the schedule another limit.
+    if schedule.job and schedule.job.limit and schedule.job.limit.key == limit_key:
+        schedule.limit_share, schedule.limit_count = limit_options
+    return schedule
+
+
+def _store_limit_options(target: str, config: ScheduleConfig) -> OperationSteps[None]:
+    options = _get_limit_options(config)
+    if config.job and config.job.limit and options != _NO_LIMIT_OPTIONS:
+        yield Statement(INSERT_LIMIT_OPTIONS, (config.job.limit.key, *options, target, config.name))
 
 
 def row_id(schedule: Schedule) -> int:
@@ -328,13 +360,6 @@ def next_run_after(config: ScheduleConfig, time_ms: int) -> int | None:
     )
 
 
-def build_job_for_run(options: RunJob, queue: str, message: OutMessage) -> OutJob:
-    """Returns the job that a run enqueues, if the schedule has job `options`."""
-    return OutJob(
-        id=message.message_id, queue=queue, message=message, **msgspec.structs.asdict(options)
-    )
-
-
 def _validate_and_get_first_run_time(config: ScheduleConfig, max_bytes: int, now: int) -> int:
     """Validates the configuration, and returns its first run time. Raises InvalidArgument,
     MessageTooLarge."""
@@ -348,7 +373,9 @@ def _validate_and_get_first_run_time(config: ScheduleConfig, max_bytes: int, now
     check_choice("overlap_policy", config.overlap_policy, get_args(OverlapPolicy))
     check_choice("clock_change", config.clock_change, get_args(ClockChange))
     if config.job is not None:
-        check_jobs([build_job_for_run(config.job, queue="", message=config.message)], max_bytes)
+        check_jobs([config._build_job("", config.message)], max_bytes)
+    if _get_limit_options(config) != _NO_LIMIT_OPTIONS and not (config.job and config.job.limit):
+        raise InvalidArgument("limit_share and limit_count need a job with a limit")
     if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
         raise InvalidArgument("misfire_grace and misfire_policy 'within' must be used together")
     first_run_at = next_run_after(config, now)

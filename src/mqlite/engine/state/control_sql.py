@@ -1,4 +1,4 @@
-"""SQL that looks up *controls*: paused tasks and overridden limits.
+"""SQL that looks up *controls*: paused tasks and overridden limits. It also finds the keys with shares.
 
 These are parts of statements that run anyway, so an unused control costs no statement.
 """
@@ -31,3 +31,10 @@ def has_bypassed_control(message: str) -> str:
     return f"""{message}.job_id <> '' AND {ANY_CONTROL} AND ({task_is_paused(f"{message}.subject")} OR (
         SELECT {override_column("rate", "slot.limit_key")} FROM mqlite_slots AS slot
          WHERE slot.seq = {message}.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL)"""
+
+
+def has_shares(key: str) -> str:
+    """Returns the condition that a key's waiting jobs take turns; see `limits/shares.py`."""
+    return f"""coalesce(
+        (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = {key} ORDER BY t.queue_id LIMIT 1),
+        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = {key} AND o.share <> '' LIMIT 1)) IS NOT NULL"""

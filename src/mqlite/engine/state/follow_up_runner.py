@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.effects import WorkDue
 from mqlite.engine.state import fifo, follow_ups, removal, superseded
 from mqlite.engine.state.jobs import held_jobs, job_phases, job_propagation, waits, workflows
-from mqlite.engine.state.limits import admission
+from mqlite.engine.state.limits import admission, shares
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 
@@ -115,7 +115,10 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
     # Let receivers take the first message of each FIFO group, and the jobs that limits now allow.
     for queue_id, groups in groups_by_queue.items():
         yield from fifo.make_group_heads_claimable(queue_id, groups)
-    yield from admission.assign_slots(names_by_kind[follow_ups.ASSIGN_SLOTS])
+    keys = names_by_kind[follow_ups.ASSIGN_SLOTS]
+    if seqs := [seq for name in names_by_kind[follow_ups.JOIN_SHARES] for seq in json.loads(name)]:
+        keys.update(row[1] for row in (yield Statement(shares.SELECT_CURRENT, (json.dumps(seqs),))))
+    yield from admission.assign_slots(keys, changed_seqs=seqs)
 
 
 def _check_waits(job_ids: set[str]) -> OperationSteps[None]:

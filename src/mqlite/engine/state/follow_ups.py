@@ -21,7 +21,9 @@ from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
-FollowUpKind = Literal["group", "limit", "link", "followers", "superseded", "waits", "held"]
+FollowUpKind = Literal[
+    "group", "limit", "link", "followers", "superseded", "waits", "held", "shares"
+]
 """The stored values of the constants below."""
 PROMOTE_GROUP_HEAD: Final = "group"
 """For a FIFO group: make its first message available to receivers."""
@@ -36,6 +38,8 @@ CANCEL_IF_SUPERSEDED: Final = "superseded"
 CHECK_WAITS: Final = "waits"
 """For a job: resume the job or its parent jobs, if the event that they are waiting for has
 happened. If the job is canceled, cancel its child jobs."""
+JOIN_SHARES: Final = "shares"
+"""For a JSON list of jobs' sequence numbers: add them to their shares. Earlier versions drop it."""
 RELEASE_IF_RESUMED: Final = "held"
 """For a task: release its held jobs if it is no longer paused. Earlier versions drop this kind, and
 leave the jobs to their periodic check."""

@@ -16,14 +16,16 @@ from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
 _IS_PAUSED: Final = control_sql.task_is_paused("mqlite_jobs.subject || ''")
 """Without the `|| ''`, SQLite scans the paused tasks in a RETURNING clause."""
+_HAS_SHARES: Final = control_sql.has_shares("mqlite_jobs.limit_key || ''")
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
                         WHEN limit_key <> '' AND NOT ({_IS_PAUSED}) THEN 'limited' ELSE 'open' END
-     WHERE {SEQ_IN_LIST} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END
+     WHERE {SEQ_IN_LIST} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END,
+           CASE WHEN phase = 'limited' THEN {_HAS_SHARES} END
 """)
 """Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
-can run. `limit_key` names the job's limit, and is empty if it has none. The last column names the
+can run. `limit_key` names the job's limit, and is empty if it has none. The fourth column names the
 job's task if that is paused; such a job does not compete for a slot."""
 SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {SEQ_IN_LIST}")
 """Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.

@@ -18,7 +18,7 @@ from mqlite.engine.messages.claim_sql import (
 )
 from mqlite.engine.state import follow_up_runner
 from mqlite.engine.state.jobs import held_jobs
-from mqlite.engine.state.limits import standbys
+from mqlite.engine.state.limits import standbys, starts
 from mqlite.engine.steps import FinalStatement, OperationSteps, Statement
 
 
@@ -27,6 +27,7 @@ def remove_obstacles(
     max_messages: int,
     now: int,
     claimant: standbys.Claimant,
+    counting_starts: set[int],
     *,
     is_first_try: bool,
     may_commit: bool,
@@ -34,7 +35,8 @@ def remove_obstacles(
     """Removes any obstacle that it can, and returns whether the claim should try again.
 
     `claimant` describes the receiver. `may_commit` says that the caller runs no more SQL if the
-    result is False.
+    result is False. The jobs that count starts, and lose their flag here, are added to
+    `counting_starts`.
     """
     check = Statement(SELECT_OBSTACLES, (queue.id, now, max_messages, now))
     # The check usually finds nothing to do, so `FinalStatement` lets the store commit in the same
@@ -52,7 +54,11 @@ def remove_obstacles(
             return True
     if any_standby:
         rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, max_messages))
-        standby_seqs = [seq for seq, is_standby in rows if is_standby]
+        if released := [seq for seq, _, has_used_start in rows if has_used_start]:
+            yield from starts.wait_for_new_slots(released)
+            return True
+        counting_starts.update(seq for seq, flag, used in rows if flag and used is not None)
+        standby_seqs = [seq for seq, is_standby, _ in rows if is_standby]
         if standby_seqs:
             # Decide which of the competing jobs may run.
             yield from standbys.reassign_slots(queue, standby_seqs, max_messages, claimant)

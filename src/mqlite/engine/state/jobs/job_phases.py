@@ -83,7 +83,12 @@ def set_phases_of_due_jobs(
     """
     if not seqs:
         return []
-    rows = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
+    jobs = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
+    rows = [row[:4] for row in jobs]
+    if (shared := [seq for seq, *_, has_shares in jobs if has_shares]) and (
+        yield IN_APP_TRANSACTION
+    ):
+        yield from follow_ups.record(follow_ups.JOIN_SHARES, [json.dumps(shared)])
     if held := [(paused, seq) for seq, phase, _, paused in rows if paused and phase == "open"]:
         yield ExecuteMany(RECORD_HELD, held)
         if (yield IN_APP_TRANSACTION):  # A resume before the commit cannot see these jobs.

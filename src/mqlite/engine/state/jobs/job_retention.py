@@ -12,6 +12,7 @@ from typing import Final
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, job_states
 from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
+from mqlite.engine.state.limits import limit_options
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.types.limits import MAX_WAIT_MS
@@ -61,7 +62,9 @@ COPY_OUTCOMES_TO_RUNS: Final = Sql.write(f"""
 """Stores the outcomes of finished jobs in the schedule runs that enqueued them, which last longer.
 A job's error is not copied, because deleting the job must erase it."""
 DELETE_JOB_ROWS: Final = (
-    Sql.write(f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step + awaited"),
+    Sql.write(
+        f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step + awaited, limit_key"
+    ),
     Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
     DELETE_CHECKPOINTS,
 )
@@ -126,6 +129,7 @@ def erase(job_ids: Sequence[str]) -> OperationSteps[list[str]]:
         yield Statement(DELETE_CHECKPOINTS, (json.dumps([*erased.values()]),))
         yield from job_properties.delete(erased)
         yield from job_notes.delete(erased)
+        yield from limit_options.delete([*erased])
         yield from _delete_traces([*erased])
     now: int = yield GET_TIME
     return [job_id for _, job_id, lease_until in rows if lease_until > now]
@@ -169,10 +173,11 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
     ids_json = json.dumps([*job_ids])
     yield ExecuteMany(COPY_OUTCOMES_TO_RUNS, [(ids_json,)])
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
-    linked_seqs = [seq for seq, is_linked in deleted_jobs if is_linked]
+    linked_seqs = [seq for seq, is_linked, _ in deleted_jobs if is_linked]
     # A canceled dependent or child may have a copy of its message, for a retry.
     yield from canceled_dependents.delete_kept_messages(linked_seqs)
-    yield from failure_history.delete_history([seq for seq, _ in deleted_jobs])
-    yield from job_properties.delete(seq for seq, _ in deleted_jobs)
-    yield from job_notes.delete(seq for seq, _ in deleted_jobs)
-    return [seq for seq, _ in deleted_jobs]
+    yield from failure_history.delete_history([seq for seq, *_ in deleted_jobs])
+    yield from job_properties.delete(seq for seq, *_ in deleted_jobs)
+    yield from job_notes.delete(seq for seq, *_ in deleted_jobs)
+    yield from limit_options.delete([seq for seq, _, limit_key in deleted_jobs if limit_key])
+    return [seq for seq, *_ in deleted_jobs]

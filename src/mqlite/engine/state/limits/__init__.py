@@ -18,7 +18,11 @@ if not TYPE_CHECKING:
         "admission",
         "entry_positions",
         "job_limits",
+        "limit_options",
+        "shares",
         "slot_changes",
         "slot_queries",
         "standbys",
+        "starts",
+        "used_rates",
     )

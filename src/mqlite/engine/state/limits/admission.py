@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import starmap
 
 from mqlite.engine.state import follow_ups
-from mqlite.engine.state.limits import slot_changes, slot_queries
+from mqlite.engine.state.limits import shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
@@ -32,13 +32,19 @@ from mqlite.engine.steps import (
 
 
 def assign_slots(
-    limit_keys: Iterable[str], newly_due_seqs: Collection[int] = (), *, claiming_queue_id: int = 0
+    limit_keys: Iterable[str],
+    newly_due_seqs: Collection[int] = (),
+    *,
+    changed_seqs: Collection[int] = (),
+    claiming_queue_id: int = 0,
 ) -> OperationSteps[None]:
     """Gives the slots of these limit keys to the jobs that should have them.
 
     When a job gets its slot, it is placed behind a few jobs that have no limit, so that one key's
     backlog cannot delay the whole queue. The jobs in `newly_due_seqs` keep their positions, because
     they have only just become due, and are not part of a backlog.
+
+    `changed_seqs` are any other jobs that may have stopped waiting, or have a new priority.
 
     During a claim, `claiming_queue_id` is the queue that the worker claims from. Otherwise it is 0.
     """
@@ -50,7 +56,9 @@ def assign_slots(
         # again after the commit.
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, key_names)
         return
-    keys = yield from slot_queries.lock_limit_keys(key_names)
+    keys, names_with_shares = yield from slot_queries.lock_limit_keys(key_names)
+    if names_with_shares:
+        yield from shares.update(names_with_shares, [*newly_due_seqs, *changed_seqs])
     yield from _fill_free_slots(keys, newly_due_seqs)
 
     # Move slots from unstarted holders to waiting jobs of higher priority. A claim omits this step,
@@ -83,7 +91,8 @@ def _fill_free_slots(
         )
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
-            jobs = _unskipped_jobs(key, rows)
+            in_order = (yield from shares.reorder(key.name, rows)) if key.has_shares else rows
+            jobs = _unskipped_jobs(key, in_order)
             # If more jobs may wait beyond these rows, leave the last job for the next round.
             # Otherwise `next_waiting_job` could become None, which means that no job is left.
             more_may_wait = len(rows) == rows_to_read[key]

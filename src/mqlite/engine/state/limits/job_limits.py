@@ -28,7 +28,7 @@ from typing import Final
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.state import follow_ups, receipts
-from mqlite.engine.state.limits import admission
+from mqlite.engine.state.limits import admission, used_rates
 from mqlite.engine.state.worker_leases import held_by_worker_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
@@ -44,7 +44,7 @@ VACATE_SLOTS: Final = Sql.write(f"""
             SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
         THEN 0 ELSE per_ms END
      WHERE {_SLOT_OF_LISTED_JOB}
-    RETURNING free_at
+    RETURNING {used_rates.COUNTED_COLUMNS}
 """)
 """Vacates the slots of jobs. Parameters: the current time and the sequence numbers.
 
@@ -99,14 +99,15 @@ def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
     if not (seqs := [seq for seq, key in limit_key_by_seq.items() if key]):
         return
     yield from vacate_without_assigning(seqs)
-    yield from admission.assign_slots(limit_key_by_seq[seq] for seq in seqs)
+    yield from admission.assign_slots((limit_key_by_seq[seq] for seq in seqs), changed_seqs=seqs)
 
 
 def vacate_without_assigning(seqs: Sequence[int]) -> OperationSteps[None]:
     now: int = yield GET_TIME
     rows = yield Statement(VACATE_SLOTS, (now, json.dumps(seqs)))
-    if future_expiries := [free_at for (free_at,) in rows if free_at > now]:
-        yield WorkDue(LIMIT_SLOT_DUE, min(future_expiries))
+    if counted := [row for row in rows if row[0] > now]:
+        yield WorkDue(LIMIT_SLOT_DUE, min(free_at for free_at, *_ in counted))
+        yield from used_rates.remember_if_overridden(counted, seqs)
 
 
 def hold_running_and_return_rest(

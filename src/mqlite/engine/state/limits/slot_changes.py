@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.effects import MessagesReady
 from mqlite.engine.state import job_transitions
+from mqlite.engine.state.limits import shares
 from mqlite.engine.state.limits.entry_positions import (
     QueueIdAndPriority,
     SortAtBySeq,
@@ -52,6 +53,10 @@ ACTIVATE: Final = Sql.write(f"""
 time, so raising that time moves a message toward the end of the queue. Parameters: the `standby`
 flag, the lowest allowed `sort_at`, and the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {SEQ_IN_LIST}")
+FLAG_IF_COUNTING_STARTS: Final = Sql.write(f"""
+    UPDATE mqlite_messages SET standby = 1 WHERE {SEQ_IN_LIST}
+       AND (SELECT o.counts_starts FROM mqlite_job_limits AS o WHERE o.seq = mqlite_messages.seq) = 1
+""")
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {SEQ_IN_LIST}"
 )
@@ -106,10 +111,13 @@ def give_slots(
     )
     now: int = yield GET_TIME
     slot_rows = []
+    seqs_by_shared_key = defaultdict(list)
     for key, job in chosen:
         if job.seq not in delivery_count_by_seq:
             continue  # another transaction has locked the message
         key.add_holder(job.priority)
+        if key.has_shares:
+            seqs_by_shared_key[key.name].append(job.seq)
         attempts = delivery_count_by_seq[job.seq]
         reserved_until = now + SLOT_RESERVATION_MS if job.missed_claim else 0
         per_ms = job.per_ms
@@ -123,6 +131,10 @@ def give_slots(
         seqs_json = json.dumps([*delivery_count_by_seq])
         yield ExecuteMany(job_transitions.SET_PHASE, [("open", missed_claim, seqs_json)])
         yield ExecuteMany(INSERT_SLOT, slot_rows)
+        if any(key.counts_starts for key, _ in chosen):
+            yield ExecuteMany(FLAG_IF_COUNTING_STARTS, [(seqs_json,)])
+    for name, seqs in seqs_by_shared_key.items():
+        yield from shares.end_turns(name, seqs)
 
 
 def activate_messages(
@@ -202,7 +214,7 @@ def revoke_slots(
     revoked_seqs = {seq for seq, message in messages.items() if message.state == "active"}
     for key, job in holders:
         if job.seq in revoked_seqs:
-            key.remove_holder()
+            key.remove_holder(job.seq)
         else:
             key.skipped_seqs.add(job.seq)
     if revoked_seqs:
@@ -213,6 +225,8 @@ def revoke_slots(
             yield ExecuteMany(DEFER, [(seqs_json,)])
         yield mark_waiting(seqs_json, reserve_next_slot=False)
         yield ExecuteMany(DELETE_SLOTS, [(seqs_json,)])
+        shared_keys = {key.name for key, _ in holders if key.has_shares}
+        yield from shares.give_turns_back(shared_keys, sorted(revoked_seqs, reverse=True))
     return [*dict.fromkeys(key for key, job in holders if job.seq in revoked_seqs)]
 
 

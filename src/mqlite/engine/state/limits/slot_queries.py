@@ -24,7 +24,7 @@ from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
-_WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
+WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
 _OVERRIDE_COLUMNS: Final = ", ".join(
     control_sql.override_column(column, "?1")
     for column in ("concurrency", "rate", "per_ms", "paused_until")
@@ -47,7 +47,7 @@ def _first_waiting_in_next_queue_sql(after_queue_id: str) -> str:
     The next queue is the queue with the lowest id above `after_queue_id` that has such a job.
     """
     return f"""
-    SELECT {_WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
+    SELECT {WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id > {after_queue_id} ORDER BY queue_id, priority DESC, seq LIMIT 1
 """
 
 
@@ -73,18 +73,27 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
 - The fields of `Override`, which are NULL if the key has none.
 """
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
-    SELECT {_WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id LIMIT 1),
-           (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id DESC LIMIT 1)
-      {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1
+    SELECT {WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id LIMIT 1),
+           (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id DESC LIMIT 1),
+           (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = ?1 AND o.counts_starts = 1 LIMIT 1),
+           {control_sql.has_shares("?1")}
+      FROM (SELECT 1 AS one) AS always LEFT JOIN mqlite_jobs AS next_job
+        ON next_job.seq = (SELECT seq {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1)
 """)
-"""Selects a key's first waiting job. Two more columns hold the lowest and the highest queue id
-among all the key's waiting jobs, to show whether these are in several queues."""
+"""Selects a key's first waiting job, or NULLs. Two more columns hold the lowest and the highest queue id
+among all the key's waiting jobs, to show whether these are in several queues. The last two show
+whether any job of the key counts starts, and whether any has a share."""
+SELECT_STARTED: Final = Sql.no_lock("""
+    SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = ?1 AND s.per_ms = 0
+       AND s.id + 0 = (SELECT o.started_slot FROM mqlite_job_limits AS o WHERE o.seq = s.seq)
+""")
+"""Selects the holders whose start another row counts; see `starts.py`."""
 SELECT_WAITING: Final = Sql.no_lock(
-    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT ?2"
+    f"SELECT {WAITING_COLUMNS} {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT ?2"
 )
 """Selects the first `?2` waiting jobs of a key."""
 SELECT_WAITING_IN_QUEUE: Final = Sql.no_lock(
-    f"SELECT {_WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
+    f"SELECT {WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id = ?2 ORDER BY priority DESC, seq LIMIT ?3"
 )
 """Selects the first `?3` waiting jobs of a key in the queue `?2`."""
 SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
@@ -181,12 +190,16 @@ class LimitKeyState:
     def __init__(self, name: str, usage_row: Row, next_waiting_row: Row, now: int) -> None:
         """Takes the key, and its rows from `SELECT_USAGE` and `SELECT_NEXT_WAITING_JOB`."""
         occupied_slots, all_slots, lowest_priority, *holder_queue_ids = usage_row[:5]
-        *job_columns, min_waiting_queue_id, max_waiting_queue_id = next_waiting_row
+        *job_columns, min_waiting_queue_id, max_waiting_queue_id, starts, shares = next_waiting_row
         # The lowest and highest ids are enough to show whether more than one queue is involved.
         queue_ids = {*holder_queue_ids, min_waiting_queue_id, max_waiting_queue_id} - {None}
         self.name = name
         self.override = None if usage_row[5] is None else Override(*usage_row[5:])
         self._now = now
+        self.has_shares = bool(shares)
+        self.counts_starts = bool(starts)
+        self.started_seqs: set[int] = set()
+        """The result of `SELECT_STARTED`."""
         self.occupied_slots: int = occupied_slots
         """The number of slots that jobs hold now."""
         self.slots_in_rate_period: int = all_slots
@@ -229,10 +242,10 @@ class LimitKeyState:
         if self.lowest_holder_priority is None or priority < self.lowest_holder_priority:
             self.lowest_holder_priority = priority
 
-    def remove_holder(self) -> None:
+    def remove_holder(self, seq: int) -> None:
         """Updates the counts after an unstarted job has lost its slot."""
         self.occupied_slots -= 1
-        self.slots_in_rate_period -= 1
+        self.slots_in_rate_period -= seq not in self.started_seqs
 
 
 def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list[Row]]]:
@@ -244,19 +257,25 @@ def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list
     return rows_per_run
 
 
-def lock_limit_keys(names: Sequence[str]) -> OperationSteps[list[LimitKeyState]]:
-    """Locks the keys, deletes their expired slots, and returns the state of each key that has a
-    waiting job."""
+def lock_limit_keys(names: Sequence[str]) -> OperationSteps[tuple[list[LimitKeyState], set[str]]]:
+    """Locks the keys, and deletes their expired slots. Returns the state of each key that has a
+    waiting job, and the names of all keys with shares."""
     now: int = yield GET_TIME
     yield ExecuteMany(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
     row_lists = yield tuple(Statement(SELECT_NEXT_WAITING_JOB, (name,)) for name in names)
-    next_job_by_name = {name: rows[0] for name, rows in zip(names, row_lists, strict=True) if rows}
-    names_with_jobs = list(next_job_by_name)
+    row_by_name = {name: row for name, [row] in zip(names, row_lists, strict=True)}
+    names_with_jobs = [name for name, row in row_by_name.items() if row[0] is not None]
     usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in names_with_jobs])
-    return [
-        LimitKeyState(name, usage_row, next_job_by_name[name], now)
+    keys = [
+        LimitKeyState(name, usage_row, row_by_name[name], now)
         for name, [usage_row] in zip(names_with_jobs, usage_results, strict=True)
     ]
+    for key in keys:
+        if key.counts_starts:
+            rows = yield Statement(SELECT_STARTED, (key.name,))
+            key.started_seqs = {seq for (seq,) in rows}
+            key.slots_in_rate_period -= len(rows)
+    return keys, {name for name, row in row_by_name.items() if row[-1]}
 
 
 def select_unstarted_jobs(

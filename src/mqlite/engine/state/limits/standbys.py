@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import follow_ups
-from mqlite.engine.state.limits import admission, slot_changes, slot_queries
+from mqlite.engine.state.limits import admission, shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
@@ -66,6 +66,8 @@ def reassign_slots(
     """
     now: int = yield GET_TIME
     keys = yield from _lock_limit_keys_of(flagged_seqs)
+    # A job that counts starts has the flag even if no other queue competes with it.
+    keys = [key for key in keys if key.spans_queues or not key.counts_starts]
 
     # For each key, choose the queue whose jobs should get the slots. The first waiting jobs of that
     # queue are the *candidates*.
@@ -98,7 +100,8 @@ def _lock_limit_keys_of(seqs: Sequence[int]) -> OperationSteps[list[LimitKeyStat
     """Locks the limit keys of these jobs. Returns the state of each key that has a waiting job."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
     key_names = sorted({limit_key for _, limit_key, _ in rows})
-    return (yield from slot_queries.lock_limit_keys(key_names))
+    keys, _ = yield from slot_queries.lock_limit_keys(key_names)
+    return keys
 
 
 def _choose_target_queues(
@@ -119,15 +122,16 @@ def _choose_target_queues(
 def _select_candidates(
     target_queues: dict[LimitKeyState, Queue], max_jobs: int
 ) -> OperationSteps[dict[LimitKeyState, list[WaitingJob]]]:
-    """Returns each key's first waiting jobs, by priority and then age, in its target queue."""
+    """Returns each key's first waiting jobs in its target queue."""
     row_lists = yield from slot_queries.select_each(
         slot_queries.SELECT_WAITING_IN_QUEUE,
         [(key.name, queue.id, max_jobs) for key, queue in target_queues.items()],
     )
-    return {
-        key: [WaitingJob(*row) for row in rows]
-        for key, rows in zip(target_queues, row_lists, strict=True)
-    }
+    candidates = {}
+    for (key, queue), rows in zip(target_queues.items(), row_lists, strict=True):
+        in_order = (yield from shares.reorder(key.name, rows, queue.id)) if key.has_shares else rows
+        candidates[key] = [WaitingJob(*row) for row in in_order]
+    return candidates
 
 
 def _revocable_jobs(

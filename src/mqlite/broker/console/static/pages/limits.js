@@ -29,13 +29,17 @@ export const limits = {
 
 const number = (name, label, wide) => ({ name, label, wide, number: true, value: (limit) => limit[name], cell: (limit) => count(limit[name]) });
 
+const sharesOf = ({ shares = [] }) =>
+  shares.length > 0 &&
+  h("div", h("small", "Largest shares"), shares.map(({ name, running, waiting }) => h("div", clipStart(name || "(no share)"), h("small", `${count(waiting)} waiting, ${count(running)} running`))));
+
 const COLUMNS = [
   {
     name: "key",
     label: "Limit",
     width: "45%",
     value: ({ key }) => key,
-    cell: (limit) => [clipStart(limit.key), h("small", numbersOf(limit)), limit.override && h("div", badge("warn", "overridden"), " ", describeOverride(limit.override))],
+    cell: (limit) => [clipStart(limit.key), h("small", numbersOf(limit)), limit.override && h("div", badge("warn", "overridden"), " ", describeOverride(limit.override)), sharesOf(limit)],
   },
   number("running", "Running", true),
   number("waiting", "Waiting"),

@@ -1,0 +1,65 @@
+"""Stores the `share` and `count` of a job's limit, for as long as the job."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from mqlite.engine.state.limits import admission, shares, used_rates
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, TransactionPlan, operation
+from mqlite.types.jobs import OutJob
+
+_ROWS_PER_SWEEP: Final = 500
+
+INSERT: Final = Sql.write("""
+    INSERT INTO mqlite_job_limits (seq, limit_key, share, counts_starts, started_slot) VALUES (?, ?, ?, ?, 0)
+""")
+MOVE: Final = Sql.write("UPDATE mqlite_job_limits SET seq = ? WHERE seq = ?")
+DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_limits WHERE {SEQ_IN_LIST}")
+SELECT_CHUNK: Final = {
+    table: Sql.no_lock(f"""
+    SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
+      FROM {table} AS own WHERE seq > ? ORDER BY seq LIMIT {_ROWS_PER_SWEEP}
+    """)
+    for table in ("mqlite_job_limits", "mqlite_share_jobs")
+}
+
+
+def store(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
+    if rows := [
+        (seq, limit.key, limit.share, int(limit.count == "starts"))
+        for seq, job in jobs_by_seq.items()
+        if (limit := job.limit) and limit.has_options
+    ]:
+        yield ExecuteMany(INSERT, rows)
+
+
+def delete(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Deletes the options of deleted jobs, and any entries in shares that they have left behind."""
+    if seqs:
+        yield ExecuteMany(DELETE, [(json.dumps(seqs),)])
+        entries = yield Statement(shares.SELECT_ENTRIES, (json.dumps(seqs),))
+        yield from admission.assign_slots((row[1] for row in entries), changed_seqs=seqs)
+
+
+def clean_up() -> TransactionPlan[None]:
+    """Catches up on the jobs that version 0.4.0 has changed or deleted, and forgets old rates."""
+    for table in SELECT_CHUNK:
+        after_seq = 0
+        while after_seq := (yield _catch_up_on_limits(table, after_seq)):
+            pass
+    while (yield used_rates.forget_used_rates()):
+        pass
+
+
+@operation(try_without_write_lock=True)
+def _catch_up_on_limits(table: str, after_seq: int) -> OperationSteps[int]:
+    """Returns where to continue, or 0 at the end."""
+    rows = yield Statement(SELECT_CHUNK[table], (after_seq,))
+    if seqs := [seq for seq, _, _, share in rows if share or table == "mqlite_share_jobs"]:
+        current, stored = yield from shares.read_entries(seqs)
+        yield from admission.assign_slots((row[1] for row in current ^ stored), changed_seqs=seqs)
+    yield from delete([seq for seq, _, job_seq, _ in rows if job_seq is None])
+    return rows[-1][0] if len(rows) == _ROWS_PER_SWEEP else 0

@@ -1,0 +1,204 @@
+"""Orders the waiting jobs of a limit key so that its *shares*, such as tenants, take turns.
+
+Within each priority, the shares with waiting jobs form a *rotation*. The first share's oldest job
+gets the next slot, and that share moves to the end. Each queue has a rotation of its own too, for a
+claim that takes slots over from other queues.
+
+The two tables here only copy what the jobs' rows say, and change only under the key's lock. Version
+0.4.0 does not update them. So a read drops the entries that are out of date, and first adds the
+key's oldest waiting jobs, which means that no job can be stranded.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+from itertools import count
+from typing import Final, NamedTuple
+
+from mqlite.engine.state.limits import slot_queries
+from mqlite.engine.state.limits.slot_queries import select_each
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
+
+_ALL_QUEUES: Final = 0
+_MAX_STALE_PER_READ: Final = 2_000
+_IN_ROTATION: Final = "limit_key = ?1 AND queue_id = ?2 AND priority = ?3"
+_IN_SHARE: Final = {
+    "all queues": "e.limit_key = ?1 AND ?2 = 0 AND e.priority = ?3 AND e.share = ?4",
+    "one queue": "e.limit_key = ?1 AND e.queue_id = ?2 AND e.priority = ?3 AND e.share = ?4",
+}
+
+SELECT_CURRENT: Final = Sql.no_lock(f"""
+    SELECT seq, limit_key, queue_id, priority,
+           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')
+      FROM mqlite_jobs AS j WHERE {SEQ_IN_LIST} AND phase || '' = 'limited'
+""")
+SELECT_ENTRIES: Final = Sql.no_lock(
+    f"SELECT seq, limit_key, queue_id, priority, share FROM mqlite_share_jobs WHERE {SEQ_IN_LIST}"
+)
+INSERT_ENTRY: Final = Sql.write(
+    "INSERT INTO mqlite_share_jobs (seq, limit_key, queue_id, priority, share) VALUES (?, ?, ?, ?, ?)"
+)
+DELETE_ENTRIES: Final = Sql.write(f"DELETE FROM mqlite_share_jobs WHERE {SEQ_IN_LIST}")
+SELECT_TURN_RANGE: Final = Sql.no_lock(f"""
+    SELECT (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn LIMIT 1),
+           (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn DESC LIMIT 1)
+""")
+_INSERT_TURN: Final = """
+    INSERT INTO mqlite_share_turns (limit_key, queue_id, priority, share, turn) VALUES (?, ?, ?, ?, ?)
+    ON CONFLICT (share, limit_key, queue_id, priority) DO"""
+ADD_TURN: Final = Sql.write(f"{_INSERT_TURN} NOTHING")
+SET_TURN: Final = Sql.write(f"{_INSERT_TURN} UPDATE SET turn = excluded.turn")
+DELETE_TURN: Final = Sql.write(
+    f"DELETE FROM mqlite_share_turns WHERE {_IN_ROTATION} AND share = ?4"
+)
+SELECT_NEXT_SHARES: Final = Sql.no_lock("""
+    SELECT limit_key, queue_id, priority, share FROM mqlite_share_turns
+     WHERE limit_key = ?1 AND queue_id = ?2 ORDER BY priority DESC, turn LIMIT ?3
+""")
+SELECT_OF_SHARE: Final = {
+    scope: Sql.no_lock(
+        f"SELECT e.seq FROM mqlite_share_jobs AS e WHERE {condition} ORDER BY e.seq LIMIT ?5"
+    )
+    for scope, condition in _IN_SHARE.items()
+}
+SELECT_JOBS: Final = Sql.no_lock(
+    f"SELECT {slot_queries.WAITING_COLUMNS} FROM mqlite_jobs WHERE {SEQ_IN_LIST}"
+)
+SELECT_NEWEST_HOLDERS: Final = Sql.no_lock("""
+    SELECT m.seq, m.queue_id, m.priority, m.sort_at
+      FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
+     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND m.state || '' = 'active' ORDER BY s.id + 0 DESC LIMIT ?2
+""")
+SET_POSITION: Final = Sql.write("UPDATE mqlite_messages SET sort_at = ? WHERE seq = ?")
+
+
+class _Share(NamedTuple):
+    """A share as a member of one rotation, which the first three fields identify."""
+
+    limit_key: str
+    queue_id: int
+    priority: int
+    name: str
+
+
+def _shares_of(entries: Sequence[Row]) -> list[_Share]:
+    return [
+        _Share(key, queue, priority, name)
+        for _, key, queue_id, priority, name in entries
+        for queue in (_ALL_QUEUES, queue_id)
+    ]
+
+
+def read_entries(seqs: Collection[int]) -> OperationSteps[tuple[set[Row], set[Row]]]:
+    """Returns the entries that these jobs should have, and those that are stored."""
+    parameters = (json.dumps([*seqs]),)
+    current, stored = yield (
+        Statement(SELECT_CURRENT, parameters),
+        Statement(SELECT_ENTRIES, parameters),
+    )
+    return {*map(tuple, current)}, {*map(tuple, stored)}
+
+
+def update(keys: Collection[str], seqs: Collection[int]) -> OperationSteps[list[Row]]:
+    """Brings the entries of these jobs up to date, if they have one of the locked `keys`. Returns
+    the entries that it has removed."""
+    if not (keys and seqs):
+        return []
+    both = yield from read_entries(seqs)
+    current, stored = ({row for row in rows if row[1] in keys} for rows in both)
+    if removed := sorted(stored - current):
+        yield ExecuteMany(DELETE_ENTRIES, [(json.dumps([row[0] for row in removed]),)])
+    if added := sorted(current - stored):
+        yield ExecuteMany(INSERT_ENTRY, added)
+        yield from _write_turns(ADD_TURN, [*dict.fromkeys(_shares_of(added))])
+    yield from _read_oldest(sorted({*_shares_of(removed)}, key=lambda each: each.queue_id), 1)
+    return removed
+
+
+def _read_oldest(shares: Sequence[_Share], depth: int) -> OperationSteps[dict[_Share, list[int]]]:
+    """Returns each share's oldest entries. A share without any leaves its rotation."""
+    selects = tuple(
+        Statement(SELECT_OF_SHARE["one queue" if each.queue_id else "all queues"], (*each, depth))
+        for each in shares
+    )
+    row_lists = (yield selects) if selects else []
+    oldest = {each: [seq for (seq,) in rows] for each, rows in zip(shares, row_lists, strict=True)}
+    if empty := [tuple(each) for each in shares if not oldest[each]]:
+        yield ExecuteMany(DELETE_TURN, empty)
+    return oldest
+
+
+def _write_turns(
+    sql: Sql, shares: Sequence[_Share], *, to_front: bool = False
+) -> OperationSteps[None]:
+    """Puts each share in turn at the end of its rotation, or at the front."""
+    rotations = [*{share[:3] for share in shares}]
+    ranges = yield from select_each(SELECT_TURN_RANGE, rotations)
+    turns = {
+        rotation: count((first or 0) - 1, -1) if to_front else count((last or 0) + 1)
+        for rotation, [(first, last)] in zip(rotations, ranges, strict=True)
+    }
+    if turn_by_share := {share: next(turns[share[:3]]) for share in shares}:
+        yield ExecuteMany(sql, [(*share, turn) for share, turn in turn_by_share.items()])
+
+
+def _move_shares_of(seqs: Sequence[int], *, to_front: bool) -> OperationSteps[None]:
+    entries = {row[0]: row for row in (yield Statement(SELECT_ENTRIES, (json.dumps(seqs),)))}
+    shares = _shares_of([entries[seq] for seq in seqs if seq in entries])
+    yield from _write_turns(SET_TURN, shares, to_front=to_front)
+
+
+def reorder(key: str, oldest: list[Row], queue_id: int = _ALL_QUEUES) -> OperationSteps[list[Row]]:
+    """Takes a key's first waiting jobs by priority and age, and returns as many in the order of
+    their turns. The rows are those of `WaitingJob`."""
+    if not oldest:
+        return []
+    yield from update([key], [row[0] for row in oldest])
+    size = len(oldest)
+    while (yield from update([key], seqs := (yield from _read_in_turns(key, queue_id, size)))):
+        size = max(size, min(4 * size, _MAX_STALE_PER_READ))
+    seqs = seqs[: len(oldest)]
+    by_seq = {row[0]: row for row in (yield Statement(SELECT_JOBS, (json.dumps(seqs),)))}
+    return [by_seq[seq] for seq in seqs if seq in by_seq] or oldest
+
+
+def _read_in_turns(key: str, queue_id: int, size: int) -> OperationSteps[list[int]]:
+    """Returns the next `size` entries, reading deeper only into the shares that need it."""
+    shares = [_Share(*row) for row in (yield Statement(SELECT_NEXT_SHARES, (key, queue_id, size)))]
+    seqs: list[int] = []
+    for priority in dict.fromkeys(share.priority for share in shares):
+        rotation, depth = [share for share in shares if share.priority == priority], 0
+        while rotation and len(seqs) < size:
+            start, depth = depth, max(2 * depth, depth + 1, (size - len(seqs)) // len(rotation))
+            oldest = yield from _read_oldest(rotation, depth)
+            for rank in range(start, depth):
+                rotation = [share for share in rotation if len(oldest[share]) > rank]
+                seqs += [oldest[share][rank] for share in rotation]
+    return seqs[:size]
+
+
+def end_turns(key: str, admitted: Sequence[int]) -> OperationSteps[None]:
+    """Takes the jobs that have just got slots, in that order, and moves their shares to the end."""
+    yield from _move_shares_of(admitted, to_front=False)
+    yield from update([key], admitted)
+    # Among equal positions a claim takes the oldest job, which would favour the largest backlog.
+    holders = yield Statement(SELECT_NEWEST_HOLDERS, (key, len(admitted) + 1))
+    last: dict[tuple[int, int], tuple[int, int]] = {}
+    locked, moves = {*admitted}, []
+    for seq, queue_id, priority, sort_at in reversed(holders):
+        last_sort_at, last_seq = last.get((queue_id, priority), (0, 0))
+        position = max(sort_at, last_sort_at + (seq < last_seq))
+        if position > sort_at and seq in locked:
+            moves.append((position, seq))
+        last[queue_id, priority] = position, seq
+    if moves:
+        yield ExecuteMany(SET_POSITION, moves)
+
+
+def give_turns_back(keys: Collection[str], revoked: Sequence[int]) -> OperationSteps[None]:
+    """Moves the shares of jobs that have lost their slots before starting to the front."""
+    if keys:
+        yield from update(keys, revoked)
+        yield from _move_shares_of(revoked, to_front=True)

@@ -1,0 +1,52 @@
+"""Counts an attempt toward its rate from its start, for limits with `count="starts"`.
+
+Such a job's message always has the `standby` flag, so a claim that meets it locks its key, and other
+claims do no extra work. The claim then splits the job's slot. A new row counts toward the rate for
+one period from now, and the held row counts only toward the concurrency.
+
+Version 0.4.0 splits no slot, and counts both rows of a split one. Either makes the limit stricter.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Sequence
+from typing import Final
+
+from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
+from mqlite.engine.state.jobs import job_phases
+from mqlite.engine.state.limits import job_limits, slot_changes, used_rates
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
+
+_OF_HOLDERS: Final = f"{SEQ_IN_LIST} AND seq IS NOT NULL"
+INSERT_STARTS: Final = Sql.write(f"""
+    INSERT INTO mqlite_slots (limit_key, attempts, per_ms, free_at)
+    SELECT limit_key, attempts, per_ms, ? + per_ms FROM mqlite_slots AS held WHERE {_OF_HOLDERS}
+    RETURNING {used_rates.COUNTED_COLUMNS}
+""")
+CLEAR_PERIODS: Final = Sql.write(f"UPDATE mqlite_slots SET per_ms = 0 WHERE {_OF_HOLDERS}")
+MARK_STARTED: Final = Sql.write(f"""
+    UPDATE mqlite_job_limits SET started_slot = coalesce((
+        SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
+     WHERE {SEQ_IN_LIST}
+""")
+
+
+def wait_for_new_slots(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Takes the slots of jobs that were released after a start, because a second one counts too."""
+    yield from job_limits.vacate_without_assigning(seqs)
+    yield from job_phases.set_phases_of_due_jobs(seqs)
+
+
+def record(met: Collection[int], claimed: Collection[int]) -> OperationSteps[None]:
+    """Ends a claim, given the jobs that count starts among those that it has `met`."""
+    yield slot_changes.set_standby_flag(json.dumps([*met]), on=True)
+    if not (seqs := [seq for seq in claimed if seq in met]):
+        return
+    seqs_json = json.dumps(seqs)
+    if rows := (yield Statement(INSERT_STARTS, ((yield GET_TIME), seqs_json))):
+        yield ExecuteMany(CLEAR_PERIODS, [(seqs_json,)])
+        yield ExecuteMany(MARK_STARTED, [(seqs_json,)])
+        yield WorkDue(LIMIT_SLOT_DUE, min(free_at for free_at, *_ in rows))
+        yield from used_rates.remember_if_overridden(rows, seqs)

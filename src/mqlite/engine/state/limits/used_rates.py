@@ -1,0 +1,84 @@
+"""Keeps an override of a key's period from forgetting the rate that the key has used.
+
+A slot's row lasts for the period that applies now. Under "5 a second", the rows of "100 an hour"
+are soon gone, so a copy of each is kept for when the period changes again.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.state import control_sql
+from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
+from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
+
+_OVERRIDDEN_PERIOD: Final = control_sql.override_column("per_ms", "mqlite_slots.limit_key || ''")
+COUNTED_COLUMNS: Final = (
+    f"free_at, id, limit_key, CASE WHEN per_ms > 0 AND {_OVERRIDDEN_PERIOD} > 0 THEN per_ms END"
+)
+"""What `remember_if_overridden` needs of a slot whose period has just begun."""
+_INSERT: Final = (
+    "INSERT INTO mqlite_used_rates (slot_id, limit_key, counted_at, own_per_ms, forget_at)"
+)
+INSERT: Final = Sql.write(f"{_INSERT} VALUES (?, ?, ?, ?, ?) ON CONFLICT (slot_id) DO NOTHING")
+REMEMBER_ENDED: Final = Sql.write(f"""
+    {_INSERT} SELECT id, limit_key, free_at - per_ms, per_ms, free_at FROM mqlite_slots
+     WHERE limit_key = ? AND free_at > 0 AND seq + 0 IS NULL ON CONFLICT (slot_id) DO NOTHING
+""")
+SELECT_OWN_PERIODS: Final = Sql.no_lock(
+    f"SELECT limit_key, per_ms FROM mqlite_jobs WHERE {SEQ_IN_LIST}"
+)
+SELECT_NEWEST: Final = Sql.no_lock(f"""
+    SELECT slot_id, counted_at, own_per_ms FROM mqlite_used_rates
+     WHERE limit_key = ? AND forget_at + 0 > ? ORDER BY counted_at DESC LIMIT {MAX_CONCURRENCY_OR_RATE}
+""")
+RESTORE_SLOT: Final = Sql.write("""
+    INSERT INTO mqlite_slots (id, limit_key, attempts, per_ms, free_at) VALUES (?, ?, 0, ?, ?)
+    ON CONFLICT (id) DO UPDATE SET per_ms = excluded.per_ms, free_at = excluded.free_at
+""")
+SELECT_EXPIRED: Final = Sql.no_lock(
+    "SELECT slot_id FROM mqlite_used_rates WHERE forget_at <= ? ORDER BY forget_at LIMIT 1000"
+)
+DELETE: Final = Sql.write(
+    "DELETE FROM mqlite_used_rates WHERE slot_id IN (SELECT value FROM json_each(?))"
+)
+
+
+def remember_if_overridden(slots: Sequence[Row], job_seqs: Sequence[int]) -> OperationSteps[None]:
+    """Takes rows of `COUNTED_COLUMNS`, and the jobs that had those slots."""
+    if overridden := [slot for slot in slots if slot[-1]]:
+        own = dict((yield Statement(SELECT_OWN_PERIODS, (json.dumps(job_seqs),))))
+        rows = [
+            (
+                id_,
+                key,
+                free_at - per_ms,
+                own.get(key, 0),
+                free_at + max(own.get(key, 0) - per_ms, 0),
+            )
+            for free_at, id_, key, per_ms in overridden
+        ]
+        yield ExecuteMany(INSERT, rows)
+
+
+def restore(key: str, period_ms: int | None) -> OperationSteps[None]:
+    """Makes a locked key's remembered attempts count for this period, or else each for its own."""
+    now: int = yield GET_TIME
+    rows = []
+    for id_, counted_at, own_ms in (yield Statement(SELECT_NEWEST, (key, now))):
+        per_ms = own_ms if period_ms is None else period_ms
+        if counted_at + per_ms > now:
+            rows.append((id_, key, per_ms, counted_at + per_ms))
+    if rows:
+        yield ExecuteMany(RESTORE_SLOT, rows)
+
+
+@operation(try_without_write_lock=True)
+def forget_used_rates() -> OperationSteps[int]:
+    """Deletes a chunk of expired copies, and returns how many."""
+    if ids := [id_ for (id_,) in (yield Statement(SELECT_EXPIRED, ((yield GET_TIME),)))]:
+        yield ExecuteMany(DELETE, [(json.dumps(ids),)])
+    return len(ids)

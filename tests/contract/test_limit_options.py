@@ -1,0 +1,140 @@
+"""Shares that take turns, rates that count starts, and the rate that an override must not forget."""
+
+import pytest
+
+import mqlite
+from contract.looks import HOUR, one, states
+from mqlite import job
+from mqlite.requests.receiving import Receive
+
+STARTS = {"rate": 2, "per": "1s", "count": "starts"}
+
+
+@pytest.fixture(autouse=True)
+def _(mq):
+    mq.create_queue("q")
+
+
+def add(mq, ids, numbers=None, queue="q", **options):
+    """The first letter of each id is its share, and "-" means none."""
+    numbers = numbers or {"concurrency": 1}
+    mq.enqueue_batch(
+        job(queue, id=id_, limit=mqlite.limit("k", **numbers, share=id_[0].strip("-")), **options)
+        for id_ in ids.split()
+    )
+
+
+def drain(mq, queue="q"):
+    ids = []
+    while messages := mq.receive(queue):
+        ids.append(messages[0].job_id)
+        messages[0].complete()
+    return " ".join(ids)
+
+
+def start_all(mq):
+    return mq.receive("q", max_messages=50)
+
+
+def test_shares_take_turns_within_a_priority(mq):
+    add(mq, "a1 a2 a3 a4 a5")
+    add(mq, "b1 b2 -1 -2 c1")
+    add(mq, "d1 d2", priority=-1)
+    [limit] = mq.list_limits()
+    assert [(each.name, each.waiting) for each in limit.shares][:3] == [("a", 5), ("", 2), ("b", 2)]
+    assert drain(mq) == "a1 a2 b1 -1 c1 a3 b2 -2 a4 a5 d1 d2"
+
+
+def test_a_backlog_from_before_the_first_share_forms_a_share(mq):
+    add(mq, "-1 -2 -3 -4 -5")
+    add(mq, "a1 a2")
+    assert drain(mq) == "-1 a1 -2 a2 -3 -4 -5"
+
+
+def test_jobs_that_get_their_slots_together_start_in_turns(world, mq):
+    add(mq, "a1 a2 a3 a4 a5 a6 a7 a8", {"rate": 4, "per": "1s"})
+    add(mq, "b1 b2", {"rate": 4, "per": "1s"})
+    assert drain(mq) == "a1 a2 a3 a4"
+    world.later(1000)
+    assert drain(mq) == "a5 b1 a6 b2"
+
+
+def test_turns_survive_cancels_retries_pauses_and_new_priorities(mq):
+    add(mq, "a1 a2 a3 a4 a5")
+    add(mq, "b1 b2 b3", subject="b")
+    mq.cancel_job("b1")
+    mq.pause_task("b"), mq.resume_task("b")
+    one(mq, "q").reject("down")
+    mq.retry_job("a1")
+    mq.update_job("a5", priority=1)
+    assert drain(mq) == "a5 a1 b2 a2 b3 a3 a4"
+
+
+def test_a_queue_that_takes_slots_over_serves_its_shares_in_turns(mq):
+    mq.create_queue("idle")
+    add(mq, "c1 c2", queue="idle")
+    add(mq, "a1 a2 a3 b1 b2")
+    assert (drain(mq), drain(mq, "idle")) == ("a1 b1 a2 b2 a3", "c1 c2")
+
+
+def test_a_schedule_and_a_redrive_keep_the_options(mq):
+    call = job("q", limit=mqlite.limit("k", **STARTS, share="a"))
+    created = mq.create_schedule("s", cron="@daily", job=call)
+    assert mq.create_schedule("s", cron="@daily", job=call) == created
+    assert (created.limit_share, created.limit_count) == ("a", "starts")
+    mq.run_schedule("s")
+    one(mq, "q").reject("down")
+    mq.create_queue("other")
+    mq.redrive("q", to="other")
+    assert [each.name for each in mq.list_limits()[0].shares] == ["a"]
+    plain = job("q", limit=mqlite.limit("k", rate=1))
+    assert mq.update_schedule("s", cron="@daily", job=plain).limit_share == ""
+
+
+def test_a_rate_of_starts_counts_from_each_claim(world, mq):
+    add(mq, "-1 -2 -3 -4 -5 -6 -7", STARTS | {"concurrency": 5})
+    world.later(5000)
+    started = []
+    for pause in 999, 1, 1000, 1000, 0:
+        started.append(start_all(mq))
+        world.later(pause)
+    assert [*map(len, started)] == [2, 0, 2, 1, 0]
+    started[0][0].complete()
+    assert len(start_all(mq)) == 1
+
+
+def test_a_released_job_needs_another_start(world, mq):
+    add(mq, "a1", STARTS)
+    one(mq, "q").release(), one(mq, "q").release()
+    assert (start_all(mq), states(mq, "a1")) == ([], ["limited"])
+    world.later(1000)
+    assert drain(mq) == "a1"
+
+
+def test_a_job_that_counts_its_start_is_not_prefetched(mq):
+    add(mq, "a1 a2", STARTS)
+    for idle in 0, 1:
+        mq.do(Receive(queue="q", max_messages=9, max_last_deliveries=idle))
+        assert states(mq, "a1", "a2").count("running") == idle
+
+
+@pytest.mark.parametrize("count", ["attempts", "starts"])
+@pytest.mark.parametrize("per", ["1s", "1h", "1d"])
+def test_no_override_forgets_the_used_rate(world, mq, count, per):
+    numbers = {"rate": 2, "per": "1h", "count": count}
+    add(mq, "-1", numbers), drain(mq)
+    mq.set_limit("k", rate=2, per=per)
+    add(mq, "-2", numbers), drain(mq)
+    world.later(5000)
+    mq.reset_limit("k")
+    add(mq, "-3 -4 -5", numbers)
+    assert drain(mq) == ""
+    world.later(HOUR - 5000)
+    assert drain(mq) == "-3 -4"
+
+
+def test_bad_options_are_refused(mq):
+    for options in {"count": "ends"}, {"count": "starts"}, {"share": "a\n"}, {"share": "a" * 256}:
+        for build in mqlite.limit, mqlite.Limit:
+            with pytest.raises(mqlite.InvalidArgument, match=next(iter(options))):
+                mq.enqueue("q", limit=build("k", concurrency=1, **options))
