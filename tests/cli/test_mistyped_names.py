@@ -35,10 +35,10 @@ CASES = [
     ("schedule ordrs x --at 1h", call("send", "ordrs", "x", delay="1h"), QUEUE, 1),
     ("receive ordrs", call("receive", "ordrs"), QUEUE, 1),
     ("receive-deferred ordrs --seq 1", call("receive_deferred", "ordrs", [1]), QUEUE, 1),
-    ("deliver-now ordrs 1", call("deliver_now", "ordrs", [1]), QUEUE, 1),
+    ("deliver-now ordrs --seq 1", call("deliver_now", "ordrs", [1]), QUEUE, 1),
     ("cancel ordrs 1", call("cancel", "ordrs", 1), QUEUE, 1),
     *[
-        (f"{verb} ordrs 1 token", call(verb, "ordrs", 1, "token"), QUEUE, 1)
+        (f"{verb} ordrs 1 token", call(verb, "ordrs", 1, "token"), "does not hold a live lease", 1)
         for verb in ("complete", "abandon", "release", "reject", "defer", "renew")
     ],
     ("delete-queue ordrs", call("delete_queue", "ordrs"), QUEUE, 1),
@@ -115,7 +115,7 @@ def test_each_change_says_that_it_matched_nothing(mq, cli, caplog):
         try:
             python_call(mq)
             said = caplog.text
-        except mqlite.NotFound as error:
+        except mqlite.MqliteError as error:
             said = str(error)
         if (result.code, result.err.count(text), text in result.out, text in said) != (
             code,

@@ -77,6 +77,8 @@ def test_jobs_of_an_earlier_version_are_matched_or_reported(mq, world):
     world.change("UPDATE mqlite_jobs SET call_id = abs(call_id)")
     assert [each.properties for each in mq.list_jobs(properties=A)] == [A, A]
     mq.receive("q")[0].complete()
+    assert [each.properties for each in mq.list_jobs(properties=A)] == [A, A]
+    world.change("DELETE FROM mqlite_job_properties")  # as if that version had completed it
     assert mq.find_jobs("other", properties=A).warning == ""
     with pytest.warns(UserWarning, match="0.3 or earlier"):
         assert ids(mq.list_jobs(properties=A)) == ["waiting"]
@@ -86,6 +88,16 @@ def test_jobs_of_an_earlier_version_are_matched_or_reported(mq, world):
         assert mq.delete_matching(group_id="g", jobs_only=True) == 0
     assert mq.delete_matching(job="done") == 1
     assert ids(mq.find_jobs(job="another").jobs) == ids(mq.list_jobs()) == ["another"]
+
+
+def test_a_child_of_an_earlier_version_ends_with_its_parents_properties(mq, world):
+    mq.enqueue("q", id="parent", properties=A)
+    gather(mq, mq.receive("q")[0], [job("q", id="child")], "all")
+    world.change("DELETE FROM mqlite_job_properties")
+    world.change("UPDATE mqlite_jobs SET call_id = abs(call_id)")
+    world.change("UPDATE mqlite_messages SET properties = '' WHERE job_id = 'child'")
+    mq.receive("q")[0].complete(), mq.cancel_job("parent")
+    assert ids(mq.list_jobs(properties=A)) == ["child", "parent"]
 
 
 def test_maintenance_keeps_the_properties_of_an_earlier_versions_jobs(mq, world):
@@ -197,6 +209,16 @@ def fill(mq, rng):
                     gather(mq, message, [new(), new(), *shared], f"parts{round_}")
 
 
+def failed_descendants(mq, parent):
+    if parent.finished or parent.state in ("running", "scheduled"):
+        return set()
+    children = [
+        each for step in mq.list_steps(parent)[-1:] for each in mq.list_children(parent, step.name)
+    ]
+    failed = {each.id for each in children if each.state == "failed"}
+    return failed.union(*(failed_descendants(mq, each) for each in children))
+
+
 def check_random_action(mq, seed):
     rng = random.Random(seed)
     fill(mq, rng)
@@ -213,9 +235,12 @@ def check_random_action(mq, seed):
         and (action != "retry" or (each.state in ("failed", "scheduled") and each.error))
     }
     options = {**filters, "state": states, "jobs_only": True, "restore": seed % 8 == 3}
+    if options["restore"]:
+        for each in mq.find_jobs(**filters).jobs:
+            listed |= failed_descendants(mq, each) if each.state in states else set()
     method = getattr(mq, f"{action}_matching")
     dry, real = totals(method, **options, dry_run=True), totals(method, **options)
-    affected = listed - {*dry.spared}
+    affected = listed - {*dry.spared, *dry.orphaned}
     assert (dry.count, real.count, {*real.spared}) == (
         len(affected),
         len(affected),

@@ -85,7 +85,7 @@ def test_a_schedule_and_a_redrive_keep_the_options(mq):
     mq.run_schedule("s")
     one(mq, "q").reject("down")
     mq.create_queue("other")
-    mq.redrive("q", to="other")
+    mq.redrive("q", target="other")
     assert [each.name for each in mq.list_limits()[0].shares] == ["a"]
     plain = job("q", limit=mqlite.limit("k", rate=1))
     assert mq.update_schedule("s", cron="@daily", job=plain).limit_share == ""

@@ -574,7 +574,9 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     > (SELECT count(*) FROM batch);
 
 -- claim_sql.LOCK_NEXT_READY_ROWS (skip_locked)
-SELECT seq, standby FROM mqlite_messages AS this WHERE
+SELECT seq, standby, (
+    SELECT o.started_slot = coalesce((SELECT s.id FROM mqlite_slots AS s WHERE s.seq = o.seq AND s.seq IS NOT NULL), -1)
+      FROM mqlite_job_limits AS o WHERE o.seq = this.seq AND o.counts_starts + 0 = 1) FROM mqlite_messages AS this WHERE
     queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
@@ -1639,6 +1641,9 @@ DELETE FROM mqlite_locks WHERE hash = ANY (ARRAY(SELECT jsonb_array_elements_tex
     DELETE FROM mqlite_runs WHERE id > $1 AND id <= $2 AND
     NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_runs.schedule_id);
 
+-- janitor.DELETE_ORPHANS[mqlite_schedule_limits] (write, may_wait_for_row_lock)
+    DELETE FROM mqlite_schedule_limits WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_schedule_limits.id);
+
 -- janitor.DELETE_QUEUE (write, may_wait_for_row_lock)
 DELETE FROM mqlite_queues WHERE id = $1;
 
@@ -1677,6 +1682,9 @@ SELECT 1 FROM mqlite_runs WHERE id > $1 AND id <= $2 AND
     NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_runs.schedule_id)
  LIMIT 1;
 
+-- janitor.SELECT_ANY_ORPHAN[mqlite_schedule_limits] (no_lock)
+SELECT 1 FROM mqlite_schedule_limits WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_schedule_limits.id) LIMIT 1;
+
 -- janitor.SELECT_ATTEMPTS (skip_locked)
     SELECT queue_id, attempt_id FROM mqlite_attempts
      WHERE expires_at <= $1 ORDER BY expires_at LIMIT nullif($2::bigint, -1)
@@ -1703,6 +1711,9 @@ SELECT max(id) FROM (SELECT id FROM mqlite_payloads WHERE id > $1 ORDER BY id LI
 
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_runs] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_runs WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
+
+-- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_schedule_limits] (no_lock)
+SELECT max(id) FROM (SELECT id FROM mqlite_schedule_limits WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
 
 -- janitor.SELECT_LAST_RECEIPT (no_lock)
     SELECT max(seq) FROM (
@@ -1890,7 +1901,7 @@ SELECT seq, limit_key FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_arra
             SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_slots.seq)
         THEN 0 ELSE per_ms END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL
-    RETURNING free_at;
+    RETURNING free_at, id, limit_key, CASE WHEN per_ms > 0 AND (SELECT o.per_ms FROM mqlite_limit_overrides AS o WHERE o.limit_key = mqlite_slots.limit_key || '') > 0 THEN per_ms END;
 
 -- job_notes.DELETE (write, may_wait_for_row_lock)
 DELETE FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
@@ -1993,7 +2004,7 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
 DELETE FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_retention.DELETE_JOB_ROWS[0] (write, may_wait_for_row_lock, uses_jobs_table)
-DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step + awaited;
+DELETE FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) RETURNING seq, step + awaited, limit_key;
 
 -- job_retention.DELETE_JOB_ROWS[1] (write, may_wait_for_row_lock)
 DELETE FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
@@ -2194,7 +2205,10 @@ UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jso
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
                         WHEN limit_key <> '' AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL) THEN 'limited' ELSE 'open' END
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key, CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL THEN subject END;
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key, CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL THEN subject END,
+           CASE WHEN phase = 'limited' THEN coalesce(
+        (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = mqlite_jobs.limit_key || '' ORDER BY t.queue_id LIMIT 1),
+        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = mqlite_jobs.limit_key || '' AND o.share <> '' LIMIT 1)) IS NOT NULL END;
 
 -- job_transitions.STOP_WAITING_FOR_LIMIT (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
@@ -2397,6 +2411,23 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
        AND m.queue_id = $3 AND m.state || '' = 'locked' AND (m.locked_until > $4 OR substr(m.lock_token, 24, 1) = 'w')
     RETURNING head, seq, job_id;
 
+-- limit_options.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_job_limits WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- limit_options.INSERT (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_job_limits (seq, limit_key, share, counts_starts, started_slot) VALUES ($1, $2, $3, $4, 0);
+
+-- limit_options.MOVE (write, may_wait_for_row_lock)
+UPDATE mqlite_job_limits SET seq = $1 WHERE seq = $2;
+
+-- limit_options.SELECT_CHUNK[mqlite_job_limits] (no_lock, uses_jobs_table)
+    SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
+      FROM mqlite_job_limits AS own WHERE seq > $1 ORDER BY seq LIMIT 500;
+
+-- limit_options.SELECT_CHUNK[mqlite_share_jobs] (no_lock, uses_jobs_table)
+    SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
+      FROM mqlite_share_jobs AS own WHERE seq > $1 ORDER BY seq LIMIT 500;
+
 -- limit_overrides.COUNT_JOBS_OF_PAUSED_KEYS (no_lock, uses_jobs_table)
     SELECT j.queue_name, count(*) FROM mqlite_limit_overrides AS o
      JOIN mqlite_jobs AS j ON j.limit_key = o.limit_key
@@ -2412,7 +2443,9 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
        AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = 'locked'), (
     SELECT count(*) FROM mqlite_slots AS s WHERE s.limit_key = $1 AND s.free_at IS NULL
        AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = 'active')
-           + (SELECT count(*) FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited');
+           + (SELECT count(*) FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited'), coalesce(
+        (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = $1 ORDER BY t.queue_id LIMIT 1),
+        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = $1 AND o.share <> '' LIMIT 1)) IS NOT NULL;
 
 -- limit_overrides.DELETE_ENDED_PAUSE (write, may_wait_for_row_lock)
 DELETE FROM mqlite_limit_overrides WHERE limit_key = $1 AND concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $2;
@@ -2431,6 +2464,16 @@ SELECT limit_key FROM mqlite_limit_overrides WHERE concurrency + rate = 0 AND pa
 
 -- limit_overrides.SELECT_KEYS_WITH_SLOTS (no_lock)
 SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key > $1 ORDER BY limit_key LIMIT 200;
+
+-- limit_overrides.SELECT_LARGEST_SHARES (no_lock, uses_jobs_table)
+    SELECT share, sum(running), count(*) - sum(running) FROM (
+        SELECT coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = jobs.seq), '') AS share, running
+          FROM (SELECT seq, 0 AS running FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited'
+                UNION ALL
+                SELECT s.seq, CASE WHEN m.state = 'locked' THEN 1 ELSE 0 END
+                  FROM mqlite_slots AS s JOIN mqlite_messages AS m ON m.seq = s.seq
+                 WHERE s.limit_key = $1 AND s.free_at IS NULL AND m.state || '' IN ('locked', 'active')) AS jobs
+        ) AS named GROUP BY share ORDER BY count(*) DESC, share LIMIT 5;
 
 -- limit_overrides.SELECT_OVERRIDDEN_KEYS (no_lock)
     SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > $1 AND NOT (concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $2)
@@ -3066,12 +3109,23 @@ SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
 -- runs.SET_NEXT_RUN (write, may_wait_for_row_lock)
 UPDATE mqlite_schedules SET next_run_at = $1 WHERE id = $2;
 
+-- schedules.DELETE_LIMIT_OPTIONS (write, may_wait_for_row_lock)
+    DELETE FROM mqlite_schedule_limits
+     WHERE id IN (SELECT s.id FROM mqlite_schedules AS s WHERE s.target = $1 AND s.name = coalesce($2, s.name));
+
+-- schedules.DELETE_LIMIT_OPTIONS_BY_ID (write, may_wait_for_row_lock)
+DELETE FROM mqlite_schedule_limits WHERE id = $1;
+
 -- schedules.DELETE_QUEUED_RUNS (write, may_wait_for_row_lock)
     DELETE FROM mqlite_runs WHERE status = 'queued'
        AND schedule_id IN (SELECT id FROM mqlite_schedules WHERE target = $1 AND name = coalesce($2, name));
 
 -- schedules.DELETE_SCHEDULES (write, may_wait_for_row_lock)
 DELETE FROM mqlite_schedules WHERE target = $1 AND name = coalesce($2, name);
+
+-- schedules.INSERT_LIMIT_OPTIONS (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_schedule_limits (id, limit_key, limit_share, limit_count)
+    SELECT id, $1, $2, $3 FROM mqlite_schedules WHERE target = $4 AND name = $5;
 
 -- schedules.INSERT_SCHEDULE (write, may_wait_for_row_lock)
     INSERT INTO mqlite_schedules (target, created_at,
@@ -3087,38 +3141,38 @@ UPDATE mqlite_topics SET lasting = 1 WHERE name = $1;
     SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
- FROM mqlite_schedules
+, (SELECT o.limit_key FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_share FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_count FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id) FROM mqlite_schedules
      WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY target, name;
 
 -- schedules.SELECT_NAMED (no_lock)
 SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
- FROM mqlite_schedules WHERE target = $1 AND name = $2;
+, (SELECT o.limit_key FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_share FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_count FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id) FROM mqlite_schedules WHERE target = $1 AND name = $2;
 
 -- schedules.SELECT_NAMED_ANYWHERE (no_lock)
     SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
- FROM mqlite_schedules WHERE name = $1 ORDER BY target LIMIT 2;
+, (SELECT o.limit_key FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_share FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_count FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id) FROM mqlite_schedules WHERE name = $1 ORDER BY target LIMIT 2;
 
 -- schedules.SELECT_NAMESAKES (no_lock)
 SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
- FROM mqlite_schedules WHERE name = $1 ORDER BY target LIMIT 20;
+, (SELECT o.limit_key FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_share FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_count FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id) FROM mqlite_schedules WHERE name = $1 ORDER BY target LIMIT 20;
 
 -- schedules.SELECT_SCHEDULE (for_update, may_wait_for_row_lock)
 SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
- FROM mqlite_schedules WHERE id = $1 FOR UPDATE;
+, (SELECT o.limit_key FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_share FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_count FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id) FROM mqlite_schedules WHERE id = $1 FOR UPDATE;
 
 -- schedules.SELECT_SCHEDULES (no_lock)
 SELECT id, target, version, paused, created_at,
     name, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy, next_run_at,
     updated_at, clock_change, job
- FROM mqlite_schedules ORDER BY target, name;
+, (SELECT o.limit_key FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_share FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id), (SELECT o.limit_count FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id) FROM mqlite_schedules ORDER BY target, name;
 
 -- schedules.SELECT_SIZES (no_lock)
     SELECT id, length(message) FROM mqlite_schedules
@@ -3186,6 +3240,56 @@ SELECT 1;
        AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w') ORDER BY seq
  FOR UPDATE;
 
+-- shares.ADD_TURN (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_share_turns (limit_key, queue_id, priority, share, turn) VALUES ($1, $2, $3, $4, $5)
+    ON CONFLICT (share, limit_key, queue_id, priority) DO NOTHING;
+
+-- shares.DELETE_ENTRIES (write, may_wait_for_row_lock)
+DELETE FROM mqlite_share_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- shares.DELETE_TURN (write, may_wait_for_row_lock)
+DELETE FROM mqlite_share_turns WHERE limit_key = $1 AND queue_id = $2 AND priority = $3 AND share = $4;
+
+-- shares.INSERT_ENTRY (write, may_wait_for_row_lock)
+INSERT INTO mqlite_share_jobs (seq, limit_key, queue_id, priority, share) VALUES ($1, $2, $3, $4, $5);
+
+-- shares.SELECT_CURRENT (no_lock, uses_jobs_table)
+    SELECT seq, limit_key, queue_id, priority,
+           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')
+      FROM mqlite_jobs AS j WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'limited';
+
+-- shares.SELECT_ENTRIES (no_lock)
+SELECT seq, limit_key, queue_id, priority, share FROM mqlite_share_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- shares.SELECT_JOBS (no_lock, uses_jobs_table)
+SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- shares.SELECT_NEWEST_HOLDERS (no_lock)
+    SELECT m.seq, m.queue_id, m.priority, m.sort_at
+      FROM mqlite_slots AS s JOIN mqlite_messages AS m ON m.seq = s.seq
+     WHERE s.limit_key = $1 AND s.free_at IS NULL AND m.state || '' = 'active' ORDER BY s.id + 0 DESC LIMIT nullif($2::bigint, -1);
+
+-- shares.SELECT_NEXT_SHARES (no_lock)
+    SELECT limit_key, queue_id, priority, share FROM mqlite_share_turns
+     WHERE limit_key = $1 AND queue_id = $2 ORDER BY priority DESC, turn LIMIT nullif($3::bigint, -1);
+
+-- shares.SELECT_OF_SHARE[all queues] (no_lock)
+SELECT e.seq FROM mqlite_share_jobs AS e WHERE e.limit_key = $1 AND $2 = 0 AND e.priority = $3 AND e.share = $4 ORDER BY e.seq LIMIT nullif($5::bigint, -1);
+
+-- shares.SELECT_OF_SHARE[one queue] (no_lock)
+SELECT e.seq FROM mqlite_share_jobs AS e WHERE e.limit_key = $1 AND e.queue_id = $2 AND e.priority = $3 AND e.share = $4 ORDER BY e.seq LIMIT nullif($5::bigint, -1);
+
+-- shares.SELECT_TURN_RANGE (no_lock)
+    SELECT (SELECT turn FROM mqlite_share_turns WHERE limit_key = $1 AND queue_id = $2 AND priority = $3 ORDER BY turn LIMIT 1),
+           (SELECT turn FROM mqlite_share_turns WHERE limit_key = $1 AND queue_id = $2 AND priority = $3 ORDER BY turn DESC LIMIT 1);
+
+-- shares.SET_POSITION (write, may_wait_for_row_lock)
+UPDATE mqlite_messages SET sort_at = $1 WHERE seq = $2;
+
+-- shares.SET_TURN (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_share_turns (limit_key, queue_id, priority, share, turn) VALUES ($1, $2, $3, $4, $5)
+    ON CONFLICT (share, limit_key, queue_id, priority) DO UPDATE SET turn = excluded.turn;
+
 -- slot_changes.ACTIVATE (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET state = 'active', standby = $1, sort_at = greatest(sort_at, $2) WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint));
 
@@ -3194,6 +3298,10 @@ UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE seq = ANY (ARRA
 
 -- slot_changes.DELETE_SLOTS (write, may_wait_for_row_lock)
 DELETE FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND seq IS NOT NULL;
+
+-- slot_changes.FLAG_IF_COUNTING_STARTS (write, may_wait_for_row_lock)
+    UPDATE mqlite_messages SET standby = 1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+       AND (SELECT o.counts_starts FROM mqlite_job_limits AS o WHERE o.seq = mqlite_messages.seq) = 1;
 
 -- slot_changes.INSERT_SLOT (write, may_wait_for_row_lock)
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
@@ -3223,8 +3331,17 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
 
 -- slot_queries.SELECT_NEXT_WAITING_JOB (no_lock, uses_jobs_table)
     SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed, (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id LIMIT 1),
-           (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id DESC LIMIT 1)
-      FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1;
+           (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id DESC LIMIT 1),
+           (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = $1 AND o.counts_starts = 1 LIMIT 1),
+           coalesce(
+        (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = $1 ORDER BY t.queue_id LIMIT 1),
+        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = $1 AND o.share <> '' LIMIT 1)) IS NOT NULL
+      FROM (SELECT 1 AS one) AS always LEFT JOIN mqlite_jobs AS next_job
+        ON next_job.seq = (SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1);
+
+-- slot_queries.SELECT_STARTED (no_lock)
+    SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = $1 AND s.per_ms = 0
+       AND s.id + 0 = (SELECT o.started_slot FROM mqlite_job_limits AS o WHERE o.seq = s.seq);
 
 -- slot_queries.SELECT_UNSTARTED (no_lock, uses_jobs_table)
     SELECT job.priority, -job.seq, job.queue_id, job.queue_name, abs(slot.kept_until),
@@ -3439,6 +3556,19 @@ SELECT queue_id, count(*) FROM mqlite_messages WHERE state = 'scheduled' GROUP B
 
 -- standbys.SELECT_LIMIT_KEYS (no_lock, uses_jobs_table)
 SELECT seq, limit_key, phase FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- starts.CLEAR_PERIODS (write, may_wait_for_row_lock)
+UPDATE mqlite_slots SET per_ms = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND seq IS NOT NULL;
+
+-- starts.INSERT_STARTS (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_slots (limit_key, attempts, per_ms, free_at)
+    SELECT limit_key, attempts, per_ms, $1 + per_ms FROM mqlite_slots AS held WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND seq IS NOT NULL
+    RETURNING free_at, id, limit_key, CASE WHEN per_ms > 0 AND (SELECT o.per_ms FROM mqlite_limit_overrides AS o WHERE o.limit_key = mqlite_slots.limit_key || '') > 0 THEN per_ms END;
+
+-- starts.MARK_STARTED (write, may_wait_for_row_lock)
+    UPDATE mqlite_job_limits SET started_slot = coalesce((
+        SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- stored_values.DELETE_EXPIRED (write, may_wait_for_row_lock)
 DELETE FROM mqlite_values WHERE key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
@@ -3707,6 +3837,30 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
 
 -- unique_keys.LOCK_KEYS (advisory, may_wait_for_row_lock, locks unique)
 SELECT length(CAST($1 AS TEXT));
+
+-- used_rates.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_used_rates WHERE slot_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- used_rates.INSERT (write, may_wait_for_row_lock)
+INSERT INTO mqlite_used_rates (slot_id, limit_key, counted_at, own_per_ms, forget_at) VALUES ($1, $2, $3, $4, $5) ON CONFLICT (slot_id) DO NOTHING;
+
+-- used_rates.REMEMBER_ENDED (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_used_rates (slot_id, limit_key, counted_at, own_per_ms, forget_at) SELECT id, limit_key, free_at - per_ms, per_ms, free_at FROM mqlite_slots
+     WHERE limit_key = $1 AND free_at > 0 AND seq + 0 IS NULL ON CONFLICT (slot_id) DO NOTHING;
+
+-- used_rates.RESTORE_SLOT (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_slots (id, limit_key, attempts, per_ms, free_at) VALUES ($1, $2, 0, $3, $4)
+    ON CONFLICT (id) DO UPDATE SET per_ms = excluded.per_ms, free_at = excluded.free_at;
+
+-- used_rates.SELECT_EXPIRED (no_lock)
+SELECT slot_id FROM mqlite_used_rates WHERE forget_at <= $1 ORDER BY forget_at LIMIT 1000;
+
+-- used_rates.SELECT_NEWEST (no_lock)
+    SELECT slot_id, counted_at, own_per_ms FROM mqlite_used_rates
+     WHERE limit_key = $1 AND forget_at + 0 > $2 ORDER BY counted_at DESC LIMIT 10000;
+
+-- used_rates.SELECT_OWN_PERIODS (no_lock, uses_jobs_table)
+SELECT limit_key, per_ms FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- waits.CLEAR_TTL (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (

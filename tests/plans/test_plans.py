@@ -35,6 +35,7 @@ DIGESTS = {
     "0022_job_counts.sql": "d4886f415cd2f2ee7035ace87be267415d5c4ed0360cf996a78e565be08f3a17",
     "0023_returning_messages.sql": "8bf2d928244a4f530920b4d5d84a82ba3042ee717575a365b6972d1a98405f32",
     "0024_cleanups.sql": "93f4925b6fdd88e39ab4e49933e84917255932c523fcdf54e50b10cb48b52f2a",
+    "0025_limit_options.sql": "fe4ac4f1b35d7d29183e2a735545f8b37edb4e129676286f71de836d96dfb145",
 }
 
 

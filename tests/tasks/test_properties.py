@@ -27,7 +27,7 @@ def test_jobs_get_the_apps_properties_and_children_inherit_them():
         ]
         for job in app.enqueue_batch([page.job(), mqlite.job("default")]):
             assert job.status().properties == {"tenant": "no request"}
-        request["tenant"] = 7
+        request["tenant"] = [7]
         with pytest.raises(mqlite.InvalidArgument, match="a value of properties"):
             page.enqueue()
 

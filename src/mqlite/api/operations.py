@@ -26,6 +26,7 @@ from weakref import WeakSet
 from mqlite.api.messages import AsyncMessage, Message, wrap_messages
 from mqlite.api.queue_watcher import QueueWatcher
 from mqlite.clock import Clock
+from mqlite.errors import NotFound
 from mqlite.requests import (
     activity,
     bulk,
@@ -47,9 +48,12 @@ from mqlite.requests import (
 )
 from mqlite.requests.base import (
     Request,
+    add_similar_names,
     copy_function_metadata,
     make_async_method,
     make_sync_method,
+    run_requests,
+    run_requests_async,
 )
 from mqlite.types.messages import Received
 
@@ -65,7 +69,11 @@ def _receive_method(
     `Message` objects."""
 
     def method(mq: BaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[Message]:
-        return mq._receive(function(*args, **kwargs))
+        try:
+            return mq._receive(function(*args, **kwargs))
+        except NotFound as error:
+            run_requests(mq, add_similar_names(mq, error))
+            raise
 
     return copy_function_metadata(method, function)
 
@@ -76,7 +84,13 @@ def _async_receive_method(
     """Like `_receive_method`, for async handles."""
 
     async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:
-        request: Any = function(*args, **kwargs)
+        try:
+            return await receive(mq, function(*args, **kwargs))
+        except NotFound as error:
+            await run_requests_async(mq, add_similar_names(mq, error))
+            raise
+
+    async def receive(mq: AsyncBaseMQ, request: Any) -> list[AsyncMessage]:
         if not hooks.installed_hooks:
             return wrap_messages(AsyncMessage, request.queue, await mq.do(request), mq)
         # The tracing hooks see the request as `call.request`, and the messages as `call.result`.

@@ -136,7 +136,7 @@ def make_sync_method(
                 else mq.do(request)
             )
         except NotFound as error:
-            run_requests(mq, _add_similar_names(mq, error))
+            run_requests(mq, add_similar_names(mq, error))
             raise
         return result
 
@@ -152,13 +152,13 @@ def make_async_method(
         try:
             return await run_requests_async(mq, function(*args, **kwargs))
         except NotFound as error:
-            await run_requests_async(mq, _add_similar_names(mq, error))
+            await run_requests_async(mq, add_similar_names(mq, error))
             raise
 
     return copy_function_metadata(method, function)
 
 
-def _add_similar_names(mq: object, error: NotFound) -> RequestGenerator[None]:
+def add_similar_names(mq: object, error: NotFound) -> RequestGenerator[None]:
     """Extends the text of an error about a missing queue, topic, subscription or schedule."""
     is_handle = hasattr(mq, "list_queues")  # A transaction cannot look up names.
     if is_handle and (match := _MISSING_NAME.fullmatch(str(error))):

@@ -121,10 +121,14 @@ def finds_deletable_jobs(
         choice = yield from choose_next(
             "delete", of_jobs, cursor, page_size, restore=False, dry_run=True
         )
-        if choice.chosen or cursor.position >= highest_seq:
+        # Jobs enter a single state all the time, also because the delete has freed their slots.
+        has_all_states = selection.states >= job_states.UNFINISHED
+        if any(has_all_states or job.seq > start_seq for job in choice.chosen):
+            return True
+        if cursor.position >= highest_seq:
             break
         cursor.position = max(cursor.position, start_seq - page_size)
-    return bool(choice.chosen)
+    return False
 
 
 def describe_unselected_held_jobs(
