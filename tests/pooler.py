@@ -29,13 +29,13 @@ auth_file = {folder}/users
 pool_mode = transaction
 server_round_robin = 1
 max_client_conn = 200
-default_pool_size = 20
-min_pool_size = 4
+default_pool_size = {size}
+min_pool_size = {minimum}
 """
 
 
 @contextmanager
-def pooler() -> Iterator[str]:
+def pooler(size: int = 20) -> Iterator[str]:
     """The URL of the test server through a pooler in transaction mode."""
     server = postgres.folder()
     with socket.create_server(("127.0.0.1", 0)) as free:
@@ -45,7 +45,11 @@ def pooler() -> Iterator[str]:
         folder.chmod(0o755)
         (folder / "users").write_text('"postgres" ""\n')
         settings = folder / "settings.ini"
-        settings.write_text(_SETTINGS.format(server=server, port=port, folder=folder))
+        settings.write_text(
+            _SETTINGS.format(
+                server=server, port=port, folder=folder, size=size, minimum=min(size, 4)
+            )
+        )
         # It does not run as root, and the server's socket belongs to the server's user.
         user = ["-u", server.owner()] if os.geteuid() == 0 else []
         process = subprocess.Popen(

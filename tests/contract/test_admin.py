@@ -227,7 +227,7 @@ def test_status_describes_the_store(world: World) -> None:
     if world.way == "postgres":
         expected = "postgresql", str(parse_location(world.database))
     elif world.way == "libsql":
-        expected = "remote libSQL/Turso", "http://***.0.0.1"
+        expected = "remote libSQL/Turso", world.database
     else:
         expected = "local file", str(world.path)
     assert (status.backend, status.location) == expected

@@ -305,7 +305,7 @@ def test_the_token_comes_from_the_environment_and_is_never_shown(
         status = mq.status()
         assert server.token not in repr(mq.core.store.location)
     assert (status.backend, status.remote) == ("remote libSQL/Turso", True)
-    assert status.location == "http://***.0.0.1"
+    assert status.location == server.url
     assert status.warnings == []
 
 

@@ -382,7 +382,7 @@ class HealthProbe(NamedTuple):
     wal_bytes: int | None
     """The size of the write-ahead log."""
     is_at_original_location: bool
-    """False if a SQLite file is no longer where it was opened, or if a server did not respond."""
+    """False if a SQLite file is no longer where it was opened. Always True for a server."""
     sends_refused: bool
     """Whether sends are refused, because the remaining disk space is reserved for consumers."""
 

@@ -15,7 +15,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
 
 _SERVER_URL: Final = re.compile(
-    r"(?P<postgres>postgres(?:ql)?)(?P<driver>\+\w+)?://|(?P<libsql>libsql|https?)://",
+    r"(?P<postgres>postgres(?:ql)?|postgis)(?P<driver>\+\w+)?://|(?P<libsql>libsql|https?)://",
     re.IGNORECASE,
 )
 """Matches the scheme of a server's URL. `driver` is SQLAlchemy's suffix, such as `+psycopg`."""
@@ -26,10 +26,11 @@ _DRIVER_OPTIONS: Final = frozenset(
     async_fallback command_timeout direct_tls max_cacheable_statement_size
     max_cached_statement_lifetime plugin prepare_threshold prepared_statement_cache_size
     prepared_statement_name_func statement_cache_size timeout
+    connection_limit pgbouncer pool_timeout supa
     """.split()  # noqa: SIM905
 )
-"""URL parameters of SQLAlchemy, asyncpg and psycopg. They concern only the application's own
-connections, so they are removed from the URL."""
+"""URL parameters of SQLAlchemy, asyncpg and psycopg, and those that hosting providers add for other
+clients. They do not concern mqlite's connections, so they are removed from the URL."""
 _ADDRESS_AND_QUERY: Final = re.compile(r"((?:[^/@]*@)?[^?]*)\??(.*)", re.DOTALL)
 """Splits a URL, without its scheme, into the address and the query. The credentials are matched
 first, because a question mark in a password does not start the query."""
@@ -102,8 +103,8 @@ def normalize_server_url(database: str) -> str:
         url_after_scheme = _convert_to_libpq_form(
             url_after_scheme, (scheme["driver"] or "").lower()
         )
-    scheme_name = scheme["postgres"] or scheme["libsql"]
-    return f"{scheme_name.lower()}://{url_after_scheme}"
+    scheme_name = (scheme["postgres"] or scheme["libsql"]).lower().replace("postgis", "postgresql")
+    return f"{scheme_name}://{url_after_scheme}"
 
 
 def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 
+import psycopg
 import pytest
 
 import mqlite
+import postgres
 from patience import eventually, start
 from pooler import pooler
 
@@ -32,3 +34,25 @@ def test_everything_works_and_receivers_elsewhere_wake_up(caplog: pytest.LogCapt
         eventually(lambda: there.core.store.waiters.active_channels())
         here.send("q", "late", group_id="1")
         assert [message.text for message in waiting.result()] == ["late"]
+
+
+@pytest.mark.parametrize("size", [1, 20])
+def test_an_upgrade_builds_its_indexes(size: int) -> None:
+    direct = postgres.fresh_schema()
+    schema = direct.rpartition("schema=")[2]
+    mqlite.open(direct).close()
+    with pooler(size) as url:
+        with psycopg.connect(url) as connection:
+            connection.execute(f"DROP INDEX {schema}.mqlite_jobs_task")
+        with mqlite.open(f"{url}schema={schema}") as mq:
+            mq.create_queue("q")
+            valid = f"SELECT 1 FROM pg_index WHERE indisvalid AND indexrelid = to_regclass('{schema}.mqlite_jobs_task')"
+            eventually(lambda: postgres.rows(direct, valid))
+
+
+def test_the_urls_of_hosting_providers_and_geodjango_work() -> None:
+    with pooler() as url:
+        url += "schema=hosted&pgbouncer=true&connection_limit=1&supa=base-pooler.x"
+        with mqlite.open(url.replace("postgresql:", "postgis:")) as mq:
+            mq.create_queue("q")
+            assert (mq.status().backend, mq.status().queues) == ("postgresql", 1)

@@ -24,7 +24,7 @@ _EXAMPLE_URLS: Final = (
     "mqlite+sqlite:///jobs.db, mqlite+postgresql://user:password@host/database"
     " or mqlite+https://token@host"
 )
-_POSTGRES_SCHEME: Final = re.compile(r"postgres(ql)?(\+\w+)?")
+_POSTGRES_SCHEME: Final = re.compile(r"(postgres(ql)?|postgis)(\+\w+)?")
 _SQLITE_FILE_URL: Final = re.compile(r"(mqlite\+sqlite:///)(?!:memory:)([^?;]+)", re.IGNORECASE)
 _SECRET_PARAMETER: Final = re.compile(r"([?&][^=&]*(?:pass|token|secret|%)[^=&]*=).*", re.I | re.S)
 """Matches a query parameter that may hold a secret, such as `?password=`, and the rest of the URL.
@@ -151,7 +151,7 @@ def mask_url_secrets(url: str, mask: str = "**") -> str:
         return f"{scheme}://{mask}"
     host = _SECRET_PARAMETER.sub(lambda url_match: url_match[1] + mask, host)
     # In the URL of an mqlite server the user name may be the token, so omit the credentials.
-    if not at_sign or "postgres" not in scheme.lower():
+    if not at_sign or not _POSTGRES_SCHEME.search(scheme.lower()):
         return f"{scheme}://{host}"
     user, has_password, _ = credentials.partition(":")
     if has_password:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import Final
@@ -24,7 +25,10 @@ class LibsqlLocation:
     token: str = field(repr=False)
 
     def __str__(self) -> str:
-        """Returns the URL with the database's name masked, such as `libsql://***.turso.io`."""
+        """Returns the URL with the database's name masked, such as `libsql://***.turso.io`. An IP
+        address and `localhost` name no database, and are shown."""
+        if re.fullmatch(r"localhost|[\d.]+|.*:.*", self.host):
+            return f"{self.scheme}://{urlsplit(self.base_url).netloc}"
         _, dot, domain = self.host.partition(".")
         return f"{self.scheme}://***{dot}{domain}"
 

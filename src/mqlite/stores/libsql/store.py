@@ -319,7 +319,7 @@ class LibsqlStore(RemoteStore):
                 free_pages=None,
                 file_bytes=None,
                 wal_bytes=None,
-                is_at_original_location=False,  # the database was not found where it was opened
+                is_at_original_location=True,
                 sends_refused=False,
             )
         self._storage_meter.record_success("read", started)

@@ -439,7 +439,7 @@ class PostgresStore(RemoteStore):
                 free_pages=None,
                 file_bytes=None,
                 wal_bytes=None,
-                is_at_original_location=False,
+                is_at_original_location=True,
                 sends_refused=False,
             )
         self._storage_meter.record_success("read", started)

@@ -12,8 +12,11 @@ import logging
 import re
 import time
 from concurrent.futures import Future, wait
+from contextlib import suppress
 from functools import cache
 from typing import Final, NamedTuple
+
+import psycopg
 
 from mqlite.engine.migrations import Migration, load_migrations
 from mqlite.errors import SchemaMismatch
@@ -32,6 +35,7 @@ from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 _WAIT_S: Final = 0.25
 """How long a program waits for the build, which is enough for a small table."""
 _REPORT_INTERVAL_S: Final = 2.0
+_SECOND_SESSION_WAIT_S: Final = 1.0
 _CREATE_INDEX: Final = re.compile(r"(?m)^CREATE INDEX (\w+)\s+ON ((\w+)[^;]*);")
 _SELECT_VALID_INDEXES: Final = """
     SELECT relname::text FROM pg_index JOIN pg_class ON oid = indexrelid
@@ -132,8 +136,13 @@ def build_missing(
         return []
     reported = {""}
     while not wait([outcome], _REPORT_INTERVAL_S).done:
-        # The server may have closed `connection` meanwhile, for being idle.
-        with connect(location, DEFAULT_LOCK_TIMEOUT_S) as observer:
+        # The server may have closed `connection` meanwhile, for being idle. A pooler may have no
+        # session to spare, which must not fail the migration.
+        blocking = ""
+        with (
+            suppress(psycopg.OperationalError),
+            connect(location, DEFAULT_LOCK_TIMEOUT_S) as observer,
+        ):
             blocking = blockers.of_index_build(observer, location.schema)
         if blocking not in reported:
             reported.add(blocking)
@@ -149,22 +158,46 @@ def _try_build(location: PostgresLocation) -> bool:
     connection holds the lock in a transaction.
     """
     schema = location.schema
-    with connect(location, DEFAULT_LOCK_TIMEOUT_S) as guard, guard.transaction():
+    with (
+        connect(location, DEFAULT_LOCK_TIMEOUT_S) as guard,
+        connect(location, DEFAULT_LOCK_TIMEOUT_S) as builder,
+    ):
+        is_direct = is_direct_connection(builder)
+        guard.execute("BEGIN")
         settings.disable_timeouts(guard, for_session=False)
         if not guard.execute(_TRY_LOCK, (schema,)).fetchall():
             return False
         # The server goes on with a build whose client has exited.
         if guard.execute(blockers.SELECT_INDEX_BUILDERS, (schema,)).fetchall():
             return False
-        builds = _unfinished_builds(guard, schema)
         # A statement without parameters releases the last snapshot, which the build would wait for.
         guard.execute("SELECT", prepare=False)
-        with connect(location, DEFAULT_LOCK_TIMEOUT_S) as builder:
-            if is_direct_connection(builder):  # A pooler would pass the settings on to others.
-                settings.disable_timeouts(builder, for_session=True)
-            for build in builds:
+        if is_direct:  # A pooler would pass the settings on to others.
+            settings.disable_timeouts(builder, for_session=True)
+        else:
+            _wait_for_session(builder, guard)
+        for build in _all_builds():
+            if build in _unfinished_builds(builder, schema):
                 definition = qualify_tables(schema, translate_schema(build.definition))
                 # An interrupted build leaves an invalid index behind.
                 builder.execute(f'DROP INDEX CONCURRENTLY IF EXISTS "{schema}".{build.name}')
-                builder.execute(f"CREATE INDEX CONCURRENTLY {build.name} ON {definition}")
+                builder.execute(
+                    f"CREATE INDEX CONCURRENTLY IF NOT EXISTS {build.name} ON {definition}"
+                )
     return True
+
+
+def _wait_for_session(builder: Connection, guard: Connection) -> None:
+    """Ends the guard's transaction if the pooler has no second session for the builder. A single
+    session runs one build at a time, so it needs no lock."""
+
+    def ping() -> None:
+        with suppress(psycopg.Error):  # The builder's next statement reports the failure.
+            builder.execute("SELECT", prepare=False)
+
+    thread = new_daemon_thread(ping, "mqlite-indexes")
+    thread.start()
+    thread.join(_SECOND_SESSION_WAIT_S)
+    if thread.is_alive():
+        guard.rollback()
+        thread.join()
