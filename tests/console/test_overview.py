@@ -9,6 +9,8 @@ from console.tab import Tab
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import WorkerReport
 from mqlite.types.messages import OutMessage
 
 
@@ -83,3 +85,36 @@ def test_maintenance_tasks_are_shown_by_readable_names(tab: Tab, mq: Embedded) -
     tab.see("Expired leases")
     shown = tab.page.get_by_role("region", name="Maintenance").get_by_role("cell").all_inner_texts()
     assert not {each.task for each in mq.observe().maintenance}.intersection(shown)
+
+
+def test_dead_workers_unattended_jobs_and_limited_waits_are_shown(chromium: Browser) -> None:
+    clock = ManualClock()
+    with (
+        mqlite.open(":memory:", clock=clock) as mq,
+        serving(mq, tokens="off") as url,
+        Tab.opened(chromium, url) as tab,
+    ):
+        for queue in ("api", "mail"):
+            mq.create_queue(queue)
+        for _ in range(2):
+            mq.enqueue("api", limit=mqlite.limit("api", rate=1, per="1h"))
+        mq.receive("api")[0].complete()
+        clock.advance(480_000)
+        mq.enqueue("mail", json={}, subject="send")
+        mq.do(Heartbeat(worker=WorkerReport(id="killed", queues=["mail"])))
+        clock.advance(120_000)
+        problem = "its child processes fail to start: OSError: <b>no model in " + "/folder" * 12
+        for name in ("web-1", "web-2"):
+            mq.do(Heartbeat(worker=WorkerReport(id=name, queues=["mail"], problem=problem)))
+        tab.renew()
+        for text in (problem, "web-1 and 1 more", "no heartbeat for", "no worker"):
+            tab.see(text)
+        expect(tab.page.get_by_text("healthy")).to_have_count(0)
+        expect(tab.page.get_by_role("img", name="Longest wait")).to_have_accessible_name(
+            "Longest wait: oldest 10 min"
+        )
+        tab.check_looks()
+        tab.go("#/workers")
+        tab.see("2 cannot run jobs, 1 without a heartbeat")
+        tab.see(problem)
+        tab.check_looks()

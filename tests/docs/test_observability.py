@@ -86,6 +86,7 @@ def test_every_family_is_named_with_its_labels() -> None:
         == {name: labels for name, (_, labels) in (DOCUMENTED | OURS).items()}
         | FAMILIES
         | OF_PROCESS
+        | {"mqlite_queue_events_per_second": {"queue", "event"}}  # only on a database server
     )
 
 

@@ -907,6 +907,10 @@ _REORDER: Final = "reconfiguring across the strict boundary rewrites every live 
 
 COLD: Final[dict[str, str]] = {
     "run_counts.COUNT_RECENT": "once a scrape, the runs of the last hour by their indexes",
+    "failure_groups.SELECT_CHECKSUMS[dead_lettered]": "reads a queue's whole index on purpose",
+    "failure_groups.SELECT_CHECKSUMS[retrying]": "reads a queue's whole index on purpose",
+    "failure_groups.SELECT_LAST_FAILURE": "one row",
+    "failure_groups.SELECT_NEWLY_FAILED_BLOCKS": "the failures since the last request",
     "traffic.SELECT_FAILURES": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_JOBS": "once a minute, a bounded number of the newest rows",
     "traffic.SELECT_MESSAGES": "once a minute, a bounded number of the newest rows",
@@ -971,6 +975,7 @@ COLD: Final[dict[str, str]] = {
 }
 COLD_MODULES: Final = {
     "workers": "one row for each worker",
+    "unattended_queues": "a few messages of each queue, and one row for each worker",
     "cleanup_records": "one row for each cleanup",
     "task_history": "a bounded number of tasks and periods",
     "finished_counts": "counts everything on purpose, in chunks and rarely",

@@ -107,7 +107,7 @@ groups:
   - name: mqlite-messages
     rules:
       - alert: MqliteBacklogOld
-        expr: mqlite_queue_oldest_message_age_seconds > 900
+        expr: mqlite_queue_oldest_message_age_seconds > 900 unless on (job, instance, queue) mqlite_queue_paused == 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -115,8 +115,28 @@ groups:
           description: Consumers are missing, slow, or held up by a message at the head of a line.
           runbook_url: docs/operations.md#messages-pile-up
 
+      - alert: MqliteQueuePaused
+        expr: mqlite_queue_oldest_message_age_seconds > 900 and on (job, instance, queue) mqlite_queue_paused == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.queue }} is paused, and its oldest message is {{ $value | humanizeDuration }} old"
+          description: Resume the queue or its topic.
+          runbook_url: docs/operations.md#messages-pile-up
+
+      # On a database server, the counter misses what other processes do, so the stored number counts too.
+      # The last part finds a queue that had dead letters when it first appeared in a broker's scrapes.
       - alert: MqliteDeadLetters
-        expr: increase(mqlite_message_events_total{event="dead_lettered"}[15m]) > 0
+        expr: >
+          max without (event, state) (
+            increase(mqlite_message_events_total{event="dead_lettered"}[15m]) > 0
+            or mqlite_queue_messages{state="dead_lettered"} - min_over_time(mqlite_queue_messages{state="dead_lettered"}[15m]) > 0
+            or (
+              mqlite_queue_messages{state="dead_lettered"} > 0
+              and count_over_time(mqlite_queue_messages{state="dead_lettered"}[15m])
+              < on (job, instance) group_left count_over_time(mqlite_entities{kind="queue"}[15m])
+            )
+          )
         labels: {severity: warning}
         annotations:
           summary: "Messages of {{ $labels.queue }} are dead-lettered"
@@ -179,10 +199,16 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the attempts of {{ $labels.task }} fail"
           runbook_url: docs/operations.md#tasks-fail
 
+      # The second part finds a new task that has failed jobs from the start. A task that is in all of a
+      # broker's scrapes is not new: the broker is, or has been down.
       - alert: MqliteJobsFailed
         expr: >
-          mqlite_task_jobs{state="failed"}
-          > (mqlite_task_jobs{state="failed"} offset 15m or mqlite_task_jobs{state="failed"} * 0)
+          mqlite_task_jobs{state="failed"} > min_over_time(mqlite_task_jobs{state="failed"}[15m])
+          or (
+            mqlite_task_jobs{state="failed"} > 0 unless mqlite_task_jobs{state="failed"} offset 15m
+            unless count_over_time(mqlite_task_jobs{state="failed"}[15m])
+            >= on (job, instance) group_left count_over_time(mqlite_workers{state="running"}[15m])
+          )
         labels: {severity: warning}
         annotations:
           summary: "Jobs of {{ $labels.task }} have failed and will not be retried"
@@ -194,13 +220,24 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "Jobs of {{ $labels.queue }} wait {{ $value | humanizeDuration }} for a worker"
+          summary: "Jobs of {{ $labels.queue }} wait {{ $value | humanizeDuration }} before they start"
+          description: There are too few workers, or a limit holds the jobs back.
+          runbook_url: docs/operations.md#jobs-wait
+
+      - alert: MqliteWorkerDead
+        expr: mqlite_workers{state="dead"} > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} workers cannot run jobs, or send no heartbeat"
+          description: mqlite status names them, with their errors.
           runbook_url: docs/operations.md#jobs-wait
 
       - alert: MqliteWorkersMissing
         expr: >
           mqlite_workers{state="running"} == 0
-          and on (job, instance) sum by (job, instance) (mqlite_task_jobs{state=~"queued|running|limited"}) > 0
+          and on (job, instance) sum by (job, instance)
+          (mqlite_task_jobs{state=~"queued|running|limited"} unless on (job, instance, queue) mqlite_queue_paused == 1) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -212,6 +249,7 @@ groups:
           sum by (job, instance, queue) (mqlite_task_jobs{state="queued"}) > 0
           unless sum by (job, instance, queue) (mqlite_task_jobs{state="running"}) > 0
           unless sum by (job, instance, queue) (increase(mqlite_task_attempts_total[10m])) > 0
+          unless on (job, instance, queue) mqlite_queue_paused == 1
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -533,3 +533,73 @@ tests:
         eval_time: 55m
         exp_samples:
           - {labels: '{alertname="MqlitePublishesStuck"}', value: 1}
+
+  # old failures fire nothing on a new broker or after an outage, but new ones after a retry do
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_workers{job="mqlite", instance="b", state="running"}'
+        values: '1x10 stale _x9 1x40'
+      - series: 'mqlite_entities{job="mqlite", instance="b", kind="queue"}'
+        values: '1x10 stale _x9 1x40'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="failed"}'
+        values: '9x10 stale _x9 9x19 0 2x19'
+      - series: 'mqlite_queue_messages{job="mqlite", instance="b", queue="q", state="dead_lettered"}'
+        values: '9x10 stale _x9 9x19 0 2x19'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 1m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 22m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 43m
+        exp_samples:
+          - {labels: '{alertname="MqliteJobsFailed"}', value: 1}
+          - {labels: '{alertname="MqliteDeadLetters"}', value: 1}
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 59m
+        exp_samples: []
+
+  # a worker is dead
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_workers{job="mqlite", instance="b", state="dead"}'
+        values: '0x10 1x4 0x45'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 14m
+        exp_samples:
+          - {labels: '{alertname="MqliteWorkerDead"}', value: 1}
+
+  # a queue is paused, and its workers are stopped
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_workers{job="mqlite", instance="b", state="running"}'
+        values: '0x60'
+      - series: 'mqlite_queue_paused{job="mqlite", instance="b", queue="q"}'
+        values: '1x60'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="queued"}'
+        values: '3x60'
+      - series: 'mqlite_queue_oldest_message_age_seconds{job="mqlite", instance="b", queue="q"}'
+        values: '0+60x60'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="MqliteQueuePaused"}', value: 1}

@@ -4,7 +4,7 @@ every broker reports the same values."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from itertools import accumulate
 from typing import Final, NamedTuple, get_args
 
@@ -59,6 +59,7 @@ class TaskReadings(NamedTuple):
     paused_by_queue: dict[str, bool]
     paused_tasks: list[PausedTask]
     overrides: limit_overrides.OverrideCounts
+    events_per_second: Mapping[tuple[str, str], float] | None = {}
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
@@ -79,6 +80,7 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
         paused,
         paused_tasks,
         overrides,
+        core.observer.events_per_second,
     )
 
 
@@ -207,6 +209,17 @@ def _format_queue_families(readings: TaskReadings) -> Iterator[list[str]]:
         ("queue",),
         [((queue,), int(paused)) for queue, paused in queues],
     )
+    if (rates := readings.events_per_second) is not None:
+        yield gauge(
+            "mqlite_queue_events_per_second",
+            "Estimated throughput of all processes on a database server, in the last full minute.",
+            ("queue", "event"),
+            [
+                ((queue, event), rates.get((queue, event), 0))
+                for queue, _ in queues
+                for event in ("enqueued", "delivered", "completed", "failed")
+            ],
+        )
 
 
 def _to_prometheus_histogram(times: TimeHistogram) -> Histogram:

@@ -50,9 +50,7 @@ def list_failure_groups(
     """Returns the groups of similar failures. A long list ends with one group that sums up the
     rest."""
     yield from _check_queue_exists(request.queue)
-    groups, counted_at_ms = yield from database.recent_counts.get(
-        failure_groups.collect_failure_groups, fresh=request.fresh
-    )
+    groups, counted_at_ms = yield from database.recent_counts.group_failures(fresh=request.fresh)
     matching = [
         group
         for group in groups

@@ -10,7 +10,7 @@ from typing import Final
 from mqlite import __version__
 from mqlite.embedded.stats_history import MAX_SAMPLES, SAMPLE_INTERVAL_MS, StatsHistory, WriteTotals
 from mqlite.embedded.throughput import ThroughputEstimator
-from mqlite.engine.activity import traffic
+from mqlite.engine.activity import traffic, workers
 from mqlite.engine.admin import inventory, space
 from mqlite.engine.messages import dropped
 from mqlite.engine.messages.views import queue_stats
@@ -58,6 +58,10 @@ class Observer:
         self._history = StatsHistory()
         self._throughput = ThroughputEstimator(store.meters.started_at_ms)
         self._history_lock = new_lock()
+        self._sampled_at_ms: int | None = None
+        self.events_per_second: dict[tuple[str, str], float] | None = None
+        """The rates of all processes in the latest sample, by queue and metric. It is None if they
+        are unknown, and on SQLite, where the totals already cover all processes."""
 
     def status(self, with_space: bool = False) -> StoreStatus:
         """Returns the store's status. If the database cannot be read, the numbers of queues and
@@ -68,6 +72,7 @@ class Observer:
         try:
             queue_count, subscription_count = self._store.run(queue_stats.counts())
             drops = self._store.run(dropped.list_drops())
+            worker_warnings = self._store.run(workers.find_warnings())
         except _CALLER_ERRORS:
             raise
         except Exception:  # The store has already counted and logged the failure.
@@ -76,6 +81,7 @@ class Observer:
         else:
             status = self._store.status(queue_count, subscription_count)
             status.warnings.extend(each.describe() for each in drops)
+            status.warnings.extend(worker_warnings)
             if with_space:
                 self._add_space(status)
         status.warnings.extend(self._buffer_warnings())
@@ -151,6 +157,15 @@ class Observer:
             self._history.add_samples(
                 now, message_counts, events_by_time, WriteTotals(write_count, write_seconds)
             )
+            seconds = max(now - (self._sampled_at_ms or now), SAMPLE_INTERVAL_MS) / 1000
+            self._sampled_at_ms = now
+            rates = {
+                (name, metric): count / seconds
+                for queue_id, name in self._queue_names.items()
+                for metric, count in events_by_time[now].get(queue_id, {}).items()
+            }
+            is_server = store.location.backend not in _SQLITE_BACKENDS
+            self.events_per_second = rates if is_server and traffic_in_database else None
 
     def _read_traffic(self, now: int) -> traffic.Traffic | None:
         """Reads from the database how many messages all processes have recently sent, completed and

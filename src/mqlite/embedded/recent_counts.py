@@ -9,10 +9,11 @@ from contextlib import suppress
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
-from mqlite.engine.activity import finished_counts, task_counts
+from mqlite.engine.activity import failure_groups, finished_counts, task_counts
 from mqlite.engine.steps import TransactionPlan
 from mqlite.errors import MqliteError
 from mqlite.runtime.threads import new_daemon_thread
+from mqlite.types.activity import FailureGroup
 
 T = TypeVar("T")
 CountQuery = Callable[[], TransactionPlan[tuple[T, int]]]
@@ -59,6 +60,7 @@ class CountCache:
         self._entries: dict[CountQuery[Any], _CacheEntry] = {}
         self._refresh_threads: dict[object, threading.Thread] = {}
         self._finished_checked_ms = clock.elapsed()
+        self._failures = failure_groups.FailureCollector()
 
     def get(self, query: CountQuery[T], *, fresh: bool = False) -> TransactionPlan[CountResult[T]]:
         """Returns the query's cached result, or runs the query if there is none or `fresh` is set.
@@ -78,6 +80,11 @@ class CountCache:
         if self._clock.now() - counts.counted_at >= _CHECK_FINISHED_MS:
             self.refresh_finished_count()
         return counts
+
+    def group_failures(self, *, fresh: bool) -> TransactionPlan[CountResult[list[FailureGroup]]]:
+        if fresh:
+            self._failures.forget()
+        return self.get(self._failures.collect, fresh=fresh)
 
     def refresh_finished_count(self) -> None:
         """Now and then, refreshes the database's stored count of finished jobs if that is due. A

@@ -157,7 +157,13 @@ class _Series:
         self.sample_times = array("q")
         """Epoch milliseconds, in ascending order."""
         self._max_samples = max_samples
-        metrics = (*EVENTS_BY_METRIC, *_STATE_BY_METRIC, "oldest_message_age_ms", "write_us")
+        metrics = (
+            *EVENTS_BY_METRIC,
+            *_STATE_BY_METRIC,
+            "oldest_message_age_ms",
+            "longest_wait_ms",
+            "write_us",
+        )
         self._values_by_metric = {metric: array("q") for metric in metrics}
 
     def add(
@@ -179,6 +185,9 @@ class _Series:
                 (each.oldest_enqueued_at for each in queues if each.oldest_enqueued_at), default=now
             )
             sample["oldest_message_age_ms"] = max(now - oldest, 0)
+            sample["longest_wait_ms"] = max(
+                (each.longest_wait_ms(now) for each in queues), default=0
+            )
         # If the clock was set back, drop the samples that now lie in the future.
         earlier_count = bisect_left(self.sample_times, now)
         del self.sample_times[earlier_count:]

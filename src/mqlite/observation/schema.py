@@ -285,6 +285,8 @@ class Samples(ObservationPart):
     """The age of the oldest active or locked message, or 0 if there is no such message."""
     write_ms: list[FractionalMillis | None]
     """The average duration of a write since the previous sample."""
+    longest_wait_ms: list[Count | None] = []
+    """Like `oldest_message_age_ms`, but including limited jobs. An older broker leaves it empty."""
 
 
 NO_HTTP = Http(state="not_applicable", requests=[], handlers=[], authentication=[])

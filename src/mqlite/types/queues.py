@@ -197,6 +197,8 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     - `next_lease_end_ms` is the earliest time at which a lease will expire unless it is renewed.
       The value is 0 if no message is leased.
     - `limited` counts the jobs that wait for a limit. Their messages count as `deferred`.
+    - `longest_wait_ms` is like `oldest_message_age_ms`, but includes the limited jobs.
+    - `unattended` is true if jobs of tasks have waited a minute without a worker.
     """
 
     kind: QueueKind
@@ -206,6 +208,8 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     paused: bool = False
     topic_paused: bool = False
     limited: int = 0
+    longest_wait_ms: int = 0
+    unattended: bool = False
 
 
 class QueueSpace(msgspec.Struct, kw_only=True, frozen=True):

@@ -7,13 +7,18 @@ retried. Two messages are in the same group if they agree in all of these:
 - their task, whose name is the message's `subject`;
 - the exception type of their latest failure, and the location at which it was raised.
 
-The messages are read in batches, each in its own transaction.
+The messages are read in batches, each in its own transaction. Reading a message's failure takes
+several lookups, so `FailureCollector` keeps the groups of each *block* of consecutive sequence
+numbers, and reads only the blocks that have changed.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
+from collections.abc import Iterator
 from functools import partial
-from typing import Final
+from itertools import groupby
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -36,6 +41,9 @@ MAX_LISTED_GROUPS: Final = 1_000
 _MAX_COLLECTED_GROUPS: Final = 10_000
 """Limits the memory that grouping needs. Once there are this many groups, each queue gets a single
 *overflow group*, which counts all of the queue's failures that fit no existing group."""
+_BLOCK_SIZE: Final = 64
+_MIN_KEPT_MESSAGES: Final = 200
+_MAX_KEPT_GROUPS: Final = 20_000
 
 SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
@@ -60,25 +68,84 @@ SELECT_FAILING: Final = {
 """One statement for dead letters, and one for retrying messages. Each selects a batch of messages,
 together with each message's latest failure, and when it first failed in that way. Parameters: the
 queue id, the sequence number to start after, and the row limit."""
+SELECT_CHECKSUMS: Final = {
+    kind: Sql.no_lock(f"""
+    SELECT seq / {_BLOCK_SIZE}, count(*), sum(seq), sum({"failure_count" if kind == "retrying" else "dead_lettered_at"})
+      FROM mqlite_messages WHERE queue_id = ? AND {condition} GROUP BY 1 ORDER BY 1
+    """)
+    for kind, condition in FAILED_CONDITIONS.items()
+}
+"""Each row is a block's number, its size, and sums that change with it. They miss a message
+that was redriven and is retrying again, which `SELECT_NEWLY_FAILED_BLOCKS` finds."""
+SELECT_LAST_FAILURE: Final = Sql.no_lock("SELECT coalesce(max(id), 0) FROM mqlite_failures")
+SELECT_NEWLY_FAILED_BLOCKS: Final = Sql.no_lock(
+    f"SELECT DISTINCT seq / {_BLOCK_SIZE} FROM mqlite_failures WHERE id > ? AND id <= ?"
+)
 
 
-def collect_failure_groups() -> TransactionPlan[tuple[list[FailureGroup], int]]:
-    """Returns all failure groups, largest first, and the total number of their messages."""
-    groups: dict[str, FailureGroup] = {}
-    for queue_id, queue_name in (yield _read(SELECT_FAILING_QUEUES)):
-        for sql in SELECT_FAILING.values():
-            after_seq = 0
-            while rows := (yield _read(sql, queue_id, after_seq, ROWS_PER_READ)):
-                # Grouping is slow, so the store runs it outside any transaction or event loop.
-                yield BlockingCall(partial(_add_to_groups, groups, queue_name, rows))
-                if len(rows) != ROWS_PER_READ:
-                    break
-                after_seq, *_ = rows[-1]
-    largest_first = sorted(
-        groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id)
-    )
-    message_count = sum(group.count for group in largest_first)
-    return largest_first, message_count
+class _Block(NamedTuple):
+    """Identifies a block and its contents. The last four fields are a row of `SELECT_CHECKSUMS`."""
+
+    queue_id: int
+    kind: str
+    number: int
+    size: int
+    seq_sum: int
+    failure_sum: int
+
+
+_Groups = dict[str, FailureGroup]
+_Blocks = dict[_Block, _Groups]
+
+
+class _KeptBlocks(NamedTuple):
+    blocks: _Blocks
+    last_failure_id: int
+
+
+class FailureCollector:
+    """Collects the failure groups of one database. Concurrent calls are safe, because each replaces
+    the kept blocks as a whole."""
+
+    def __init__(self) -> None:
+        self._kept: _KeptBlocks | None = None
+
+    def forget(self) -> None:
+        self._kept = None
+
+    def collect(self) -> TransactionPlan[tuple[list[FailureGroup], int]]:
+        """Returns all failure groups, largest first, and the total number of their messages."""
+        old = yield from self._blocks_without_new_failures()
+        totals = _Totals(old.blocks)
+        for queue_id, queue_name in (yield _read(SELECT_FAILING_QUEUES)):
+            for kind, sql in SELECT_FAILING.items():
+                checksums = yield _read(SELECT_CHECKSUMS[kind], queue_id)
+                blocks = [_Block(queue_id, kind, *row) for row in checksums]
+                for batch in _split_into_batches(blocks, old.blocks):
+                    rows = []
+                    if batch[0] not in old.blocks:
+                        after_seq = batch[0].number * _BLOCK_SIZE - 1
+                        size = sum(block.size for block in batch)
+                        rows = yield _read(sql, queue_id, after_seq, size)
+                    # Grouping is slow, so the store runs it outside any transaction or event loop.
+                    yield BlockingCall(partial(totals.add_batch, batch, queue_name, rows))
+        largest_first = sorted(
+            totals.groups.values(), key=lambda group: (-group.count, -group.last_at_ms, group.id)
+        )
+        message_count = sum(group.count for group in largest_first)
+        is_worth_keeping = message_count >= _MIN_KEPT_MESSAGES
+        self._kept = old._replace(blocks=totals.blocks) if is_worth_keeping else None
+        return largest_first, message_count
+
+    def _blocks_without_new_failures(self) -> TransactionPlan[_KeptBlocks]:
+        kept = self._kept
+        [(last_id,)] = yield _read(SELECT_LAST_FAILURE)
+        if kept is None:
+            return _KeptBlocks({}, last_id)
+        rows = yield _read(SELECT_NEWLY_FAILED_BLOCKS, kept.last_failure_id, last_id)
+        changed = {number for (number,) in rows}
+        blocks = {key: groups for key, groups in kept.blocks.items() if key.number not in changed}
+        return _KeptBlocks(blocks, last_id)
 
 
 def truncate_groups(groups: list[FailureGroup]) -> list[FailureGroup]:
@@ -109,54 +176,80 @@ def _read(sql: Sql, *values: int) -> OperationSteps[list[Row]]:
     return rows
 
 
-def _add_to_groups(groups: dict[str, FailureGroup], queue: str, rows: list[Row]) -> None:
-    """Adds each row of `SELECT_FAILING` to the counts of its group. Each group also keeps the
-    details of its latest failure, as an example."""
-    for seq, job_id, task, state, *failure_columns, first_at in rows:
-        cause = failure_causes.cause_from_row((state, *failure_columns))
-        if cause is None:
-            continue
-        group = _get_or_create_group(groups, queue, task, cause)
-        if state == "dead_lettered":
-            group.dead += 1
-        else:
-            group.retrying += 1
-        group.first_at_ms = min(group.first_at_ms, cause.failed_at_ms)
-        if first_at and cause.is_in_history:
-            group.first_at_ms = min(group.first_at_ms, first_at)
-        if cause.failed_at_ms >= group.last_at_ms:
-            group.last_at_ms = cause.failed_at_ms
-            group.error = cause.error
-            group.seq_number = seq
-            group.job_id = job_id
+def _split_into_batches(blocks: list[_Block], kept: _Blocks) -> Iterator[list[_Block]]:
+    """Yields runs of consecutive blocks that are either all kept, or fit in one read."""
+    for is_kept, run in groupby(blocks, lambda block: block in kept):
+        batch: list[_Block] = []
+        size = 0
+        for block in run:
+            if size >= ROWS_PER_READ and not is_kept:
+                yield batch
+                batch, size = [], 0
+            batch.append(block)
+            size += block.size
+        yield batch
 
 
-def _get_or_create_group(
-    groups: dict[str, FailureGroup], queue: str, task: str, cause: failure_causes.FailureCause
-) -> FailureGroup:
-    """Returns the group of this failure. The keys of `groups` are group ids. An overflow group has
+class _Totals:
+    """The sum of the blocks' groups, and the blocks to keep for the next request."""
+
+    def __init__(self, kept: _Blocks) -> None:
+        self.groups: _Groups = {}
+        self.blocks: _Blocks = {}
+        self._kept = kept
+        self._group_count = 0
+
+    def add_batch(self, batch: list[_Block], queue: str, rows: list[Row]) -> None:
+        read: dict[int, _Groups] = defaultdict(dict)
+        for row in rows:
+            if group := _group_of_one(queue, row):
+                _merge(read[group.seq_number // _BLOCK_SIZE], group)
+        for block in batch:
+            groups = self._kept.get(block) or read[block.number]
+            for group in groups.values():
+                _merge(self.groups, group)
+            self._group_count += len(groups)
+            # Messages may have failed or left between the checksum and the read.
+            is_whole = sum(group.count for group in groups.values()) == block.size
+            if is_whole and self._group_count <= _MAX_KEPT_GROUPS:
+                self.blocks[block] = groups
+
+
+def _group_of_one(queue: str, row: Row) -> FailureGroup | None:
+    """Returns a group that has only the message in this row of `SELECT_FAILING`."""
+    seq, job_id, task, state, *failure_columns, first_at = row
+    cause = failure_causes.cause_from_row((state, *failure_columns))
+    if cause is None:
+        return None
+    has_history = first_at and cause.is_in_history
+    return FailureGroup(
+        id=cause.group_id(queue, task),
+        queue=queue,
+        task=task,
+        error_type=cause.error_type,
+        location=cause.location,
+        dead=int(state == "dead_lettered"),
+        retrying=int(state != "dead_lettered"),
+        first_at_ms=min(first_at, cause.failed_at_ms) if has_history else cause.failed_at_ms,
+        last_at_ms=cause.failed_at_ms,
+        error=cause.error,
+        seq_number=seq,
+        job_id=job_id,
+    )
+
+
+def _merge(groups: _Groups, part: FailureGroup) -> None:
+    """Adds `part` to its group, which keeps its latest failure as an example. An overflow group has
     no id, so its key is built from the queue's name."""
-    group_id = cause.group_id(queue, task)
-    if group_id in groups:
-        return groups[group_id]
-    if len(groups) < _MAX_COLLECTED_GROUPS:
-        groups[group_id] = FailureGroup(
-            id=group_id,
-            queue=queue,
-            task=task,
-            error_type=cause.error_type,
-            location=cause.location,
-            first_at_ms=cause.failed_at_ms,
+    key = part.id
+    if key not in groups and len(groups) >= _MAX_COLLECTED_GROUPS:
+        key = f"{OTHER_TASKS_NAME} {part.queue}"
+        part = replace(part, id="", task=OTHER_TASKS_NAME, error_type=OTHER_TASKS_NAME, location="")
+    if group := groups.get(key):
+        part = replace(
+            part if part.last_at_ms >= group.last_at_ms else group,
+            dead=group.dead + part.dead,
+            retrying=group.retrying + part.retrying,
+            first_at_ms=min(group.first_at_ms, part.first_at_ms),
         )
-        return groups[group_id]
-    overflow_key = f"{OTHER_TASKS_NAME} {queue}"
-    if overflow_key not in groups:
-        groups[overflow_key] = FailureGroup(
-            id="",
-            queue=queue,
-            task=OTHER_TASKS_NAME,
-            error_type=OTHER_TASKS_NAME,
-            location="",
-            first_at_ms=cause.failed_at_ms,
-        )
-    return groups[overflow_key]
+    groups[key] = part

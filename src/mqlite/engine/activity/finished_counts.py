@@ -26,15 +26,25 @@ _PAUSE_FACTOR: Final = 100
 _OVERDUE_MS: Final = 600_000
 """If a refresh is this late, no process is doing it, and a request counts for itself."""
 
-_HAS_NO_MESSAGE: Final = """(j.phase IN ('completed', 'canceled') OR (
-    j.phase = 'failed' AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq) IS NULL))"""
+IN_CHUNK: Final = f"seq > ?1 AND seq <= (SELECT max(seq) FROM chunk) LIMIT {ROWS_PER_CHUNK}"
+"""Ends a subquery that lists a chunk's sequence numbers from an index, which reads far fewer pages
+than a lookup for each row. The limit tells PostgreSQL's planner that the list fits in a hash table."""
 COUNT_CHUNK: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_name, subject, state FROM (
+        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues), chunk AS (
+            SELECT seq, queue_name, subject, phase, retain_ms FROM mqlite_jobs
+             WHERE seq > ?1 ORDER BY seq LIMIT ?2)
         SELECT j.seq, j.queue_name, j.subject,
-               CASE WHEN {_HAS_NO_MESSAGE} THEN {job_states.state_sql("''")} END AS state
-          FROM mqlite_jobs AS j WHERE j.seq > ? ORDER BY j.seq LIMIT ?) AS chunk
+               CASE WHEN j.phase IN ('completed', 'canceled') OR (j.phase = 'failed' AND CASE
+                        WHEN j.seq IN (
+                            SELECT seq FROM mqlite_messages WHERE state = 'dead_lettered'
+                               AND queue_id IN (SELECT id FROM queues) AND {IN_CHUNK}) THEN j.seq
+                        ELSE (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq) END IS NULL)
+                    THEN {job_states.state_sql("''")} END AS state
+          FROM chunk AS j) AS states
      GROUP BY queue_name, subject, state
 """)
+"""Without `queues`, PostgreSQL may read the table of queues again for each dead letter."""
 SELECT_STORED: Final = Sql.no_lock(
     "SELECT counted_at, refresh_at, counts FROM mqlite_job_counts WHERE id = 1"
 )

@@ -30,13 +30,24 @@ StateCounts = dict[TaskKey, Counter[str]]
 """
 JOB_COUNT_KEY: Final = "jobs"
 
+_PHASE_CASES: Final = " ".join(
+    f"""WHEN m.seq IN (
+        SELECT seq FROM mqlite_jobs
+         WHERE phase = '{phase}' AND phase <> 'open' AND {finished_counts.IN_CHUNK}) THEN '{phase}'"""
+    for phase in ("limited", "blocked", "failed")
+)
 COUNT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT max(seq), count(*), queue_id, subject, state, is_job FROM (
-        SELECT m.seq, m.queue_id, substr(m.subject, 1, {MAX_TASK_CHARS}) AS subject, m.job_id <> '' AS is_job,
-               CASE WHEN m.job_id = '' THEN {job_states.message_state_sql("m.state")}
-                    ELSE (SELECT {job_states.state_sql("m.state")} FROM mqlite_jobs AS j WHERE j.seq = m.seq)
+        WITH chunk AS (
+            SELECT seq, queue_id, substr(subject, 1, {MAX_TASK_CHARS}) AS subject, job_id <> '' AS is_job, state
+              FROM mqlite_messages WHERE seq > ?1 ORDER BY seq LIMIT ?2)
+        SELECT m.seq, m.queue_id, m.subject, m.is_job,
+               CASE {_PHASE_CASES}
+                    WHEN m.is_job AND m.state = 'dead_lettered'
+                    THEN (SELECT {job_states.state_sql("m.state")} FROM mqlite_jobs AS j WHERE j.seq = m.seq)
+                    ELSE {job_states.message_state_sql("m.state")}
                END AS state
-          FROM mqlite_messages AS m WHERE m.seq > ? ORDER BY m.seq LIMIT ?) AS chunk
+          FROM chunk AS m) AS states
      GROUP BY queue_id, subject, state, is_job
 """)
 

@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from mqlite.engine.activity import task_history
+from mqlite.engine.admin.unattended_queues import find_unattended_queues
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -46,6 +47,7 @@ from mqlite.types.activity import (
 from mqlite.types.limits import MAX_WAIT_MS
 
 _MAX_REPORT_BYTES: Final = 4 * 1024 * 1024
+_MAX_WARNINGS: Final = 10
 
 REGISTER_WORKER: Final = Sql.write(
     """
@@ -212,6 +214,29 @@ def describe_old_workers(feature: str) -> OperationSteps[str]:
     return (
         f"these workers run mqlite 0.3 or earlier, and may ignore {feature}: {names}; upgrade them"
     )
+
+
+@operation(read_only=True)
+def find_warnings() -> OperationSteps[list[str]]:
+    """Describes the dead workers and the unattended queues."""
+    now: int = yield GET_TIME
+    listed = yield from list_workers().create_steps()
+    unattended = yield from find_unattended_queues(now)
+    warnings = [
+        f"jobs in queue {name!r} have waited over a minute without a worker; start `mqlite worker`"
+        for name in sorted(unattended)
+    ]
+    dead = [worker for worker in listed if worker.state == "dead"]
+    for worker in sorted(dead, key=lambda each: not each.problem)[:_MAX_WARNINGS]:
+        cause = (
+            f"cannot run jobs: {worker.problem!r}"
+            if worker.problem
+            else f"is dead: no heartbeat for {(now - worker.last_heartbeat_ms) // 1000} s"
+        )
+        warnings.append(f"worker {worker.id!r} {cause}")
+    if len(dead) > _MAX_WARNINGS:
+        warnings.append(f"{len(dead)} workers are dead; `mqlite workers list` shows all of them")
+    return warnings
 
 
 def running_jobs() -> OperationSteps[dict[tuple[int, int], tuple[WorkerInfo, AttemptReport]]]:

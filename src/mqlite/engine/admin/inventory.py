@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mqlite.engine.admin.unattended_queues import find_unattended_queues
 from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.state_ranges import count_in_state_sql
@@ -48,9 +49,11 @@ SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
 """)
 """Selects the next page of queues after a given id, with their message counts. Locked messages are
 counted by `COUNT_LOCKED` instead. `_counts_from_row` names the columns."""
-COUNT_LIMITED: Final = Sql.no_lock(
-    "SELECT queue_id + 0, count(*) FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0"
-)
+COUNT_LIMITED: Final = Sql.no_lock("""
+    SELECT l.id, l.number, (SELECT m.enqueued_at FROM mqlite_messages AS m WHERE m.seq = l.first) FROM (
+        SELECT queue_id + 0 AS id, count(*) AS number, min(seq) AS first
+          FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0) AS l
+""")
 SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused
       FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
@@ -87,6 +90,13 @@ class QueueCounts(msgspec.Struct, frozen=True):
     """When the oldest active or locked message was enqueued, or None if there is none."""
     lease_ends_at: int
     """When the next lease expires, or 0 if no message is locked."""
+    limited: int = 0
+    oldest_limited_at: int | None = None
+    """When the first of the limited jobs was enqueued."""
+
+    def longest_wait_ms(self, now: int) -> int:
+        times = (self.oldest_enqueued_at, self.oldest_limited_at, now)
+        return now - min(time for time in times if time is not None)
 
 
 class Inventory(msgspec.Struct, frozen=True):
@@ -106,6 +116,8 @@ def count_messages() -> OperationSteps[Inventory]:
     count reads only an index."""
     now: int = yield GET_TIME
     queues = yield from _count_all_queues()
+    if any(queue.deferred for queue in queues):
+        queues = yield from _add_limited(queues)
     overdue_ms_by_pass = {}
     for pass_name, sql in SELECT_NEXT_DUE_BY_PASS.items():
         rows = yield Statement(sql)
@@ -118,19 +130,20 @@ def count_messages() -> OperationSteps[Inventory]:
 def list_stats() -> OperationSteps[list[QueueOverview]]:
     """Returns the counts and pause flags of all queues, sorted by name."""
     now: int = yield GET_TIME
-    topic_rows, limited_rows = yield Statement(SELECT_TOPICS), Statement(COUNT_LIMITED)
-    limited = dict(limited_rows)
+    topic_rows = yield Statement(SELECT_TOPICS)
+    unattended = yield from find_unattended_queues(now)
     topic_by_queue_id = {queue_id: (name, paused) for queue_id, name, paused in topic_rows}
     overviews = []
-    for queue in (yield from _count_all_queues()):
+    queues = yield from _count_all_queues()
+    for queue in (yield from _add_limited(queues)):
         # Only the queue of a subscription has a topic.
         topic, topic_paused = topic_by_queue_id.get(queue.id, ("", False))
-        overviews.append(_overview(queue, now, topic, bool(topic_paused), limited.get(queue.id, 0)))
+        overviews.append(_overview(queue, now, topic, bool(topic_paused), queue.name in unattended))
     return overviews
 
 
 def _overview(
-    queue: QueueCounts, now: int, topic: str, topic_paused: bool, limited: int
+    queue: QueueCounts, now: int, topic: str, topic_paused: bool, unattended: bool
 ) -> QueueOverview:
     count_by_state = {state: getattr(queue, state) for state in MESSAGE_STATES}
     oldest_at = queue.oldest_enqueued_at
@@ -141,7 +154,9 @@ def _overview(
         paused=queue.paused,
         topic_paused=topic_paused,
         retrying=queue.retrying,
-        limited=limited,
+        limited=queue.limited,
+        longest_wait_ms=queue.longest_wait_ms(now),
+        unattended=unattended,
         total=sum(count_by_state.values()),
         next_lease_end_ms=queue.lease_ends_at,
         oldest_message_age_ms=0 if oldest_at is None else max(now - oldest_at, 0),
@@ -164,6 +179,12 @@ def _count_all_queues() -> OperationSteps[list[QueueCounts]]:
                 counts_by_name[name] = _counts_from_row(row, locked_by_queue_id.get(queue_id))
             last_id = queue_id
     return [counts_by_name[name] for name in sorted(counts_by_name)]
+
+
+def _add_limited(queues: list[QueueCounts]) -> OperationSteps[list[QueueCounts]]:
+    rows = yield Statement(COUNT_LIMITED)
+    fields = {id_: {"limited": count, "oldest_limited_at": at} for id_, count, at in rows}
+    return [msgspec.structs.replace(queue, **fields.get(queue.id, {})) for queue in queues]
 
 
 def _counts_from_row(row: Row, locked_columns: list[Any] | None) -> QueueCounts:

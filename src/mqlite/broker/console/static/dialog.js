@@ -1,7 +1,7 @@
 // Modal dialogs, and actions that the user must confirm.
 
 import { call } from "./api.js";
-import { h, patch } from "./dom.js";
+import { h, patch, rememberFocus } from "./dom.js";
 import { count } from "./format.js";
 import { redraw, refresh } from "./page.js";
 import { copies, notice, notify } from "./parts.js";
@@ -17,6 +17,7 @@ export function dialog(title, view) {
     const parts = {};
     const box = h("dialog", { "aria-label": title });
     const opened = new AbortController();
+    const restoreFocus = rememberFocus();
     let result;
     const self = {
       part: (name) => (parts[name] ??= {}),
@@ -33,6 +34,7 @@ export function dialog(title, view) {
     box.addEventListener("close", () => {
       opened.abort();
       box.remove();
+      restoreFocus();
       resolve(result);
     });
     addEventListener("redraw", draw, opened);

@@ -72,6 +72,20 @@ export function patch(live, ...children) {
   merge(live, next);
 }
 
+/** Returns a function to call after a change of the page. If the change has removed the focused element, the
+ * function focuses its closest remaining ancestor, so that a keyboard user continues from the same place. */
+export function rememberFocus() {
+  const path = [];
+  for (let node = document.activeElement; node?.closest("main"); node = node.parentElement) path.push(node);
+  return () => {
+    for (const node of path) {
+      if (document.activeElement !== document.body) return;
+      if (node.tabIndex < 0) node.tabIndex = -1;
+      node.focus({ preventScroll: true });
+    }
+  };
+}
+
 function merge(live, next) {
   const wanted = [...next.childNodes];
   const keys = new Set(wanted.map((node) => node.key));
@@ -116,6 +130,7 @@ function update(live, next) {
     else live.setAttribute(name, value);
   }
   for (const { name } of [...live.attributes]) {
+    if (name === "tabindex" && live === document.activeElement) continue; // removing it would drop the focus
     if (!USER_PROPERTIES.has(name) && !next.hasAttribute(name)) live.removeAttribute(name);
   }
   for (const type in live.handlers) if (!(type in next.handlers)) live.handlers[type] = null;

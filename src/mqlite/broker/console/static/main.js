@@ -2,7 +2,7 @@
 // and colours.
 
 import { can, RequestError, session, signIn, signOut } from "./api.js";
-import { h, patch } from "./dom.js";
+import { h, patch, rememberFocus } from "./dom.js";
 import { time, times } from "./format.js";
 import { ancestors, forget, href, open, redraw, titleOf } from "./page.js";
 import { badge, empty, heading, notice, notify } from "./parts.js";
@@ -44,7 +44,9 @@ function draw() {
   cancelAnimationFrame(drawing);
   clearTimeout(fallback);
   drawing = 0;
+  const restoreFocus = rememberFocus();
   patch(document.getElementById("console"), session.access ? frame() : signInPage());
+  restoreFocus();
   document.title = session.access && page ? `${titleOf(page)} · mqlite` : "mqlite";
 }
 

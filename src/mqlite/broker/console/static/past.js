@@ -24,6 +24,9 @@ export async function loadHistory(page, queue = "") {
   kept.interval_ms = news.interval_ms;
 }
 
+/** Returns the age of a queue's oldest message, including limited jobs unless the broker is too old. */
+export const longestWait = (queue) => queue.longest_wait_ms ?? queue.oldest_message_age_ms;
+
 const chosen = (page) => (Object.hasOwn(RANGES, page.query.range) ? page.query.range : "1h");
 
 /** Renders the selector for the charts' time range. */
@@ -85,7 +88,7 @@ export function charts(page, latest) {
       name: "Longest wait",
       at: live,
       format: duration,
-      series: [line("oldest", "warn", [...of("oldest_message_age_ms"), latest.oldest_message_age_ms])],
+      series: [line("oldest", "warn", [...of(kept.longest_wait_ms ? "longest_wait_ms" : "oldest_message_age_ms"), longestWait(latest)])],
     }),
     chart(page, { ...span, name: "Write latency", at: minute, format: duration, series: [line("mean", "locked", during(of("write_ms")))] }),
   ];

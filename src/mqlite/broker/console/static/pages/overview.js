@@ -6,33 +6,35 @@ import { h } from "../dom.js";
 import { brief, count, counted, duration, now, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, empty, figure, heading, spread } from "../parts.js";
-import { charts, ranges, loadHistory } from "../past.js";
+import { charts, ranges, loadHistory, longestWait } from "../past.js";
 import { createQueue } from "../settings.js";
 import { warnings } from "./broker.js";
 import { loadGroups } from "./failures.js";
+import { whyDead } from "./workers.js";
 
 const SLOW_MS = 300000;
 const MAX_QUEUES = 10;
 const MAX_CAUSES = 3;
+const URGENT = 1e15; // a weight above any count of messages
 const OBSERVED_EVERY_MS = 30000;
 
 export const overview = {
   name: "Overview",
   path: "",
   async load(page, counting) {
-    const [paused, overrides] = await Promise.all([loadPausedTasks(page), can("manage") ? loadOverrides(page) : [], loadHistory(page), observe(page), explain(page, counting)]);
-    return { paused, overrides };
+    const [deadWorkers, paused, overrides] = await Promise.all([loadDeadWorkers(page), loadPausedTasks(page), can("manage") ? loadOverrides(page) : [], loadHistory(page), observe(page), explain(page, counting)]);
+    return { deadWorkers, paused, overrides };
   },
   view(page) {
     const { queues } = page.stats;
     const wrong = warnings(page.part("observed").seen, null);
     if (!queues.length) {
       const create = can("manage") && h("button.changes.primary", { type: "button", onclick: createQueue }, "New queue");
-      return [heading("Overview"), wrong, card(null, empty("No queues yet", "Create one here, or from a program.", create))];
+      return [heading("Overview"), wrong, attention(page), card(null, empty("No queues yet", "Create one here, or from a program.", create))];
     }
     const sum = (state) => queues.reduce((total, queue) => total + (queue[state] ?? 0), 0);
     const oldest = Math.max(0, ...queues.map((queue) => queue.oldest_message_age_ms));
-    const latest = { active: sum("active"), locked: sum("locked"), deferred: sum("deferred"), oldest_message_age_ms: oldest };
+    const latest = { active: sum("active"), locked: sum("locked"), deferred: sum("deferred"), longest_wait_ms: Math.max(...queues.map(longestWait)) };
     const limited = sum("limited"), deferred = Math.max(latest.deferred - limited, 0);
     const dead = sum("dead_lettered");
     return [
@@ -61,11 +63,11 @@ function leases(queues) {
   return ends > now() ? ["next lease ends ", time(ends)] : "a lease has expired";
 }
 
-/** Renders the queues, tasks and limits that need attention, with the reasons. Returns null if there are none. */
+/** Renders the workers, queues, tasks and limits that need attention, with the reasons. Returns null if there are none. */
 function attention(page) {
   const { groups = [] } = page.part("errors");
   const found = page.stats.queues.flatMap((queue) => problems(queue, causes(queue.queue, groups)));
-  found.push(...controls(page.data));
+  found.push(...workerProblems(page.data.deadWorkers), ...controls(page.data));
   if (!found.length) return null;
   found.sort((one, other) => other.weight - one.weight);
   const line = ({ queue, state, tone, what, why, name = queue, link = href("queues", queue, { state }) }) =>
@@ -77,6 +79,25 @@ function attention(page) {
     more > 0 && h("p.quiet", `and ${count(more)} more`),
   );
 }
+
+async function loadDeadWorkers(page) {
+  const { workers = [] } = await page.call("AdminService/ListWorkers").catch((problem) => {
+    if (problem.status !== 404) throw problem;
+    return {}; // an older broker knows no workers
+  });
+  return workers.filter(({ state }) => state === "dead");
+}
+
+/** Workers with the same problem share a line, because a bad deploy breaks all of them alike. */
+const workerProblems = (workers) =>
+  [...Map.groupBy(workers, ({ problem }) => problem).values()].map(([first, ...others]) => ({
+    name: others.length ? `${first.id} and ${count(others.length)} more` : first.id,
+    link: href("workers"),
+    tone: "bad",
+    what: first.problem ? "worker cannot run jobs" : "worker dead",
+    why: whyDead(first),
+    weight: 2 * URGENT,
+  }));
 
 const controls = ({ paused, overrides }) => [
   ...paused.map(({ name, held, changed_by }) => ({ name, link: href("tasks"), tone: "warn", what: "task paused", why: `${count(held)} held, by ${changed_by}`, weight: held })),
@@ -90,11 +111,12 @@ const controls = ({ paused, overrides }) => [
   })),
 ];
 
-function problems({ queue, active, locked, limited = 0, dead_lettered, paused, topic_paused, oldest_message_age_ms: age }, error) {
+function problems({ queue, active, locked, limited = 0, dead_lettered, paused, topic_paused, unattended, oldest_message_age_ms: age }, error) {
   const found = [];
   const waits = `${count(active)} ready${limited ? ` and ${count(limited)} limited` : ""}, the oldest sent ${duration(age)} ago`;
   const add = (tone, what, why, weight, state) => found.push({ queue, tone, what, why, weight, state });
   if (paused || topic_paused) add("warn", paused ? "paused" : "topic paused", active ? waits : limited ? `${count(limited)} limited` : "nothing waits", active + limited);
+  else if (unattended) add("bad", "no worker", [waits, "; start one with ", h("code", "mqlite worker")], URGENT + active);
   else if (active && !locked && age > SLOW_MS) add("bad", "no receiver", waits, active);
   else if (active && age > 3 * SLOW_MS) add("warn", "falling behind", waits, active);
   if (dead_lettered) add("bad", `${count(dead_lettered)} failed`, error, dead_lettered, "dead_lettered");
@@ -133,7 +155,7 @@ function busiest(queues) {
       h("td.number", count(queue.active)),
       h("td.number.wide", count(queue.limited ?? 0)),
       h("td.number", count(queue.locked)),
-      h("td.number", queue.oldest_message_age_ms ? duration(queue.oldest_message_age_ms) : "–"),
+      h("td.number", longestWait(queue) ? duration(longestWait(queue)) : "–"),
     );
   const heads = ["Ready", "Limited", "In progress", "Oldest"].map((text) => h("th.number", { scope: "col", class: text === "Limited" && "wide" }, text));
   return card(

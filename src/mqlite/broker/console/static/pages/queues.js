@@ -5,6 +5,7 @@ import { h } from "../dom.js";
 import { count, duration } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, empty, heading, spread } from "../parts.js";
+import { longestWait } from "../past.js";
 import { createQueue, pause } from "../settings.js";
 import { table } from "../table.js";
 
@@ -70,6 +71,7 @@ const COLUMNS = [
     cell: (queue) => (queue.dead_lettered ? badge("dead_lettered", count(queue.dead_lettered)) : NONE),
   }),
   number("oldest_message_age_ms", "Oldest", {
-    cell: ({ oldest_message_age_ms: age }) => (age ? duration(age) : NONE),
+    value: longestWait,
+    cell: (queue) => (longestWait(queue) ? duration(longestWait(queue)) : NONE),
   }),
 ];

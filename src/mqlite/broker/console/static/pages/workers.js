@@ -35,8 +35,9 @@ export const workers = {
         figure("Alive", count(alive.length), { hint: `on ${counted(new Set(alive.map(({ host }) => host)).size, "host")}` }),
         figure("Busy", count(sum("busy")), { hint: `of a capacity of ${count(sum("capacity"))}` }),
         figure("Memory", bytes(sum("memory_bytes")), { hint: "with child processes" }),
-        figure("Dead", count(dead), { tone: dead ? "bad" : "", hint: "no heartbeat for 30 s" }),
+        figure("Dead", count(dead), { tone: dead ? "bad" : "", hint: describeDead(dead, workers.filter(({ problem }) => problem).length) }),
       ),
+      dead > 0 && card("Dead workers", h("ul.lines", workers.filter(({ state }) => state === "dead").map(deadLine))),
       card(null, table(page, { rows: workers, key: ({ id }) => id, columns: workerColumns(), sort: "worker", filter: "Find a worker", label: "Workers" })),
       card(
         "Running jobs",
@@ -53,6 +54,14 @@ export const workers = {
     ];
   },
 };
+
+/** Says why a worker is dead: it reports a problem, or it is silent. */
+export const whyDead = ({ problem, last_heartbeat_ms }) => problem || `no heartbeat for ${duration(now() - last_heartbeat_ms)}`;
+
+const deadLine = (worker) => h("li", { key: worker.id }, h("span", worker.id), badge("bad", worker.problem ? "cannot run jobs" : "silent"), h("span.quiet", whyDead(worker)));
+
+const describeDead = (dead, failing) =>
+  [failing && `${count(failing)} cannot run jobs`, dead > failing && `${count(dead - failing)} without a heartbeat`].filter(Boolean).join(", ") || "all are alive";
 
 const workerColumns = () =>
   [

@@ -1,0 +1,52 @@
+"""Finds the queues in which jobs of tasks wait without a worker."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, index_ranges
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.types.activity import WorkerReport
+from mqlite.types.queues import UNLIMITED_DELIVERIES
+
+_UNATTENDED_AFTER_MS: Final = 60_000
+_FIRST_WAITING: Final = (
+    *(
+        f"queue_id = q.id AND {INDEX_RANGE_CONDITIONS[name]} ORDER BY seq"
+        for name in index_ranges(["active"])
+    ),
+    "queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq",
+    # While no process has the database open, a job stays scheduled after it is due.
+    "queue_id + 0 = q.id AND state = 'scheduled' AND visible_at <= ?1 ORDER BY visible_at",
+)
+# A task's job has no mark of its own. It has a name, and is in a queue that an app has created or has
+# JSON arguments.
+_IS_OVERDUE_TASK_JOB: Final = f"""job_id <> '' AND subject <> '' AND enqueued_at <= ?1 AND visible_at <= ?1
+    AND (q.max_delivery_count = {UNLIMITED_DELIVERIES} OR content_type = 'application/json')"""
+SELECT_STALLED_QUEUES: Final = Sql.no_lock(
+    """SELECT q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND q.paused = 0 AND q.id NOT IN (
+        SELECT DISTINCT queue_id FROM mqlite_messages WHERE state = 'locked' AND locked_until > ?2) AND ("""
+    + " OR ".join(
+        f"(SELECT {_IS_OVERDUE_TASK_JOB} FROM mqlite_messages WHERE {first} LIMIT 1)"
+        for first in _FIRST_WAITING
+    )
+    + ")"
+)
+"""Selects the queues in which a task's job has been due since `?1`, and nothing runs at `?2`."""
+SELECT_RECENT_REPORTS: Final = Sql.no_lock("SELECT report FROM mqlite_workers WHERE seen_at > ?")
+
+
+def find_unattended_queues(now: int) -> OperationSteps[set[str]]:
+    """Returns the queues whose task jobs have waited a minute without a worker. A worker that has
+    stopped within that minute still counts, so that a deploy is not reported."""
+    since = now - _UNATTENDED_AFTER_MS
+    names = {name for (name,) in (yield Statement(SELECT_STALLED_QUEUES, (since, now)))}
+    if names:
+        for (report_json,) in (yield Statement(SELECT_RECENT_REPORTS, (since,))):
+            report = msgspec.json.decode(report_json, type=WorkerReport)
+            if not report.problem:
+                names.difference_update(report.queues)
+    return names
