@@ -305,7 +305,7 @@ http: {{driver: turso}}
 turso: {{url: "{remote.url}?authToken={remote.token}"}}
 """)
         done = cli("migrate", "--config", file)
-        assert done.out.startswith(f"ok: {server.url}: applied 0001_queue"), done
+        assert done.out.startswith(f"ok: {remote.url}: applied 0001_queue"), done
         with load_configuration(file).applied_to_environment():
             assert cli("create-queue", "q").code == 0
             assert cli("send", "q", "hello").code == 0
