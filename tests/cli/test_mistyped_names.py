@@ -39,8 +39,9 @@ CASES = [
     ("cancel ordrs 1", call("cancel", "ordrs", 1), QUEUE, 1),
     *[
         (f"{verb} ordrs 1 token", call(verb, "ordrs", 1, "token"), "does not hold a live lease", 1)
-        for verb in ("complete", "abandon", "release", "reject", "defer", "renew")
+        for verb in ("complete", "abandon", "release", "reject", "defer")
     ],
+    ("renew ordrs 1 token", call("renew", "ordrs", 1, "token"), QUEUE, 1),
     ("delete-queue ordrs", call("delete_queue", "ordrs"), QUEUE, 1),
     ("pause ordrs", call("pause_queue", "ordrs"), QUEUE, 1),
     ("resume ordrs", call("resume_queue", "ordrs"), QUEUE, 1),
