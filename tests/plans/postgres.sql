@@ -1234,6 +1234,14 @@ UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT j
      WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = $2 AND sort_at > 0
      ORDER BY sort_at, seq LIMIT 64;
 
+-- failure_groups.SELECT_CHECKSUMS[dead_lettered] (no_lock)
+    SELECT seq / 64, count(*), sum(seq), sum(dead_lettered_at)
+      FROM mqlite_messages WHERE queue_id = $1 AND state = 'dead_lettered' GROUP BY 1 ORDER BY 1;
+
+-- failure_groups.SELECT_CHECKSUMS[retrying] (no_lock)
+    SELECT seq / 64, count(*), sum(seq), sum(failure_count)
+      FROM mqlite_messages WHERE queue_id = $1 AND failure_count > 0 AND state <> 'dead_lettered' GROUP BY 1 ORDER BY 1;
+
 -- failure_groups.SELECT_FAILING[dead_lettered] (no_lock)
     SELECT m.seq, m.job_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(m.subject) > 255
     THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END,
@@ -1274,6 +1282,12 @@ UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT j
 
 -- failure_groups.SELECT_FAILING_QUEUES (no_lock)
 SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ((SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND state = 'dead_lettered' ORDER BY seq LIMIT 1) > 0 OR (SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered' ORDER BY seq LIMIT 1) > 0);
+
+-- failure_groups.SELECT_LAST_FAILURE (no_lock)
+SELECT coalesce(max(id), 0) FROM mqlite_failures;
+
+-- failure_groups.SELECT_NEWLY_FAILED_BLOCKS (no_lock)
+SELECT DISTINCT seq / 64 FROM mqlite_failures WHERE id > $1 AND id <= $2;
 
 -- failure_history.DELETE_FAILURES (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND
@@ -1476,11 +1490,18 @@ DELETE FROM mqlite_finished WHERE seq = $1;
 
 -- finished_counts.COUNT_CHUNK (no_lock, uses_jobs_table)
     SELECT max(seq), count(*), queue_name, subject, state FROM (
+        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues), chunk AS (
+            SELECT seq, queue_name, subject, phase, retain_ms FROM mqlite_jobs
+             WHERE seq > $1 ORDER BY seq LIMIT nullif($2::bigint, -1))
         SELECT j.seq, j.queue_name, j.subject,
-               CASE WHEN (j.phase IN ('completed', 'canceled') OR (
-    j.phase = 'failed' AND (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq) IS NULL)) THEN CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+               CASE WHEN j.phase IN ('completed', 'canceled') OR (j.phase = 'failed' AND CASE
+                        WHEN j.seq IN (
+                            SELECT seq FROM mqlite_messages WHERE state = 'dead_lettered'
+                               AND queue_id IN (SELECT id FROM queues) AND seq > $1 AND seq <= (SELECT max(seq) FROM chunk) LIMIT 20000) THEN j.seq
+                        ELSE (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq) END IS NULL)
+                    THEN CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE '' WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END END AS state
-          FROM mqlite_jobs AS j WHERE j.seq > $1 ORDER BY j.seq LIMIT nullif($2::bigint, -1)) AS chunk
+          FROM chunk AS j) AS states
      GROUP BY queue_name, subject, state;
 
 -- finished_counts.DELETE_STORED (write, may_wait_for_row_lock)
@@ -1563,7 +1584,9 @@ INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, 
 INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body, line, head, job_id) VALUES  ($1, $2, $3, $4, $5, $6, $7, nullif($8, ''), $9, $10, $11, $12, $13, $14, $15, nullif($16, 0), $17, $18, NULL, 1, '');
 
 -- inventory.COUNT_LIMITED (no_lock, uses_jobs_table)
-SELECT queue_id + 0, count(*) FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0;
+    SELECT l.id, l.number, (SELECT m.enqueued_at FROM mqlite_messages AS m WHERE m.seq = l.first) FROM (
+        SELECT queue_id + 0 AS id, count(*) AS number, min(seq) AS first
+          FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0) AS l;
 
 -- inventory.COUNT_LOCKED (no_lock)
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
@@ -2422,11 +2445,11 @@ UPDATE mqlite_job_limits SET seq = $1 WHERE seq = $2;
 
 -- limit_options.SELECT_CHUNK[mqlite_job_limits] (no_lock, uses_jobs_table)
     SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
-      FROM mqlite_job_limits AS own WHERE seq > $1 ORDER BY seq LIMIT 500;
+      FROM mqlite_job_limits AS own WHERE seq > $1 ORDER BY own.seq LIMIT 500;
 
 -- limit_options.SELECT_CHUNK[mqlite_share_jobs] (no_lock, uses_jobs_table)
     SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
-      FROM mqlite_share_jobs AS own WHERE seq > $1 ORDER BY seq LIMIT 500;
+      FROM mqlite_share_jobs AS own WHERE seq > $1 ORDER BY own.seq LIMIT 500;
 
 -- limit_overrides.COUNT_JOBS_OF_PAUSED_KEYS (no_lock, uses_jobs_table)
     SELECT j.queue_name, count(*) FROM mqlite_limit_overrides AS o
@@ -3636,13 +3659,23 @@ SELECT key, version, data, items, expires_at FROM mqlite_values WHERE key = ANY 
 
 -- task_counts.COUNT_MESSAGES (no_lock, uses_jobs_table)
     SELECT max(seq), count(*), queue_id, subject, state, is_job FROM (
-        SELECT m.seq, m.queue_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(m.subject) > 255
-    THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END AS subject, m.job_id <> '' AS is_job,
-               CASE WHEN m.job_id = '' THEN CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END
-                    ELSE (SELECT CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
+        WITH chunk AS (
+            SELECT seq, queue_id, substr(subject, 1, 255) AS subject, job_id <> '' AS is_job, state
+              FROM mqlite_messages WHERE seq > $1 ORDER BY seq LIMIT nullif($2::bigint, -1))
+        SELECT m.seq, m.queue_id, m.subject, m.is_job,
+               CASE WHEN m.seq IN (
+        SELECT seq FROM mqlite_jobs
+         WHERE phase = 'limited' AND phase <> 'open' AND seq > $1 AND seq <= (SELECT max(seq) FROM chunk) LIMIT 20000) THEN 'limited' WHEN m.seq IN (
+        SELECT seq FROM mqlite_jobs
+         WHERE phase = 'blocked' AND phase <> 'open' AND seq > $1 AND seq <= (SELECT max(seq) FROM chunk) LIMIT 20000) THEN 'blocked' WHEN m.seq IN (
+        SELECT seq FROM mqlite_jobs
+         WHERE phase = 'failed' AND phase <> 'open' AND seq > $1 AND seq <= (SELECT max(seq) FROM chunk) LIMIT 20000) THEN 'failed'
+                    WHEN m.is_job AND m.state = 'dead_lettered'
+                    THEN (SELECT CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END FROM mqlite_jobs AS j WHERE j.seq = m.seq)
+                    ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END
                END AS state
-          FROM mqlite_messages AS m WHERE m.seq > $1 ORDER BY m.seq LIMIT nullif($2::bigint, -1)) AS chunk
+          FROM chunk AS m) AS states
      GROUP BY queue_id, subject, state, is_job;
 
 -- task_history.ADD_SNOOZES (write, may_wait_for_row_lock)
@@ -3710,9 +3743,14 @@ DELETE FROM mqlite_paused_tasks WHERE task = $1;
 INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES ($1, $2, $3) ON CONFLICT (task) DO NOTHING;
 
 -- task_pauses.SELECT_PAUSES (no_lock)
-    SELECT task, changed_at, changed_by, (
-        SELECT count(*) FROM mqlite_held_jobs AS h WHERE h.task = pause.task
-           AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = h.held_seq) = 'deferred')
+    SELECT task, changed_at, changed_by, (SELECT count(*) FROM (
+        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues)
+        SELECT held_seq FROM mqlite_held_jobs WHERE task = pause.task
+        INTERSECT
+        SELECT seq FROM mqlite_messages
+         WHERE state = 'deferred' AND queue_id IN (SELECT id FROM queues)
+           AND seq >= (SELECT min(held_seq) FROM mqlite_held_jobs WHERE task = pause.task)
+           AND seq <= (SELECT max(held_seq) FROM mqlite_held_jobs WHERE task = pause.task)) AS held)
       FROM mqlite_paused_tasks AS pause WHERE task > '' ORDER BY task;
 
 -- timeline.SELECT_FAILURES (no_lock)
@@ -3821,6 +3859,17 @@ UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
 -- ttl_expiry.SELECT_NEXT_EXPIRY (no_lock)
     SELECT expires_at FROM mqlite_messages
      WHERE expires_at > 0 AND state <> 'dead_lettered' ORDER BY expires_at LIMIT 1;
+
+-- unattended_queues.SELECT_RECENT_REPORTS (no_lock)
+SELECT report FROM mqlite_workers WHERE seen_at > $1;
+
+-- unattended_queues.SELECT_STALLED_QUEUES (no_lock)
+SELECT q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND q.paused = 0 AND q.id NOT IN (
+        SELECT DISTINCT queue_id FROM mqlite_messages WHERE state = 'locked' AND locked_until > $2) AND ((SELECT job_id <> '' AND subject <> '' AND enqueued_at <= $1 AND visible_at <= $1
+    AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 ORDER BY seq LIMIT 1) OR (SELECT job_id <> '' AND subject <> '' AND enqueued_at <= $1 AND visible_at <= $1
+    AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0) ORDER BY seq LIMIT 1) OR (SELECT job_id <> '' AND subject <> '' AND enqueued_at <= $1 AND visible_at <= $1
+    AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1) OR (SELECT job_id <> '' AND subject <> '' AND enqueued_at <= $1 AND visible_at <= $1
+    AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id + 0 = q.id AND state = 'scheduled' AND visible_at <= $1 ORDER BY visible_at LIMIT 1));
 
 -- uncounted_runs.DELETE_OLDEST (write, may_wait_for_row_lock)
     DELETE FROM mqlite_failures WHERE seq = $1 AND rejected > 1 AND id <= (

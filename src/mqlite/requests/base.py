@@ -63,13 +63,13 @@ class ReadClock:
 READ_CLOCK: Final = ReadClock()
 
 
-class Sleep(msgspec.Struct):
+class PollPause(msgspec.Struct):
     """A `RequestGenerator` yields this to pause between two polls."""
 
     seconds: float
 
 
-RequestGenerator = Generator[Request[Any] | ReadClock | Sleep, Any, T]
+RequestGenerator = Generator[Request[Any] | ReadClock | PollPause, Any, T]
 """A generator for an operation that needs several requests, or the current time. The generator
 yields each request, is sent that request's result, and finally returns a `T`."""
 
@@ -178,7 +178,7 @@ def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T])
     try:
         step = next(request_or_generator)
         while True:
-            if isinstance(step, Sleep):
+            if isinstance(step, PollPause):
                 time.sleep(step.seconds)
                 step = READ_CLOCK
             try:
@@ -203,7 +203,7 @@ async def run_requests_async(
     try:
         step = next(request_or_generator)
         while True:
-            if isinstance(step, Sleep):
+            if isinstance(step, PollPause):
                 await asyncio.sleep(step.seconds)
                 step = READ_CLOCK
             try:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks, name_checks, task_facts
 from mqlite.requests.activity import ListWorkers
-from mqlite.requests.base import Request, RequestGenerator, Sleep
+from mqlite.requests.base import PollPause, Request, RequestGenerator
 from mqlite.requests.jobs import FindJobs, JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.schedules import list_schedules
 from mqlite.runtime.safe_logging import get_logger
@@ -223,7 +223,7 @@ def _wait_until_stopped(job_ids: tuple[str, ...]) -> RequestGenerator[tuple[str,
         running = {job.job_id for worker in workers for job in worker.running} & {*job_ids}
         if not running and earlier.isdisjoint((w.id, w.last_heartbeat_ms) for w in workers):
             return ()
-        yield Sleep(_STOP_POLL_S)
+        yield PollPause(_STOP_POLL_S)
     return tuple(sorted(running)) or job_ids
 
 

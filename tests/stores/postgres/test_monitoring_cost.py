@@ -40,3 +40,4 @@ def test_monitoring_does_not_look_up_each_job():
         assert pages(mq.failure_groups) < JOBS
         assert mq.failure_groups()[0].dead == JOBS + 1
         assert pages(mq.task_stats) < 2 * JOBS
+        assert pages(mq.list_paused_tasks) < JOBS

@@ -28,11 +28,18 @@ INSERT_PAUSE: Final = Sql.write(
 )
 DELETE_PAUSE: Final = Sql.write("DELETE FROM mqlite_paused_tasks WHERE task = ?")
 SELECT_PAUSES: Final = Sql.no_lock("""
-    SELECT task, changed_at, changed_by, (
-        SELECT count(*) FROM mqlite_held_jobs AS h WHERE h.task = pause.task
-           AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = h.held_seq) = 'deferred')
+    SELECT task, changed_at, changed_by, (SELECT count(*) FROM (
+        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues)
+        SELECT held_seq FROM mqlite_held_jobs WHERE task = pause.task
+        INTERSECT
+        SELECT seq FROM mqlite_messages
+         WHERE state = 'deferred' AND queue_id IN (SELECT id FROM queues)
+           AND seq >= (SELECT min(held_seq) FROM mqlite_held_jobs WHERE task = pause.task)
+           AND seq <= (SELECT max(held_seq) FROM mqlite_held_jobs WHERE task = pause.task)) AS held)
       FROM mqlite_paused_tasks AS pause WHERE task > '' ORDER BY task
 """)
+"""Intersecting two indexes reads far fewer pages than a lookup for each held job. Without `queues`,
+PostgreSQL may read the table of queues again for each of them."""
 
 
 def pause(task: str, operator: str) -> TransactionPlan[str]:

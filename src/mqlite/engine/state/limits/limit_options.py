@@ -21,7 +21,7 @@ DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_limits WHERE {SEQ_IN_LIST}")
 SELECT_CHUNK: Final = {
     table: Sql.no_lock(f"""
     SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
-      FROM {table} AS own WHERE seq > ? ORDER BY seq LIMIT {_ROWS_PER_SWEEP}
+      FROM {table} AS own WHERE seq > ? ORDER BY own.seq LIMIT {_ROWS_PER_SWEEP}
     """)
     for table in ("mqlite_job_limits", "mqlite_share_jobs")
 }
