@@ -125,6 +125,7 @@ ENDPOINTS = [
         ]
     ),
     *(f"/mqlite.v1.QueueService/{name}" for name in ["ListLimits", "PauseOwnLimit"]),
+    "/mqlite.v1.AdminService/CheckName",
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

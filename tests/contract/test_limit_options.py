@@ -138,3 +138,21 @@ def test_bad_options_are_refused(mq):
         for build in mqlite.limit, mqlite.Limit:
             with pytest.raises(mqlite.InvalidArgument, match=next(iter(options))):
                 mq.enqueue("q", limit=build("k", concurrency=1, **options))
+
+
+def test_erasing_a_tenants_jobs_removes_its_share(world, mq):
+    add(mq, "a1 a2 a3 a4", subject="a")
+    one(mq, "q").complete(), one(mq, "q")
+    assert mq.delete_matching(task="a", jobs_only=True) == 4
+    for table in "job_limits", "share_jobs", "share_turns":
+        assert world.rows(f"SELECT * FROM mqlite_{table}") == []
+
+
+def test_maintenance_repairs_the_shares_that_an_earlier_version_ignores(world, mq):
+    add(mq, "a1 a2 a3 a4 a5 a6 b1")
+    world.change("DELETE FROM mqlite_share_jobs WHERE share = 'b'")
+    world.change("DELETE FROM mqlite_share_turns WHERE share = 'b'")
+    world.change("INSERT INTO mqlite_job_limits VALUES (999, 'k', 'deleted', 0, 0)")
+    world.later(HOUR)
+    assert drain(mq).startswith("a1 a2 b1")
+    assert world.rows("SELECT * FROM mqlite_job_limits WHERE seq = 999") == []

@@ -6,6 +6,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
@@ -60,7 +61,11 @@ class CountCache:
         self._entries: dict[CountQuery[Any], _CacheEntry] = {}
         self._refresh_threads: dict[object, threading.Thread] = {}
         self._finished_checked_ms = clock.elapsed()
-        self._failures = failure_groups.FailureCollector()
+
+    @cached_property
+    def _failures(self) -> failure_groups.FailureCollector:
+        """Created on first use, so that a program that only sends does not import its module."""
+        return failure_groups.FailureCollector()
 
     def get(self, query: CountQuery[T], *, fresh: bool = False) -> TransactionPlan[CountResult[T]]:
         """Returns the query's cached result, or runs the query if there is none or `fresh` is set.

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.errors import MqliteError, PermissionDenied, Unsupported
+from mqlite.errors import MqliteError
 from mqlite.requests import values
 from mqlite.requests.base import RequestGenerator
 from mqlite.types.controls import TaskFacts
@@ -26,7 +26,9 @@ def store(names: Iterable[str]) -> RequestGenerator[None]:
     """Brings the stored facts of these declared tasks up to date. Most tasks have none."""
     facts_by_key = {TaskFacts.key_of(name): DECLARED[name]() for name in names}
     all_keys = [*facts_by_key]
-    with suppress(PermissionDenied, Unsupported):
+    with suppress(
+        MqliteError
+    ):  # A worker must start even if the disk is full, or its broker is old.
         for start in range(0, len(all_keys), MAX_KEYS):
             keys = all_keys[start : start + MAX_KEYS]
             stored = yield from values.get_values(keys)

@@ -9,7 +9,7 @@ from copy import copy
 from datetime import datetime
 from functools import partial
 from inspect import isawaitable
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
+from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
@@ -31,11 +31,8 @@ from mqlite.tasks.retries import attempt_number_of
 from mqlite.tasks.run_failures import prepare_retry, stop_run
 from mqlite.tasks.step_runner import StepCall
 from mqlite.tasks.step_warnings import warn_once
-from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob
+from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
-
-if TYPE_CHECKING:
-    from mqlite.tasks.task import PreparedJob
 
 P = ParamSpec("P")
 T = TypeVar("T")

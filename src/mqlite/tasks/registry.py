@@ -7,6 +7,7 @@ A job's message carries the name of its task as its `subject`. For each task, th
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -150,11 +151,13 @@ def declare_facts(function: Any, *names: str) -> None:
     """Makes a task's names and secret parameters known to this process's operator calls."""
 
     def get_facts(name: str) -> TaskFacts:
-        secrets = (
-            each.name
-            for each in parameters_of(function)
-            if is_secret_type(resolve_annotation(function, each.annotation, include_extras=True))
-        )
+        secrets = []
+        for each in parameters_of(function):
+            with suppress(Exception):  # Only a job that uses a broken annotation fails for it.
+                if is_secret_type(
+                    resolve_annotation(function, each.annotation, include_extras=True)
+                ):
+                    secrets.append(each.name)
         return TaskFacts(tuple(each for each in names if each != name), tuple(secrets))
 
     task_facts.DECLARED.update({name: partial(get_facts, name) for name in names})

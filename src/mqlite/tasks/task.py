@@ -20,7 +20,7 @@ from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.options import EnqueueOptions
 from mqlite.tasks.properties import PropertiesFunction, add_properties
 from mqlite.tasks.rules import TaskRules
-from mqlite.types.jobs import Job, OutJob
+from mqlite.types.jobs import Job, OutJob, PreparedJob as PreparedJob
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
@@ -50,12 +50,6 @@ class TaskOwner(Protocol):
     def queues(self) -> Collection[str]: ...
 
     def _decode_result(self, job: Job) -> Any: ...
-
-
-class PreparedJob(OutJob, Generic[V_co]):
-    """A call of a task that is not enqueued yet, for `App.enqueue_batch` and `mqlite.chain`."""
-
-    _is_task_call = True
 
 
 class TaskJob(Generic[V_co]):

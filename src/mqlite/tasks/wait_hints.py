@@ -1,4 +1,4 @@
-"""Tells a caller of `result()` if no worker can run its job."""
+"""Warns a caller of `result()` if no worker can run its job."""
 
 from __future__ import annotations
 

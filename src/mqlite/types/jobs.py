@@ -7,12 +7,14 @@ concurrency or rate limit.
 from __future__ import annotations
 
 import os
-from typing import Any, ClassVar, Final, Literal, get_args
+from typing import Any, ClassVar, Final, Generic, Literal, TypeVar, get_args
 
 import msgspec
 
 from mqlite.types.integers import Int64
 from mqlite.types.messages import OutMessage
+
+V_co = TypeVar("V_co", covariant=True)
 
 JobState = Literal[
     "scheduled",
@@ -110,6 +112,12 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     keep_arguments: bool = True
     _is_task_call: ClassVar[bool] = False
     """Whether an app's task made the job. Its queue is then created on first use."""
+
+
+class PreparedJob(OutJob, Generic[V_co]):
+    """A call of a task that is not enqueued yet, for `App.enqueue_batch` and `mqlite.chain`."""
+
+    _is_task_call = True
 
 
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):

@@ -393,3 +393,28 @@ def test_closing_writes_the_buffered_messages_whose_keys_are_not_held(mq, own, u
     assert [message.text for message in mq.peek("s")] == ["free", "plain"]
     assert "1 accepted messages of topic 't' were dropped" in str(mq.status().warnings)
     own.rollback()
+
+
+def test_a_job_runs_if_its_task_was_resumed_during_its_transaction(mq, own):
+    mq.pause_task("page")
+    mq.join(own).enqueue("q", id="held", subject="page")
+    mq.resume_task("page")
+    own.commit()
+    assert [message.job_id for message in mq.receive("q")] == ["held"]
+
+
+def test_jobs_join_their_shares_after_the_commit(mq, own):
+    def call(id_, share):
+        return mqlite.job("q", id=id_, limit=mqlite.limit("key", concurrency=1, share=share))
+
+    def run_next():
+        [message] = mq.receive("q")
+        message.complete()
+        return message.job_id
+
+    mq.enqueue_batch(call(f"a{n}", "a") for n in range(20))
+    mq.join(own).enqueue_batch([call("b", "b"), call("plain", ""), call("last", "a")])
+    assert run_next() == "a0"
+    own.commit()
+    later(mq)
+    assert [run_next() for _ in range(5)] == ["a1", "a2", "b", "plain", "a3"]

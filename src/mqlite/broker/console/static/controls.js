@@ -1,6 +1,6 @@
 // Pausing tasks, overriding limits and updating jobs, for all pages that offer it.
 
-import { request } from "./api.js";
+import { call, request } from "./api.js";
 import { parseExactly } from "./checkpoints.js";
 import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
@@ -57,7 +57,10 @@ function optional(values, field, lowest) {
   throw Object.assign(new Error(isDuration ? "This must be a duration such as 30s or 1h." : `This must be a whole number, at least ${lowest}.`), { field });
 }
 
-export const overrideLimit = (key = "") =>
+/** A typed key may match no job. An older broker cannot check that. */
+const checkKey = (name) => call(request("AdminService/CheckName", { kind: "limit", name })).then(({ hint }) => hint && notify(hint, "warn"), () => {});
+
+export const overrideLimit = (key = "", typed = key) =>
   dialog("Override a limit", ({ part, close }) =>
     form(part("limit"), {
       fields: [
@@ -71,11 +74,11 @@ export const overrideLimit = (key = "") =>
       request(values) {
         const numbers = Object.fromEntries(["concurrency", "rate", "per_ms", "pause_ms"].map((name) => [name, optional(values, name, 1)]));
         const paused = { yes: numbers.pause_ms ? undefined : true, no: false }[values.paused];
-        return request("AdminService/SetLimit", { key: values.key, ...numbers, paused });
+        return request("AdminService/SetLimit", { key: (typed = values.key), ...numbers, paused });
       },
       submit: "Override",
       cancel: () => close(),
-      done: (response) => (close(), withWarning(response, "Override saved")),
+      done: (response) => (close(), typed !== key && checkKey(typed), withWarning(response, "Override saved")),
     }),
   );
 

@@ -17,8 +17,8 @@ from mqlite.engine.messages.claim_sql import (
     SELECT_OBSTACLES,
 )
 from mqlite.engine.state import follow_up_runner
-from mqlite.engine.state.jobs import held_jobs
-from mqlite.engine.state.limits import standbys, starts
+from mqlite.engine.state.jobs import held_jobs, job_phases
+from mqlite.engine.state.limits import job_limits, standbys
 from mqlite.engine.steps import FinalStatement, OperationSteps, Statement
 
 
@@ -55,7 +55,9 @@ def remove_obstacles(
     if any_standby:
         rows = yield Statement(LOCK_NEXT_READY_ROWS, (queue.id, now, max_messages))
         if released := [seq for seq, _, has_used_start in rows if has_used_start]:
-            yield from starts.wait_for_new_slots(released)
+            # A second start counts too, so it needs a slot of its own.
+            yield from job_limits.vacate_without_assigning(released)
+            yield from job_phases.set_phases_of_due_jobs(released)
             return True
         counting_starts.update(seq for seq, flag, used in rows if flag and used is not None)
         standby_seqs = [seq for seq, is_standby, _ in rows if is_standby]

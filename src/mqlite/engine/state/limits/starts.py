@@ -10,12 +10,11 @@ Version 0.4.0 splits no slot, and counts both rows of a split one. Either makes 
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Final
 
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
-from mqlite.engine.state.jobs import job_phases
-from mqlite.engine.state.limits import job_limits, slot_changes, used_rates
+from mqlite.engine.state.limits import slot_changes, used_rates
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
@@ -31,12 +30,6 @@ MARK_STARTED: Final = Sql.write(f"""
         SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
      WHERE {SEQ_IN_LIST}
 """)
-
-
-def wait_for_new_slots(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Takes the slots of jobs that were released after a start, because a second one counts too."""
-    yield from job_limits.vacate_without_assigning(seqs)
-    yield from job_phases.set_phases_of_due_jobs(seqs)
 
 
 def record(met: Collection[int], claimed: Collection[int]) -> OperationSteps[None]:

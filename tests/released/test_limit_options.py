@@ -1,0 +1,59 @@
+"""Version 0.4.0 next to a limit with shares that counts starts."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+import mqlite
+import postgres
+from mqlite import testing
+from released import history
+
+OLD_PROGRAM = """
+import sys, mqlite
+from mqlite import testing
+with mqlite.connect(sys.argv[2], token=sys.argv[3]) as client:
+    assert client.list_schedules()[0].job.limit.rate == client.list_limits()[0].rate == 2
+with mqlite.open(sys.argv[1], clock=mqlite.ManualClock(int(sys.argv[4]))) as mq:
+    assert mq.receive("q") == []
+    mq.cancel_job("a5"), mq.update_job("b5", priority=1), mq.run_schedule("s")
+    mq.enqueue("q", limit=mqlite.limit("k", rate=2, per="1s"))
+    for _ in range(2):
+        testing.later(mq, "1s")
+        print(len([message.complete() for message in mq.receive("q", max_messages=9)]))
+    assert mq.examine() == []
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["file", "postgres"])
+def test_the_limit_holds_and_no_job_is_stranded(tmp_path, store):
+    location = postgres.fresh_schema() if store == "postgres" else tmp_path / "mq.db"
+    old = os.environ | {"PYTHONPATH": str(history.export("0.4.0", tmp_path / "old") / "src")}
+
+    def call(share, **options):
+        limit = mqlite.limit("k", rate=2, per="1s", share=share, count="starts")
+        return mqlite.job("q", limit=limit, **options)
+
+    def run_all():
+        return len([message.complete() for message in mq.receive("q", max_messages=9)])
+
+    with mqlite.open(location, clock=mqlite.ManualClock()) as mq:
+        mq.create_queue("q")
+        mq.create_schedule("s", cron="0 0 29 2 *", job=call("c"))
+        mq.enqueue_batch(call(share, id=f"{share}{n}") for share in "ab" for n in range(6))
+        assert run_all() == 2
+        with mq.serving(tokens=["mqk_x"]) as url:
+            arguments = [location, url, "mqk_x", str(mq.clock.now())]
+            command = [sys.executable, "-c", OLD_PROGRAM, *arguments]
+            assert subprocess.check_output(command, env=old, text=True).split() == ["2", "2"]
+        testing.later(mq, "2s")
+        counts = []
+        for _ in range(5):
+            counts.append(run_all())
+            testing.later(mq, "1s")
+        assert counts == [0, 2, 2, 2, 1]
+        assert all(job.finished for job in mq.list_jobs())
+        assert mq.examine() == []
