@@ -70,6 +70,15 @@ def test_turns_survive_cancels_retries_pauses_and_new_priorities(mq):
     assert drain(mq) == "a5 a1 b2 a2 b3 a3 a4"
 
 
+@pytest.mark.parametrize("change", [{"paused": "1s"}, {"rate": 100}])
+def test_an_override_takes_no_turn_from_a_job_that_has_its_slot(world, mq, change):
+    add(mq, "a1 a2 a3 b1 c1")
+    one(mq, "q").complete()
+    mq.set_limit("k", **change)
+    world.later(1000)
+    assert drain(mq) == "b1 c1 a2 a3"
+
+
 def test_a_queue_that_takes_slots_over_serves_its_shares_in_turns(mq):
     mq.create_queue("idle")
     add(mq, "c1 c2", queue="idle")

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import control_sql
 from mqlite.engine.state.jobs import job_phases
-from mqlite.engine.state.limits import job_limits
+from mqlite.engine.state.limits import job_limits, shares
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     ExecuteMany,
@@ -105,6 +105,12 @@ def _lock_ready(seqs: Sequence[int]) -> OperationSteps[list[_JobState]]:
 
 def _make_due(jobs: Sequence[_JobState]) -> OperationSteps[None]:
     seqs = sorted({job.seq for job in jobs})
-    if keys := {job.limit_key for job in jobs} - {""}:
+    keys = {job.limit_key for job in jobs} - {""}
+    holders = [
+        j.seq for j in jobs if j.limit_key and (j.phase, j.message_state) == ("open", "active")
+    ]
+    entries = yield from shares.keep_turns(keys, holders)
+    if keys:
         yield from job_limits.vacate_without_assigning(seqs)
     yield from job_phases.make_due(seqs, keys)
+    yield from shares.drop_empty(entries)

@@ -16,22 +16,25 @@ from collections.abc import Collection, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
+from mqlite.engine.state import control_sql
 from mqlite.engine.state.limits import slot_queries
 from mqlite.engine.state.limits.slot_queries import select_each
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
-from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
+from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Row, Statement
 
 _ALL_QUEUES: Final = 0
 _MAX_STALE_PER_READ: Final = 2_000
 _IN_ROTATION: Final = "limit_key = ?1 AND queue_id = ?2 AND priority = ?3"
+_SHARE_OF_JOB: Final = (
+    "coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')"
+)
 _IN_SHARE: Final = {
     "all queues": "e.limit_key = ?1 AND ?2 = 0 AND e.priority = ?3 AND e.share = ?4",
     "one queue": "e.limit_key = ?1 AND e.queue_id = ?2 AND e.priority = ?3 AND e.share = ?4",
 }
 
 SELECT_CURRENT: Final = Sql.no_lock(f"""
-    SELECT seq, limit_key, queue_id, priority,
-           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')
+    SELECT seq, limit_key, queue_id, priority, {_SHARE_OF_JOB}
       FROM mqlite_jobs AS j WHERE {SEQ_IN_LIST} AND phase || '' = 'limited'
 """)
 SELECT_ENTRIES: Final = Sql.no_lock(
@@ -71,6 +74,12 @@ SELECT_NEWEST_HOLDERS: Final = Sql.no_lock("""
       FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
      WHERE s.limit_key = ?1 AND s.free_at IS NULL AND m.state || '' = 'active' ORDER BY s.id + 0 DESC LIMIT ?2
 """)
+SELECT_ENTRIES_OF_HOLDERS: Final = Sql.no_lock(f"""
+    SELECT seq, limit_key, queue_id, priority, {_SHARE_OF_JOB} FROM mqlite_jobs AS j
+     WHERE {SEQ_IN_LIST} AND {control_sql.has_shares("j.limit_key")}
+     ORDER BY (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL) DESC
+""")
+"""Selects the entries that these jobs had before they got their slots, the latest first."""
 SET_POSITION: Final = Sql.write("UPDATE mqlite_messages SET sort_at = ? WHERE seq = ?")
 
 
@@ -113,8 +122,13 @@ def update(keys: Collection[str], seqs: Collection[int]) -> OperationSteps[list[
     if added := sorted(current - stored):
         yield ExecuteMany(INSERT_ENTRY, added)
         yield from _write_turns(ADD_TURN, [*dict.fromkeys(_shares_of(added))])
-    yield from _read_oldest(sorted({*_shares_of(removed)}, key=lambda each: each.queue_id), 1)
+    yield from drop_empty(removed)
     return removed
+
+
+def drop_empty(entries: Sequence[Row]) -> OperationSteps[None]:
+    """Takes the shares of these entries out of the rotations in which they have no waiting job."""
+    yield from _read_oldest(sorted({*_shares_of(entries)}, key=lambda each: each.queue_id), 1)
 
 
 def _read_oldest(shares: Sequence[_Share], depth: int) -> OperationSteps[dict[_Share, list[int]]]:
@@ -195,6 +209,18 @@ def end_turns(key: str, admitted: Sequence[int]) -> OperationSteps[None]:
         last[queue_id, priority] = position, seq
     if moves:
         yield ExecuteMany(SET_POSITION, moves)
+
+
+def keep_turns(keys: Collection[str], holders: Sequence[int]) -> OperationSteps[list[Row]]:
+    """Moves the shares of unstarted jobs to the front, before a control makes those jobs compete
+    for slots again. The control may hold a job instead, so pass the result to `drop_empty` then."""
+    if not holders or (yield IN_APP_TRANSACTION):
+        return []
+    entries: list[Row] = yield Statement(SELECT_ENTRIES_OF_HOLDERS, (json.dumps(holders),))
+    if entries:
+        yield from slot_queries.lock_limit_keys(sorted(keys))
+        yield from _write_turns(SET_TURN, _shares_of(entries), to_front=True)
+    return entries
 
 
 def give_turns_back(keys: Collection[str], revoked: Sequence[int]) -> OperationSteps[None]:
