@@ -45,15 +45,17 @@ def test_each_incident_is_resolved_in_two_commands(tmp_path):
         return output(start(commands.pop(0)))
 
     def enqueue(task, *args, tenant="acme", **options):
-        return mq.enqueue(
-            "default", json={"args": args}, subject=task, properties={"tenant": tenant}, **options
-        )
+        options |= {"subject": f"documents.{task}", "properties": {"tenant": tenant}}
+        return mq.enqueue("default", json={"args": args}, **options)
 
     def page(tenant="acme"):
-        return enqueue("page", 0, tenant=tenant, limit=mqlite.limit("api", concurrency=1))
+        return enqueue("page", 0, "de", tenant=tenant, limit=mqlite.limit("api", concurrency=1))
 
     def ended(job):
         return mq.get_job(job, wait=PATIENCE_S)
+
+    def states(**filters):
+        return sorted(job.state for job in mq.list_jobs(**filters))
 
     with ExitStack() as stack:
         mq = stack.enter_context(mqlite.open(tmp_path / "q.db"))
@@ -83,17 +85,26 @@ def test_each_incident_is_resolved_in_two_commands(tmp_path):
         assert ended(small).finished_at_ms <= min(ended(job).finished_at_ms for job in flood)
 
         (tmp_path / "bad deploy").touch()
-        assert ended(enqueue("document", "xx", id="doc-1")).state == "failed"
+        enqueue("document", "xx", id="doc-1")
+        eventually(lambda: states(workflow="doc-1") == ["blocked", "blocked", "failed"])
+        broken, slow = mq.list_children("doc-1", "pages")
         assert "AssertionError" in run("jobs show")
         assert "splitting" in run("attempts")
 
         (tmp_path / "bad deploy").unlink()
-        run("bulk retry")
-        assert "KeyError" in ended(mq.signal_job("doc-1", "approved", "yes")).error
+        assert "retried=1" in run("bulk retry")
+        assert (ended(broken).state, mq.get_job("doc-1").state) == ("completed", "blocked")
+        mq.signal_job("doc-1", "approved", "yes")
+        mq.signal_job(slow, "scanned")
+        assert "KeyError" in ended("doc-1").error
 
-        assert "kept-signals=approved" in run("jobs update")
+        update_page = commands[0].replace("doc-1", shlex.quote(slow.id))
+        updated = run("jobs update")
+        assert "kept-signals=approved" in updated
+        assert "old arguments" in updated
+        output(start(update_page))
         run("jobs retry")
-        assert ended("doc-1").result == [[1, 2], "yes", "German"]
+        assert ended("doc-1").result == [["picture for xx", "German"], "yes", "de"]
 
         run("schedules run")
         eventually((tmp_path / "report").exists)
@@ -104,13 +115,20 @@ def test_each_incident_is_resolved_in_two_commands(tmp_path):
         run("jobs cancel")
         assert re.search("canceled-by +user", run("jobs show"))
 
-        assert "would_delete=17" in run("bulk delete")
-        assert "deleted=17" in run("bulk delete")
-        assert {job.properties.get("tenant") for job in mq.list_jobs()} == {"small", "other", None}
-
+        others = {job.id for job in mq.list_jobs() if job.properties.get("tenant") != "acme"}
+        enqueue("upload")
+        eventually(lambda: states().count("blocked") == 2)
+        assert "would_delete=21" in run("bulk delete")
+        # The late document may have created its two pages by the time that it is deleted.
+        erased = run("bulk delete")
+        assert re.search(r"deleted=2[2-4]\n", erased)
+        assert "remain" not in erased
         worker.terminate()
         assert worker.wait(PATIENCE_S) == 0
-        mq.pause_task("export")
+        assert (tmp_path / "late document").exists()
+        assert {job.id for job in mq.list_jobs()} == others
+
+        mq.pause_task("documents.export")
         jobs = [enqueue("export"), page(), page()]
         run("worker")
         assert [mq.get_job(job).state for job in jobs] == ["deferred", "completed", "completed"]
