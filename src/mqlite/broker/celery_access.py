@@ -44,6 +44,7 @@ from mqlite.requests.jobs import Enqueue
 from mqlite.requests.resumable import Gather
 from mqlite.requests.sending import Send
 from mqlite.requests.values import AppendItem, DeleteValues, GetValues, SetValue
+from mqlite.types.jobs import with_cancel_jobs
 from mqlite.types.messages import OutMessage
 from mqlite.types.values import StoredValue
 from mqlite.wire.celery import (
@@ -90,7 +91,7 @@ def check_write_permission(request: Request[Any], permissions: GrantedPermission
                 _require_revoke_command(request.queue, message)
         # Both requests enqueue jobs, and each job puts a message into a queue.
         case Enqueue() | Gather():
-            for job in request.jobs:
+            for job in with_cancel_jobs(request.jobs):
                 if _COMMAND_QUEUE.search(job.queue):
                     _require_revoke_command(job.queue, job.message)
         case SetValue() if kinds := _possible_kinds(request.key):

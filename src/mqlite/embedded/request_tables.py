@@ -139,7 +139,7 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     controls.PauseOwnLimit: lambda r: limit_overrides.pause_own_limit(
         r.queue, r.seq_number, r.lock_token, r.pause_ms
     ),
-    activity.HasWork: lambda r: readiness.has_work(r.queues),
+    activity.HasWork: lambda r: readiness.has_work(r.queues, r.max_pause_ms),
     jobs.CancelJob: lambda r: job_inspection.cancel_job(r.id, r.reason, current_operator()),
     resumable.SignalJob: lambda r: job_signals.signal(
         r.id,

@@ -149,6 +149,10 @@ _CHECKPOINT_CHECKS: Final = {
           JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE m.state = 'scheduled' AND m.visible_at = c.due_at AND {waits.WAIT_IS_OVER_SQL}""",
 }
+_CANCEL_CALL_CHECKS: Final = {
+    "an on_cancel job cannot be enqueued, because its queue is missing or refuses it": """
+        SELECT DISTINCT queue_name FROM mqlite_cancel_calls WHERE status = 'refused'""",
+}
 # SQLite itself skips the numbers that are still in the table. The PostgreSQL store checks its own
 # sequences.
 SELECT_LAGGING_SEQUENCES: Final = Sql.no_lock(
@@ -168,6 +172,7 @@ _CHECKS_BY_REQUIRED_TABLE: Final = {
     "mqlite_failures": _TOPIC_CHECKS,
     "mqlite_jobs": _JOB_CHECKS,
     "mqlite_checkpoints": _CHECKPOINT_CHECKS,
+    "mqlite_cancel_calls": _CANCEL_CALL_CHECKS,
 }
 CHECKS: Final = {
     description: Sql.no_lock(f"{sql} LIMIT {_MAX_ROWS_SHOWN + 1}")

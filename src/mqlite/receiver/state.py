@@ -88,6 +88,8 @@ class Claim:
     """Whether the database has refused to renew the lease."""
     on_lost: Callable[[Claim], object] | None = None
     """Called by `mark_lost`."""
+    poll_cancellation: Callable[[], None] | None = None
+    """Set in tests, where no dispatcher watches for a cancel."""
 
     # What the handler produced, to be sent when the message is settled.
     outcome: Outcome = COMPLETE
@@ -247,6 +249,8 @@ class Claim:
         - The state is still `HELD`, but the lease's deadline has passed.
         - The message was taken from the handler, for example after a timeout.
         """
+        if self.poll_cancellation is not None:
+            self.poll_cancellation()
         return self.is_lost_at(self.now())
 
     def is_lost_at(self, now: int) -> bool:

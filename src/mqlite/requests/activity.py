@@ -87,6 +87,8 @@ class HasWork(Request[bool]):
     """Whether anything in these queues is running or due."""
 
     queues: list[str] = []
+    max_pause_ms: Int64 = 0
+    """The jobs of a paused limit count if the pause ends within this time."""
 
 
 class ListFailureGroups(Request[list[FailureGroup]]):

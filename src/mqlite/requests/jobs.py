@@ -22,6 +22,7 @@ from mqlite.types.jobs import (
     DEFAULT_JOBS_PER_PAGE,
     MAX_CONCURRENCY_OR_RATE,
     MAX_JOBS_PER_PAGE,
+    CancelCall,
     Job,
     JobList,
     JobPage,
@@ -180,16 +181,28 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
     return enqueued[0]
 
 
-def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> Request[list[Job]]:
+def enqueue_batch(jobs: Iterable[OutJob | list[OutJob]]) -> RequestGenerator[list[Job]]:
     """Enqueue up to 10,000 jobs from `mqlite.job` or `mqlite.chain`, for any queues, all or none;
     returns a `Job` for each. A job may come `after` earlier ones in the batch. Raises what
     `enqueue` raises."""
+    enqueued: list[Job] = yield Enqueue(jobs=flatten_jobs(jobs))
+    issue_warnings(enqueued)
+    return enqueued
+
+
+def issue_warnings(enqueued: Iterable[Job]) -> None:
+    for warning in {each.warning for each in enqueued if each.warning}:
+        warn_at_user_code(warning)
+
+
+def flatten_jobs(jobs: Iterable[OutJob | list[OutJob]]) -> list[OutJob]:
+    """Returns validated copies of the jobs and of the chains' jobs, as one list."""
     flat_jobs = checks.validate_collection(jobs, "jobs")
     if any(isinstance(each, list) for each in flat_jobs):
         flat_jobs = [
             member for each in flat_jobs for member in (each if isinstance(each, list) else [each])
         ]
-    return Enqueue(jobs=_validated_job_copies(flat_jobs, "jobs"))
+    return _validated_job_copies(flat_jobs, "jobs")
 
 
 def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
@@ -256,12 +269,19 @@ class _Chain(list[OutJob]):
             raise AttributeError(f"a chain has no attribute {name!r}; {hint}")
 
 
-def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -> list[OutJob]:
+def chain(
+    *steps: OutJob | Iterable[OutJob],
+    on_failure: OutJob | None = None,
+    on_cancel: OutJob | None = None,
+) -> list[OutJob]:
     """Build a list of jobs for `enqueue_batch`, in steps that run in order. A step is a job, or a
     group of jobs that may run concurrently.
 
     `on_failure` is last in the list. It runs once, when all steps have ended, if any job in them
     failed; otherwise it is canceled.
+
+    `on_cancel` is stored with the steps, and is not in the list. It is enqueued once if a step is
+    canceled on request, after that step and its children have stopped.
     """
     chained: list[OutJob] = _Chain()
     previous_step_ids: list[str] = []
@@ -287,6 +307,9 @@ def chain(*steps: OutJob | Iterable[OutJob], on_failure: OutJob | None = None) -
             # canceled, which would cancel the next step too.
             if ordinary_ids := [each.id for each in group if not each.if_failed]:
                 previous_step_ids = ordinary_ids
+    if on_cancel is not None and chained:
+        [cancel_job] = _validated_job_copies([on_cancel], "on_cancel")
+        chained[0].on_cancel += (CancelCall(cancel_job, [each.id for each in chained]),)
     if on_failure is not None and chained:
         [failure_job] = _validated_job_copies([on_failure], "on_failure")
         all_ids = [each.id for each in chained]

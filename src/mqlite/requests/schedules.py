@@ -362,6 +362,10 @@ def _check_repeatable(job: object, settings: ScheduleSettings) -> None:
         raise InvalidArgument(f"{content[0]} cannot be combined with job; set it on the job")
     if job.scheduled_at_ms or job.delay_ms or job.after:
         raise InvalidArgument("the job of a schedule cannot have at, delay or after")
+    if job.on_cancel:
+        raise InvalidArgument(
+            "the job of a schedule cannot have on_cancel; let its task enqueue or gather the chain"
+        )
     if job.id:
         try:
             UUID(job.id)  # every job is made with a random id

@@ -32,7 +32,7 @@ from mqlite.tasks.registry import TaskRegistry, validate_name
 from mqlite.tasks.rules import validate_task_defaults
 from mqlite.tasks.task import PreparedJob, Task, TaskJob
 from mqlite.tasks.unknown_tasks import DEFAULT_UNKNOWN_WAIT, UnknownTasks
-from mqlite.types.jobs import Job, OutJob
+from mqlite.types.jobs import Job, OutJob, with_cancel_jobs
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
@@ -213,7 +213,9 @@ class App:
         mqlite transaction, as `on`.
         """
         new_jobs = _flatten_and_validate(calls, self._properties)
-        return self._to_task_jobs(self._connection.enqueue(new_jobs, self.queues, on))
+        enqueued = self._connection.enqueue(new_jobs, self.queues, on)
+        jobs.issue_warnings(enqueued)
+        return self._to_task_jobs(enqueued)
 
     @overload
     async def aenqueue_batch(
@@ -224,7 +226,9 @@ class App:
     async def aenqueue_batch(self, calls: _Calls, /, *, on: Any = None) -> list[TaskJob[Any]]:
         """`enqueue_batch` for async callers."""
         new_jobs = _flatten_and_validate(calls, self._properties)
-        return self._to_task_jobs(await self._connection.enqueue_async(new_jobs, self.queues, on))
+        enqueued = await self._connection.enqueue_async(new_jobs, self.queues, on)
+        jobs.issue_warnings(enqueued)
+        return self._to_task_jobs(enqueued)
 
     def get_job(self, id: jobs.JobRef | UUID) -> TaskJob[Any]:
         """Return the `TaskJob` with this id, whichever task it belongs to."""
@@ -367,10 +371,9 @@ class App:
 
 def _flatten_and_validate(calls: _Calls, properties: PropertiesFunction | None) -> list[OutJob]:
     """Returns the calls as a flat list of validated jobs."""
-    # Building an enqueue request does that work. The request is not sent.
-    new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+    new_jobs = jobs.flatten_jobs(calls)
     if properties is not None:
-        for job in new_jobs:
+        for job in with_cancel_jobs(new_jobs):
             if not isinstance(job, PreparedJob):  # `task.job` has called the function already.
                 add_properties(job, properties)
     return new_jobs

@@ -23,7 +23,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 
 import msgspec
 
@@ -214,8 +214,7 @@ def _validate_children(name: str, calls: Iterable[OutJob]) -> list[OutJob]:
     """Validates the calls of the gather `name`, and returns them as a flat list of jobs."""
     if isinstance(calls, Iterator):
         calls = islice(calls, MAX_JOBS_PER_ENQUEUE + 1)
-    # Building an enqueue request does both. The request is never sent.
-    new_jobs = cast(jobs.Enqueue, jobs.enqueue_batch(calls)).jobs
+    new_jobs = jobs.flatten_jobs(calls)
     if len(new_jobs) > MAX_JOBS_PER_ENQUEUE:
         raise MessageTooLarge(
             f"gather {name!r} has {len(new_jobs)} children or more, the limit is"

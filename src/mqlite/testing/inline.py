@@ -7,8 +7,11 @@ the handler. Then it settles each message.
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from typing import Final
 
+from mqlite.embedded import Embedded
+from mqlite.engine.jobs import cancel_call_enqueueing
 from mqlite.errors import InvalidArgument, LockLost
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.attempt_reports import build_attempt_report
@@ -19,6 +22,7 @@ from mqlite.receiver.outcomes import HandlerResult, Outcome
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
+from mqlite.testing.cancellations import CancellationWatch
 from mqlite.types.activity import AttemptReport
 from mqlite.types.limits import MAX_RECEIVE_BATCH
 
@@ -48,11 +52,9 @@ class InlineRunner:
         if batch is None:
             return False
         if not _has_async_handler(batch):
-            results = self._handler.call(batch)
+            results = self._call(batch)
         elif asyncio._get_running_loop() is None:
-            results = asyncio.run(
-                self._handler.call_async(batch, error_to_result=lambda error: error)
-            )
+            results = asyncio.run(self._call_async(batch))
         else:
             self._mq.release(self.queue, *batch.claims[0].lease)
             raise InvalidArgument("an event loop is running; await work_async or aresult")
@@ -66,19 +68,33 @@ class InlineRunner:
         if batch is None:
             return False
         if _has_async_handler(batch):
-            results = await self._handler.call_async(batch, error_to_result=lambda error: error)
+            results = await self._call_async(batch)
         elif in_thread:
-            results = await asyncio.to_thread(self._handler.call, batch)
+            results = await asyncio.to_thread(self._call, batch)
         else:
-            results = self._handler.call(batch)
+            results = self._call(batch)
         self._settle_batch(batch, results)
         return True
+
+    def _call(self, batch: Batch) -> list[HandlerResult]:
+        with closing(CancellationWatch(self._mq, batch)):
+            return self._handler.call(batch)
+
+    async def _call_async(self, batch: Batch) -> list[HandlerResult]:
+        with closing(CancellationWatch(self._mq, batch)) as watch:
+            return await watch.interrupt_on_cancel(
+                self._handler.call_async(batch, error_to_result=lambda error: error)
+            )
 
     def _receive_batch(self) -> Batch | None:
         """Returns the next batch, or None if no message is due."""
         lane = self._handler.lane
         batch_size = min(lane.settings.batch or 1, MAX_RECEIVE_BATCH)
         messages = self._mq.receive(self.queue, max_messages=batch_size)
+        if not messages and isinstance(self._mq, Embedded):
+            # A test has no background maintenance, which enqueues the `on_cancel` jobs.
+            if self._mq.core.run_plan(cancel_call_enqueueing.catch_up()):
+                messages = self._mq.receive(self.queue, max_messages=batch_size)
         claims = self._handler.make_claims(messages, self._mq, self._async_mq)
         return Batch(lane, claims, claimed_at=_UNTIMED) if claims else None
 
@@ -91,12 +107,18 @@ class InlineRunner:
             self._settle(claim, outcome, report)
         # Every normal result is an `Exception`, because even outcomes such as `Complete` are
         # exception classes. Any other result, such as SystemExit, would stop a worker, so raise it.
+        is_canceled = all(claim.canceled for claim in batch.claims)
         for result in results:
-            if not isinstance(result, Exception):
+            if not isinstance(
+                result, (Exception, asyncio.CancelledError) if is_canceled else Exception
+            ):
                 raise result
 
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         """Sends the message's reply, if it has one, and stores its outcome."""
+        if claim.canceled:  # The release reports that the handler has stopped.
+            self._mq.release_batch(claim.queue, [claim.lease])
+            return
         send_replies(self._mq, [claim])
         if claim.settled:  # it was already settled while the handler ran
             self._report_settled(claim, claim.outcome, is_dead_letter=claim.is_dead_lettered)

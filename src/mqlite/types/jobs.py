@@ -110,6 +110,8 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     if_failed: bool = False
     expire_running: bool = True
     keep_arguments: bool = True
+    on_cancel: tuple[CancelCall, ...] = ()
+    """Set by `chain`, on the first job of each chain that has an `on_cancel` job."""
     _is_task_call: ClassVar[bool] = False
     """Whether an app's task made the job. Its queue is then created on first use."""
 
@@ -118,6 +120,18 @@ class PreparedJob(OutJob, Generic[V_co]):
     """A call of a task that is not enqueued yet, for `App.enqueue_batch` and `mqlite.chain`."""
 
     _is_task_call = True
+
+
+class CancelCall(msgspec.Struct, forbid_unknown_fields=True):
+    """A `job` to enqueue if one of the `steps`, ids of jobs in the same request, is canceled."""
+
+    job: OutJob
+    steps: list[str]
+
+
+def with_cancel_jobs(jobs: list[OutJob]) -> list[OutJob]:
+    """Returns the jobs, followed by their `on_cancel` jobs."""
+    return jobs + [call.job for job in jobs for call in job.on_cancel]
 
 
 class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -189,7 +203,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     kept_signals: list[str] = []
     """The names of up to 1,000 signals. Only `update_job` returns them."""
     warning: str = ""
-    """Set if a step ran again and succeeded after its fallback had completed. Listings omit it."""
+    """Set if a step ran again and succeeded after its fallback had completed, or if its
+    `on_cancel` job has met an old worker or a refusing queue. Listings omit it."""
     kept_children: int = 0
     """How many children `update_job` has left with their old arguments."""
 

@@ -7,6 +7,8 @@ from mqlite.runtime.lazy_imports import defer_submodules
 if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
+        "cancel_call_enqueueing",
+        "cancel_call_storing",
         "checkpoint_listing",
         "checkpoints",
         "job_arguments",

@@ -74,11 +74,14 @@ def enqueue_children(
     """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
     have to wait for another job. Raises the errors of an ordinary enqueue."""
     inherited, hidden = yield from job_properties.read_of_unfinished(parent_id)
-    inherited[PARENT_PROPERTY] = parent_id
-    requested = [
-        replace(job, message=replace(job.message, properties=inherited | job.message.properties))
-        for job in requested
-    ]
+    requested = [_inherit(job, inherited | {PARENT_PROPERTY: parent_id}) for job in requested]
+    for job in requested:
+        if job.on_cancel:
+            job.on_cancel = tuple(
+                replace(call, job=_inherit(call.job, inherited)) for call in job.on_cancel
+            )
+            for call in job.on_cancel if hidden else ():
+                call.job.keep_arguments = False  # It would otherwise show the hidden properties.
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
     if hidden:
         stored = {
@@ -103,6 +106,12 @@ def enqueue_children(
         if (yield from require_queue(queue_name)).is_strict_fifo:
             return True
     return bool(existing_ids) or any(job.after or job.message.group_id for job in requested)
+
+
+def _inherit(job: OutJob, properties: dict[str, str]) -> OutJob:
+    return replace(
+        job, message=replace(job.message, properties=properties | job.message.properties)
+    )
 
 
 def check_no_deadlock(parent_id: str) -> OperationSteps[None]:

@@ -21,7 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mqlite.engine.catalog import Queue, require_queue
-from mqlite.engine.jobs import job_tracking, unique_jobs
+from mqlite.engine.jobs import cancel_call_storing, job_tracking, unique_jobs
 from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS, insert_jobs, job_send_times
 from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import insertion, send
@@ -79,7 +79,11 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
 
 def _fits_fast_path(job: OutJob) -> bool:
     """Whether the job uses only the options that `_insert_in_one_statement` can write."""
-    return job.expire_running and job.keep_arguments and not (job.unique or job.limit or job.after)
+    return (
+        job.expire_running
+        and job.keep_arguments
+        and not (job.unique or job.limit or job.after or job.on_cancel)
+    )
 
 
 def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationSteps[list[Job]]:
@@ -112,6 +116,11 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
         queues[name] = yield from require_queue(name)
     deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now)
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
+    if any(job.on_cancel for job in jobs):
+        new_ids = {job.id for job in deduplicated.new_jobs}
+        yield from cancel_call_storing.store(
+            jobs, new_ids, deduplicated.original_id_by_duplicate_id
+        )
     # A new job can make an older job obsolete. This happens with *debouncing*, which merges
     # repeated enqueues with the same unique key into one waiting job. If that job has already
     # started, a new job is inserted instead, and the older job must not be retried.
@@ -128,6 +137,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     if paused := [job for job in inserted if job.paused and job.state == "queued"]:
         yield from held_jobs.apply_controls([job.seq_number for job in paused])
         stored_jobs |= yield from job_tracking.find_jobs([job.id for job in paused])
+    if first_steps := [stored_jobs[job.id] for job in deduplicated.new_jobs if job.on_cancel]:
+        yield from cancel_call_storing.warn_of_old_workers(first_steps)
     # A job is reported as a duplicate if its unique key was taken, or if another request has
     # already used its id.
     ids_from_other_requests = {

@@ -86,18 +86,22 @@ def job_send_times(job: OutJob, now: int) -> insertion.SendTimes:
     return insertion.SendTimes(now, visible_at, job.ttl_ms)
 
 
+def check_queue_accepts(queue: Queue, job: OutJob) -> None:
+    """Raises GroupRequired, InvalidArgument."""
+    send.check_group_ids(queue, [job.message])
+    if job.limit and queue.fifo_group_of(job.message.group_id) is not None:
+        raise InvalidArgument(
+            "limit cannot be combined with a group_id or a strict_fifo queue, which already "
+            "run one job at a time"
+        )
+
+
 def _insert_messages(
     new_jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int
 ) -> OperationSteps[list[int]]:
     """Writes the jobs' messages in order, and returns their sequence numbers."""
     for job in new_jobs:
-        queue = queues[job.queue]
-        send.check_group_ids(queue, [job.message])
-        if job.limit and queue.fifo_group_of(job.message.group_id) is not None:
-            raise InvalidArgument(
-                "limit cannot be combined with a group_id or a strict_fifo queue, which already "
-                "run one job at a time"
-            )
+        check_queue_accepts(queues[job.queue], job)
     messages = [
         insertion.JobMessage(queues[job.queue], job.message, job_send_times(job, now), job.id)
         for job in new_jobs

@@ -13,6 +13,7 @@ from mqlite.types.jobs import (
     MAX_CONCURRENCY_OR_RATE,
     MAX_DEPENDENCIES,
     MAX_JOBS_PER_ENQUEUE,
+    CancelCall,
     OutJob,
 )
 
@@ -47,6 +48,25 @@ def check_jobs(jobs: Sequence[OutJob], max_bytes: int) -> None:
         except InvalidArgument as error:
             raise InvalidArgument(f"{error_prefix_template.format(index)}{error}") from None
         seen_ids.add(job.id)
+    if calls := [call for job in jobs for call in job.on_cancel]:
+        _check_cancel_calls(calls, seen_ids - {""}, max_bytes)
+
+
+def _check_cancel_calls(calls: Sequence[CancelCall], job_ids: set[str], max_bytes: int) -> None:
+    if len(calls) > MAX_JOBS_PER_ENQUEUE or sum(len(c.steps) for c in calls) > MAX_DEPENDENCIES:
+        raise MessageTooLarge(
+            f"one request can have {MAX_JOBS_PER_ENQUEUE} on_cancel jobs, with {MAX_DEPENDENCIES} steps in all"
+        )
+    for call in calls:
+        if not call.steps or not job_ids.issuperset(call.steps):
+            raise InvalidArgument("on_cancel needs all steps of its chain in the same request")
+        if call.job.after or call.job.on_cancel or call.job.id in job_ids:
+            raise InvalidArgument("on_cancel must be a separate job, without after or on_cancel")
+        send.check_messages([call.job.message], max_bytes, "on_cancel.")
+        try:
+            _check_job(call.job)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"on_cancel.{error}") from None
 
 
 def _check_job(job: OutJob) -> None:

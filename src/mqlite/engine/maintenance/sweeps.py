@@ -24,6 +24,7 @@ from mqlite.engine.effects import (
     SCHEDULED_MESSAGE_DUE,
     TTL_EXPIRY_DUE,
 )
+from mqlite.engine.jobs import cancel_call_enqueueing
 from mqlite.engine.maintenance import janitor, retention
 from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.engine.schedules import runs
@@ -99,9 +100,15 @@ def build_passes(
 
 
 def _run_follow_ups_and_free_slots() -> TransactionPlan[None]:
-    yield from _run_until_done(
-        follow_up_runner.run_due, follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
-    )
+    chunk_rows = follow_up_runner.MAX_FOLLOW_UPS_PER_TRANSACTION
+    while True:
+        count, chunk_rows = yield from chunks.run_chunk_shrinking_on_full_disk(
+            follow_up_runner.run_due, chunk_rows
+        )
+        if count:
+            yield from cancel_call_enqueueing.enqueue_ready()
+        if count < chunk_rows:
+            break
     yield from _run_until_done(job_limits.free_slots, job_limits.CHUNK_ROWS)
 
 
@@ -124,6 +131,8 @@ def _delete_expired_history_and_values() -> TransactionPlan[None]:
     """Deletes finished messages, finished jobs, task statistics, worker records and stored values
     that are past their retention."""
     yield from _run_until_done(finished.forget, finished.CHUNK_ROWS)
+    # This must see the jobs that an earlier version has canceled, before they are deleted.
+    yield from cancel_call_enqueueing.review_all()
     yield from _run_until_done(job_retention.forget_jobs, job_retention.JOBS_PER_TRANSACTION)
     yield from _run_until_done(task_history.forget_history, task_history.MAX_PERIODS_PER_DELETE)
     yield workers.forget_workers()

@@ -10,6 +10,7 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LEASE_EXPIRY_DUE, WorkDue
 from mqlite.engine.messages.settle import HOLDS_LIVE_LEASE, lock_lost_error
 from mqlite.engine.names import check_nonempty_text
+from mqlite.engine.state.jobs import canceled_runs
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
 from mqlite.engine.statements import Sql
@@ -153,8 +154,9 @@ def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Rene
     deadlines = {(seq, token): deadline for seq, token, deadline in rows}
     # A worker may have lost a lease because the job was canceled. Its attempt to renew shows that
     # it has not stopped the job yet. So keep counting the job toward its concurrency limit.
-    lost_worker_seqs = [seq for seq, token in worker_leases if (seq, token) not in deadlines]
-    yield from job_limits.extend_slots_on_hold(lost_worker_seqs, new_deadline)
+    if lost := [lease for lease in worker_leases if lease not in deadlines]:
+        yield from job_limits.extend_slots_on_hold([seq for seq, _ in lost], new_deadline)
+        yield from canceled_runs.extend(lost, new_deadline)
     if deadlines:
         yield WorkDue(LEASE_EXPIRY_DUE, min(deadlines.values()))
     return _results_for(leases, deadlines)

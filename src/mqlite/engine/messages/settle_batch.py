@@ -22,6 +22,7 @@ from mqlite.engine.messages import job_results, plain_jobs
 from mqlite.engine.messages.settle import IS_SIMPLE_MESSAGE
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import receipts, removal
+from mqlite.engine.state.jobs import canceled_runs
 from mqlite.engine.state.lease_release import release
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
@@ -273,6 +274,7 @@ def release_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[li
         # counting toward its concurrency limit, because the worker might still be running it. This
         # release shows that the worker has stopped, so free the job's slot in that limit.
         yield from job_limits.vacate_slots_on_hold(queue.id, digest_by_lease, stored_receipts)
+        yield from canceled_runs.end(digest_by_lease, stored_receipts)
 
     if valid_leases:
         yield from release(queue, [*valid_leases], now)

@@ -9,7 +9,14 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.effects import WorkDue
 from mqlite.engine.state import fifo, follow_ups, removal, superseded
-from mqlite.engine.state.jobs import held_jobs, job_phases, job_propagation, waits, workflows
+from mqlite.engine.state.jobs import (
+    cancel_calls,
+    held_jobs,
+    job_phases,
+    job_propagation,
+    waits,
+    workflows,
+)
 from mqlite.engine.state.limits import admission, shares
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
@@ -80,6 +87,12 @@ def run_due(
     lock_names_json = json.dumps([follow_up.lock_name for follow_up in due])
     deleted_rows = yield Statement(LOCK_AND_DELETE, (ids_json, lock_names_json))
     yield from _run_follow_ups(deleted_rows)
+    if canceled_ids := {
+        name for kind, _, name in deleted_rows if kind == follow_ups.REVIEW_CANCEL_CALLS
+    }:
+        yield from cancel_calls.review_for_jobs(canceled_ids)
+        if wait_for_lock:  # Only maintenance enqueues the calls that are now ready, so wake it.
+            yield from follow_ups.record_retry(follow_ups.REVIEW_CANCEL_CALLS, [min(canceled_ids)])
     return len(due)
 
 

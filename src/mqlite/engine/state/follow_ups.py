@@ -22,7 +22,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 FollowUpKind = Literal[
-    "group", "limit", "link", "followers", "superseded", "waits", "held", "shares"
+    "group", "limit", "link", "followers", "superseded", "waits", "held", "canceled", "shares"
 ]
 """The stored values of the constants below."""
 PROMOTE_GROUP_HEAD: Final = "group"
@@ -43,6 +43,9 @@ JOIN_SHARES: Final = "shares"
 RELEASE_IF_RESUMED: Final = "held"
 """For a task: release its held jobs if it is no longer paused. Earlier versions drop this kind, and
 leave the jobs to their periodic check."""
+REVIEW_CANCEL_CALLS: Final = "canceled"
+"""For a job that was canceled or has stopped: review the cancel calls that may wait for it. Earlier
+versions drop this kind too."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
 """Identifies the timer that starts the maintenance task for follow-ups. The same task also handles

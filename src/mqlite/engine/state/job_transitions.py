@@ -116,12 +116,18 @@ _END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
     result=f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)",
     attempt_summary=_JSON_ENTRY_OF_JOB,
 )
+HAS_CANCEL_CALL_SQL: Final = """(
+    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL"""
+_MAY_CONCERN_CANCEL_CALL: Final = f"""CASE WHEN phase <> 'canceled' THEN 0 WHEN {HAS_CANCEL_CALL_SQL} THEN 1
+    WHEN lease_until > 0 AND awaited > 0 AND (
+        SELECT call_key FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key LIMIT 1) IS NOT NULL THEN 1
+    ELSE 0 END"""
 END_JOBS: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
      WHERE {SEQ_IN_LIST} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
-              keep_arguments, call_id >= 0
+              keep_arguments, call_id >= 0, {_MAY_CONCERN_CANCEL_CALL}
     """,
     stores_error_text=True,
 )

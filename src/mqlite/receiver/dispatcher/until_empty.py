@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError, Unsupported
@@ -9,38 +10,76 @@ from mqlite.receiver.dispatcher.heartbeats import ReportedDispatcher
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.reports import log
 from mqlite.requests.activity import HasWork
+from mqlite.requests.controls import ListLimits
+from mqlite.types.integers import MAX_INT64
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
 
 _CHECK_INTERVAL_S: Final = 0.5
 _CLEANUP_CHECK_INTERVAL_S: Final = 0.1
+_MAX_PAUSE_MS: Final = 60_000
+"""The worker waits for the jobs of a paused limit if the pause ends within this time."""
+_MAX_NAMED_LIMITS: Final = 10
 
 
 def stop_when_empty(mq: BaseMQ, dispatcher: ReportedDispatcher, scheduler: TimerScheduler) -> None:
+    max_pause_ms = _MAX_PAUSE_MS
+
+    def has_work() -> bool:
+        nonlocal max_pause_ms
+        try:
+            return mq.do(HasWork(queues=[*dispatcher.lanes], max_pause_ms=max_pause_ms))
+        except Unsupported:
+            if not max_pause_ms:
+                raise
+        max_pause_ms = 0
+        log.warning("--until-empty needs a newer broker to wait for a paused limit")
+        return has_work()
+
     def check(now: int) -> None:
         timer.schedule_within_seconds(_CHECK_INTERVAL_S)
         if dispatcher.stopping or any(group.batches for group in dispatcher.groups):
             return
         try:
-            if not mq.do(HasWork(queues=[*dispatcher.lanes])):
-                stop_after_cleanups()
+            # A cleanup may enqueue an `on_cancel` job, so the worker checks again afterwards.
+            if not has_work() and finish_cleanups() and not has_work():
+                _log_paused_limits(mq, [*dispatcher.lanes])
+                log.info("stopping: nothing is running or due")
+                dispatcher.stop()
         except Unsupported:
             dispatcher.stop_with_error(Unsupported("--until-empty needs a newer broker"))
         except MqliteError as error:  # The receive requests report an outage.
             log.debug("cannot check whether the queues are empty: %s", error)
 
-    def stop_after_cleanups() -> None:
+    def finish_cleanups() -> bool:
         try:
             if mq._finish_cleanups():
-                log.info("stopping: nothing is running or due")
-                dispatcher.stop()
-            else:
-                timer.schedule_within_seconds(_CLEANUP_CHECK_INTERVAL_S)
+                return True
+            timer.schedule_within_seconds(_CLEANUP_CHECK_INTERVAL_S)
         except MqliteError as error:
             dispatcher.stop_with_error(
                 MqliteError(f"no job is left, but a cleanup has failed: {error}")
             )
+        return False
 
     timer = scheduler.add(check)
     timer.wake()
+
+
+def _log_paused_limits(mq: BaseMQ, queues: list[str]) -> None:
+    """Warns of the jobs that the worker leaves behind because their limit is paused."""
+    jobs_remain = False
+    with suppress(Unsupported):
+        if not (jobs_remain := mq.do(HasWork(queues=queues, max_pause_ms=MAX_INT64))):
+            return
+    paused = []
+    with suppress(MqliteError):  # The worker's access key may not be allowed to list limits.
+        paused = [
+            f"{limit.waiting} of {limit.key!r}"
+            for limit in mq.do(ListLimits())
+            if limit.waiting and limit.override and limit.override.paused
+        ]
+    if jobs_remain or paused:
+        counts = f" ({', '.join(paused[:_MAX_NAMED_LIMITS])})" if paused else ""
+        log.warning("jobs remain because their limit is paused%s; see `mqlite limits list`", counts)

@@ -6,12 +6,13 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine.names import check_nonempty_text
+from mqlite.engine.names import check_nonempty_text, check_range
 from mqlite.engine.state import control_sql, fifo
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
+from mqlite.types.integers import MAX_INT64
 
 MAX_QUEUES: Final = 10_000
 
@@ -45,6 +46,7 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
             AND {control_sql.paused_until("j.limit_key")} <= ? AND NOT ({control_sql.task_is_paused("j.subject")}) LIMIT 1),
         (SELECT id FROM mqlite_schedules
           WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= ? AND target || '' = q.name LIMIT 1),
+        (SELECT 1 FROM mqlite_cancel_calls WHERE status IN ('stopping', 'ready') AND queue_name = q.name LIMIT 1),
         (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)) IS NOT NULL
      LIMIT 1
 """)
@@ -82,12 +84,14 @@ def queue_states(names: Sequence[str]) -> OperationSteps[list[QueueState]]:
 
 
 @operation(read_only=True)
-def has_work(names: Sequence[str]) -> OperationSteps[bool]:
-    """Whether anything is running, due or limited in those of the queues that are not paused.
-    Raises InvalidArgument."""
+def has_work(names: Sequence[str], max_pause_ms: int = 0) -> OperationSteps[bool]:
+    """Whether anything is running, due or limited in those of the queues that are not paused. The
+    jobs of a paused limit count if the pause ends within `max_pause_ms`. Raises InvalidArgument."""
+    check_range("max_pause_ms", max_pause_ms, 0, MAX_INT64)
     check_queue_names(names)
     # Maintenance soon releases these jobs. They are read first, so that a release cannot hide them.
     if (yield from held_jobs.find_resumed_tasks().create_steps()):
         return True
     now: int = yield GET_TIME
-    return bool((yield Statement(SELECT_QUEUE_WITH_WORK, (json.dumps(names), now, now, now, now))))
+    parameters = (json.dumps(names), now, min(now + max_pause_ms, MAX_INT64), now, now)
+    return bool((yield Statement(SELECT_QUEUE_WITH_WORK, parameters)))

@@ -7,7 +7,9 @@ from mqlite.runtime.lazy_imports import defer_submodules
 if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
+        "cancel_calls",
         "canceled_dependents",
+        "canceled_runs",
         "job_dependents",
         "job_ending",
         "job_notes",

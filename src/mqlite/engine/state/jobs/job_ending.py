@@ -18,8 +18,14 @@ from typing import Final, Literal, NamedTuple, get_args
 import msgspec
 
 from mqlite.engine.effects import WakeWaiters
-from mqlite.engine.state import failure_history, job_transitions
-from mqlite.engine.state.jobs import hidden_records, job_phases, job_properties, waits
+from mqlite.engine.state import failure_history, follow_ups, job_transitions
+from mqlite.engine.state.jobs import (
+    canceled_runs,
+    hidden_records,
+    job_phases,
+    job_properties,
+    waits,
+)
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport
@@ -71,6 +77,8 @@ class EndedJob(NamedTuple):
     keeps_arguments: int
     is_unindexed: bool
     """Whether only its message has its properties; see `job_properties`."""
+    may_concern_cancel_call: int
+    """1 for a canceled step of a chain with `on_cancel`, or a running child that may descend from one."""
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
@@ -132,6 +140,11 @@ def mark_ended(
     private_ids = [job.job_id for job in ended if not job.keeps_arguments]
     if private_ids and ending != "failed":  # A failed job keeps them for a retry, like its message.
         yield from hidden_records.delete_all(private_ids)
+    if canceled and (watched := [job for job in ended if job.may_concern_cancel_call]):
+        yield from canceled_runs.record([job.seq for job in watched if job.lease_until])
+        yield from follow_ups.record(
+            follow_ups.REVIEW_CANCEL_CALLS, [job.job_id for job in watched]
+        )
     yield from _notify_about(ended)
     return ended
 

@@ -11,7 +11,13 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, job_states
-from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
+from mqlite.engine.state.job_transitions import HAS_CANCEL_CALL_SQL
+from mqlite.engine.state.jobs import (
+    cancel_calls,
+    canceled_dependents,
+    job_notes,
+    job_properties,
+)
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
@@ -36,17 +42,23 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = """(
          CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
 """True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
+_RUNS_UNTIL: Final = (
+    "(SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = mqlite_jobs.seq)"
+)
+_DELAYS_CANCEL_CALL: Final = f"""phase || '' = 'canceled' AND ({_RUNS_UNTIL} > ? OR (
+        SELECT s.step_id FROM mqlite_cancel_steps AS s
+         WHERE s.step_id IN (mqlite_jobs.job_id, mqlite_jobs.parent_id) AND s.canceled_at > 0 LIMIT 1) IS NOT NULL)"""
 SELECT_NEEDED: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_jobs
-     WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE})
+     WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE} OR ({_DELAYS_CANCEL_CALL}))
 """)
 SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_ID_IN_LIST}")
 LOCK_FINISHED: Final = Sql.skip_locked(f"""
-    SELECT job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0 AND lease_until <= ?
+    SELECT job_id, lease_until, {HAS_CANCEL_CALL_SQL} FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0
 """)
-"""Locks those of the given jobs that are finished. Parameters: the job ids and the current time.
+"""Locks those of the given jobs that are finished.
 
-A job that was canceled while running is left out until `lease_until`, when its lease would have
+A job that was canceled while running is not deleted until `lease_until`, when its lease would have
 ended. Until then, its worker may still read the job's row to learn of the cancellation.
 """
 DELETE_CHECKPOINTS: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}")
@@ -110,8 +122,9 @@ def delete_finished(job_ids: Sequence[str]) -> OperationSteps[None]:
     worker may not know of the cancellation.
     """
     now: int = yield GET_TIME
-    rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids), now))) if job_ids else []
-    finished_ids = {job_id for (job_id,) in rows}
+    rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids),))) if job_ids else []
+    yield from cancel_calls.erase_with_steps({job_id for job_id, _, has_call in rows if has_call})
+    finished_ids = {job_id for job_id, lease_until, _ in rows if lease_until <= now}
     needed_ids = yield from _find_needed(finished_ids, keep_if_needed_for_retry=False)
     yield from _extend_retention(needed_ids, now)
     yield from _delete_traces((yield from _delete_jobs(finished_ids - needed_ids)))
@@ -148,6 +161,7 @@ def _find_needed(job_ids: set[str], keep_if_needed_for_retry: bool) -> Operation
     """Returns those of the finished jobs that must not be deleted yet. A job is needed if:
 
     - the job has a dead letter;
+    - a cancel call waits for it;
     - one of its dependents can still run; or
     - `keep_if_needed_for_retry` is set, and the retry of a failed job would need this job. For
       example, B was canceled because it depends on A, and A failed. Retrying A would restore B.
@@ -157,7 +171,8 @@ def _find_needed(job_ids: set[str], keep_if_needed_for_retry: bool) -> Operation
     needed_ids: set[str] = set()
     if keep_if_needed_for_retry:
         needed_ids = yield from canceled_dependents.find_jobs_needed_for_retry(job_ids)
-    rows = yield Statement(SELECT_NEEDED, (json.dumps([*job_ids]),))
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_NEEDED, (json.dumps([*job_ids]), now))
     return needed_ids | {job_id for (job_id,) in rows}
 
 

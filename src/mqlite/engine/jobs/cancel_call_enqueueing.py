@@ -1,0 +1,97 @@
+"""Turns the cancel calls that are ready into jobs; see `cancel_calls`."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.jobs import job_enqueueing, job_tracking
+from mqlite.engine.jobs.debouncing import debounce_delay_ms
+from mqlite.engine.jobs.job_insertion import check_queue_accepts
+from mqlite.engine.state import follow_up_runner
+from mqlite.engine.state.jobs import cancel_calls, job_notes
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    TransactionPlan,
+    operation,
+)
+from mqlite.errors import GroupRequired, InvalidArgument, NotFound, Unavailable
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.jobs import OutJob
+
+SELECT_READY: Final = Sql.no_lock("SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready'")
+SELECT_JOB: Final = Sql.no_lock("SELECT job FROM mqlite_cancel_calls WHERE call_key = ?")
+
+
+def review_all() -> TransactionPlan[None]:
+    if not (yield has_cancel_calls()):
+        return
+    after_key = ""
+    # A full disk must not keep the rest of the pass from freeing space.
+    with suppress(Unavailable):
+        while after_key := (yield cancel_calls.review_cancel_calls(after_key)):
+            pass
+    yield from enqueue_ready()
+
+
+def catch_up() -> TransactionPlan[bool]:
+    """Does the due work of maintenance for cancel calls. Returns whether any was ready."""
+    if not (yield has_cancel_calls()):
+        return False
+    while (yield follow_up_runner.run_due()):
+        pass
+    return (yield from enqueue_ready())
+
+
+@operation(read_only=True)
+def has_cancel_calls() -> OperationSteps[bool]:
+    return bool((yield Statement(cancel_calls.SELECT_NEXT_KEYS, ("", 1))))
+
+
+def enqueue_ready() -> TransactionPlan[bool]:
+    """Each call has its own transaction. One that meets a locked FIFO group or a full disk stays
+    ready for the next pass. Returns whether any was ready."""
+    keys = yield find_ready_calls()
+    for key in keys:
+        with suppress(Unavailable):
+            yield enqueue_cancel_call(key)
+    return bool(keys)
+
+
+@operation(read_only=True)
+def find_ready_calls() -> OperationSteps[list[str]]:
+    return sorted(key for (key,) in (yield Statement(SELECT_READY)))
+
+
+@operation()
+def enqueue_cancel_call(key: str) -> OperationSteps[None]:
+    # Another step may have been canceled or deleted since the last review.
+    if (yield from cancel_calls.review([key])).get(key) != "ready":
+        return
+    [(stored,)] = yield Statement(SELECT_JOB, (key,))
+    try:
+        job = msgspec.json.decode(stored, type=OutJob)
+        check_queue_accepts((yield from require_queue(job.queue)), job)
+    except (NotFound, GroupRequired, InvalidArgument, msgspec.DecodeError) as error:
+        yield from _record_refusal(key, f"its on_cancel job was delayed: {error}")
+        return
+    # Every canceled chain gets its own run. A job with the same key may have started too early, or
+    # be part of the same bulk cancel.
+    delay_ms = job.delay_ms + debounce_delay_ms(job)
+    job = replace(job, unique="", debounce_ms=0, max_debounce_ms=0, delay_ms=delay_ms)
+    yield from job_enqueueing.enqueue([job], MAX_INT64).create_steps()
+    yield from cancel_calls.delete([key])
+
+
+def _record_refusal(key: str, warning: str) -> OperationSteps[None]:
+    yield ExecuteMany(cancel_calls.SET_STATUS, [("refused", key)])
+    steps = (yield from cancel_calls.read_steps([key]))[key]
+    jobs = yield from job_tracking.find_jobs([step.id for step in steps if step.canceled_at])
+    yield from job_notes.add("warning", [(job.seq_number, warning) for job in jobs.values()])

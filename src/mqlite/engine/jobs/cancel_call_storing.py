@@ -1,0 +1,94 @@
+"""Stores the `on_cancel` jobs of an enqueue; `cancel_calls` decides what becomes of them."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+import mqlite
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.jobs.job_insertion import check_queue_accepts
+from mqlite.engine.state.jobs import cancel_calls, job_notes
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
+from mqlite.runtime.uuids import new_uuid
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS
+from mqlite.types.jobs import Job, OutJob
+
+INSERT_CALL: Final = Sql.write(
+    "INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job) VALUES (?, ?, 'stored', ?)"
+)
+INSERT_STEPS: Final = Sql.write("""
+    INSERT INTO mqlite_cancel_steps (call_key, step_id, enqueued_by, canceled_at)
+    SELECT ?, job_id, abs(call_id), 0 FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))
+""")
+SELECT_LIVE_WORKERS: Final = Sql.no_lock(
+    "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
+)
+_MAX_NAMED_WORKERS: Final = 10
+
+
+class _WorkerVersion(msgspec.Struct):
+    id: str
+    version: str = ""
+
+
+def store(
+    jobs: Sequence[OutJob], new_ids: set[str], original_ids: Mapping[str, str]
+) -> OperationSteps[None]:
+    """`new_ids` are the jobs that were inserted. `original_ids` maps each duplicate of a unique key
+    to its original. Raises InvalidArgument, NotFound, GroupRequired."""
+    of_new_chains = []
+    of_duplicates: dict[str, list[tuple[OutJob, set[str]]]] = {}
+    for job in jobs:
+        for call in job.on_cancel:
+            entry = call.job, {original_ids.get(id_, id_) for id_ in call.steps}
+            if not new_ids.isdisjoint(call.steps):
+                of_new_chains.append(entry)
+            elif job.id in original_ids:
+                of_duplicates.setdefault(job.id, []).append(entry)
+    yield from _insert(of_new_chains)
+
+    # A chain of duplicates keeps the first call, or with debounce the last, like its arguments.
+    for job in jobs:
+        if entries := of_duplicates.get(job.id):
+            keys = yield from cancel_calls.find_keys([original_ids[job.id]])
+            earlier = [
+                key
+                for key, steps in (yield from cancel_calls.read_steps(keys)).items()
+                if {step.id for step in steps if step.phase} in [ids for _, ids in entries]
+            ]
+            if job.debounce_ms or not earlier:
+                yield from cancel_calls.delete(earlier)
+                yield from _insert(entries)
+
+
+def _insert(entries: Sequence[tuple[OutJob, set[str]]]) -> OperationSteps[None]:
+    now: int = yield GET_TIME
+    calls, steps = [], []
+    for job, step_ids in entries:
+        check_queue_accepts((yield from require_queue(job.queue)), job)
+        key = new_uuid(now)
+        calls.append((key, job.queue, msgspec.json.encode(job)))
+        steps.append((key, json.dumps([*step_ids])))
+    if calls:
+        yield ExecuteMany(INSERT_CALL, calls)
+        yield ExecuteMany(INSERT_STEPS, steps)
+
+
+def warn_of_old_workers(first_steps: Sequence[Job]) -> OperationSteps[None]:
+    """Gives these jobs a `warning` that names the live workers which do not know cancel calls."""
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
+    workers = (msgspec.json.decode(report, type=_WorkerVersion) for (report,) in rows)
+    if old := sorted(
+        repr(each.id)
+        for each in workers
+        if each.version != mqlite.__version__ and each.version.startswith(("0.2.", "0.3.", "0.4."))
+    ):
+        for job in first_steps:
+            job.warning = f"these workers run mqlite 0.4 or earlier, and cannot start an on_cancel job or make it wait: {', '.join(old[:_MAX_NAMED_WORKERS])}; upgrade them"
+        yield from job_notes.add("warning", [(job.seq_number, job.warning) for job in first_steps])

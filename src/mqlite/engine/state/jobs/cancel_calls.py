@@ -1,0 +1,229 @@
+"""Decides what becomes of *cancel calls*, the stored `on_cancel` jobs of chains.
+
+A *review* derives a call's status from the rows of its steps. A follow-up starts one after a cancel.
+Maintenance also reviews all calls, because version 0.4.0 cancels and deletes without knowing them.
+
+- "stored": a step may still be canceled.
+- "stopping": a step was canceled on request, but a canceled step or descendant may still run.
+- "ready": `cancel_call_enqueueing` will enqueue the job.
+- "refused": the job's queue did not accept it. The next review makes it ready again.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.state import follow_ups, job_states
+from mqlite.engine.state.jobs import job_notes, waits
+from mqlite.engine.state.jobs.canceled_dependents import PARENT_CANCELED_ERROR
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
+
+_STEPS_PER_CHUNK: Final = 1000
+_AUTOMATIC_REASON: Final = re.compile(
+    f"{HANDLER_NOT_NEEDED_ERROR}|TTLExpired|its queue was deleted"
+    "|superseded by job .+, a later call with its debounce key"
+    "|it comes after job .+, which has failed"
+)
+"""The errors with which every version cancels a job without a request."""
+_CANCELED_PREDECESSOR: Final = re.compile("it comes after job (.+), which was canceled")
+
+_IN_LIST: Final = "IN (SELECT value FROM json_each(?))"
+SELECT_KEYS: Final = Sql.no_lock(
+    f"SELECT call_key, step_id FROM mqlite_cancel_steps WHERE step_id {_IN_LIST}"
+)
+SELECT_NEXT_KEYS: Final = Sql.no_lock(
+    "SELECT call_key FROM mqlite_cancel_steps WHERE call_key > ? ORDER BY call_key LIMIT ?"
+)
+LOCK_CALLS: Final = Sql.skip_locked(
+    f"SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key {_IN_LIST}"
+)
+SELECT_STEPS: Final = Sql.no_lock(f"""
+    SELECT s.call_key, s.step_id, s.canceled_at, j.phase, j.finished_at, j.retain_ms, coalesce(
+            (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq),
+            (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 <= 0)) IS NOT NULL
+      FROM mqlite_cancel_steps AS s
+      LEFT JOIN mqlite_jobs AS j ON j.job_id = s.step_id AND abs(j.call_id) = s.enqueued_by
+     WHERE s.call_key {_IN_LIST}
+""")
+SELECT_REASONS: Final = Sql.no_lock(f"""
+    SELECT j.job_id, j.error, j.parent_id, {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
+      FROM mqlite_jobs AS j
+     WHERE j.job_id {_IN_LIST} AND j.phase || '' = 'canceled' AND j.retain_ms <> {job_states.ERASED_RETAIN_MS}
+""")
+SELECT_RUNS: Final = Sql.no_lock(f"""
+    SELECT j.job_id, j.parked_in,
+           coalesce((SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = j.seq), j.lease_until)
+      FROM mqlite_jobs AS j WHERE j.job_id {_IN_LIST} AND j.forget_at + 0 > 0
+""")
+SELECT_CHILDREN: Final = Sql.no_lock(
+    f"SELECT after_id FROM mqlite_dependencies WHERE job_id {_IN_LIST} AND place < 0"
+)
+SET_CANCELED_AT: Final = Sql.write(
+    "UPDATE mqlite_cancel_steps SET canceled_at = ? WHERE call_key = ? AND step_id = ?"
+)
+SET_STATUS: Final = Sql.write("UPDATE mqlite_cancel_calls SET status = ? WHERE call_key = ?")
+DELETE_CALLS: Final = Sql.write(f"DELETE FROM mqlite_cancel_calls WHERE call_key {_IN_LIST}")
+DELETE_STEPS: Final = Sql.write(f"DELETE FROM mqlite_cancel_steps WHERE call_key {_IN_LIST}")
+
+
+class ChainStep(NamedTuple):
+    id: str
+    canceled_at: int
+    """When it was canceled on request, if an earlier review has found that."""
+    phase: str | None
+    """None if the job no longer exists."""
+    finished_at: int | None
+    retain_ms: int | None
+    can_run: bool
+    """Whether it is unfinished, or a retry can make it so."""
+
+    @property
+    def was_deleted(self) -> bool:
+        """Retention keeps a step with `canceled_at`, so only a delete can have removed that."""
+        is_erased = self.retain_ms == job_states.ERASED_RETAIN_MS
+        return is_erased or (self.phase is None and self.canceled_at > 0)
+
+
+def find_keys(job_ids: Collection[str]) -> OperationSteps[dict[str, str]]:
+    """Maps the key of each call that has one of these jobs as a step to the id of such a step."""
+    return dict((yield Statement(SELECT_KEYS, (json.dumps([*job_ids]),)))) if job_ids else {}
+
+
+def read_steps(keys: Collection[str]) -> OperationSteps[dict[str, list[ChainStep]]]:
+    steps = defaultdict(list)
+    for key, *columns in (yield Statement(SELECT_STEPS, (json.dumps([*keys]),))) if keys else ():
+        steps[key].append(ChainStep(*columns))
+    return steps
+
+
+def delete(keys: Collection[str]) -> OperationSteps[None]:
+    if keys:
+        for sql in (DELETE_CALLS, DELETE_STEPS):
+            yield ExecuteMany(sql, [(json.dumps([*keys]),)])
+
+
+def erase_with_steps(job_ids: set[str]) -> OperationSteps[None]:
+    """Deletes the calls of steps that a user is deleting. Deleting only completed steps leaves the
+    call to the rest of the chain."""
+    erased = []
+    for key, steps in (yield from read_steps((yield from find_keys(job_ids)))).items():
+        others = {step.id for step in steps if step.phase not in (None, "completed")}
+        if not others or others & job_ids:
+            erased.append(key)
+    yield from delete(erased)
+
+
+def review_for_jobs(job_ids: set[str]) -> OperationSteps[None]:
+    """Reviews the calls of these jobs and of their ancestors."""
+    generation = job_ids
+    while generation := (yield from waits.select_parent_ids(generation)) - job_ids:
+        job_ids = job_ids | generation
+    step_id_by_key = yield from find_keys(job_ids)
+    reviewed = yield from review(step_id_by_key)
+    skipped_ids = [id_ for key, id_ in step_id_by_key.items() if key not in reviewed]
+    yield from follow_ups.record_retry(follow_ups.REVIEW_CANCEL_CALLS, skipped_ids)
+
+
+@operation()
+def review_cancel_calls(after_key: str) -> OperationSteps[str]:
+    """Reviews the next chunk of all calls. Returns its last key, or "" at the end."""
+    rows = yield Statement(SELECT_NEXT_KEYS, (after_key, _STEPS_PER_CHUNK))
+    # Most chains are simply under way, and their calls need not be locked.
+    yield from review(
+        [
+            key
+            for key, steps in (yield from read_steps({key for (key,) in rows})).items()
+            if any(step.phase == "canceled" or step.canceled_at for step in steps)
+            or not any(step.can_run for step in steps)
+        ]
+    )
+    return str(rows[-1][0]) if len(rows) == _STEPS_PER_CHUNK else ""
+
+
+def review(keys: Collection[str]) -> OperationSteps[dict[str, str]]:
+    """Locks and reviews the calls that no other transaction has locked. Returns the status of each,
+    which is "" if the review has deleted it."""
+    before = dict((yield Statement(LOCK_CALLS, (json.dumps([*keys]),)))) if keys else {}
+    steps_by_key = yield from read_steps(before)
+    requested_ids = yield from _find_requested(
+        {step.id for steps in steps_by_key.values() for step in steps if step.phase == "canceled"}
+    )
+    after = {}
+    for key in before:
+        after[key] = yield from _review_one(key, steps_by_key[key], requested_ids)
+    if changed := [(new, key) for key, new in after.items() if new not in ("", before[key])]:
+        yield ExecuteMany(SET_STATUS, changed)
+    yield from delete([key for key, status in after.items() if not status])
+    return after
+
+
+def _review_one(
+    key: str, steps: Sequence[ChainStep], requested_ids: set[str]
+) -> OperationSteps[str]:
+    if any(step.was_deleted for step in steps):
+        return ""
+    canceled = [step for step in steps if step.phase == "canceled"]
+    times = {
+        step.id: step.finished_at
+        for step in canceled
+        if step.id in requested_ids or step.canceled_at == step.finished_at
+    }
+    if changed := [step.id for step in steps if times.get(step.id, 0) != step.canceled_at]:
+        yield ExecuteMany(SET_CANCELED_AT, [(times.get(id_, 0), key, id_) for id_ in changed])
+    if not times:
+        return "stored" if any(step.can_run for step in steps) else ""
+    now: int = yield GET_TIME
+    stopped_at = yield from _find_stop_time({step.id for step in canceled}, now)
+    if stopped_at <= now:
+        return "ready"
+    yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [min(times)], due_at_ms=stopped_at)
+    return "stopping"
+
+
+def _find_requested(job_ids: set[str]) -> OperationSteps[set[str]]:
+    """Finds the jobs that a request has canceled, directly or through a parent or predecessor."""
+    requested: set[str] = set()
+    canceled_with: dict[str, list[str]] = defaultdict(list)
+    seen: set[str] = set()
+    while job_ids:
+        seen |= job_ids
+        rows = yield Statement(SELECT_REASONS, (json.dumps([*job_ids]),))
+        for id_, error, parent_id, has_operator in rows:
+            if has_operator:  # The request may have given any text as its reason.
+                requested.add(id_)
+            elif error == PARENT_CANCELED_ERROR:
+                canceled_with[parent_id].append(id_)
+            elif predecessor := _CANCELED_PREDECESSOR.fullmatch(error):
+                canceled_with[predecessor[1]].append(id_)
+            elif not _AUTOMATIC_REASON.fullmatch(error):
+                requested.add(id_)
+        job_ids = canceled_with.keys() - seen
+    causes = requested
+    while causes := {id_ for cause in causes for id_ in canceled_with.pop(cause, ())}:
+        requested |= causes
+    return requested
+
+
+def _find_stop_time(job_ids: set[str], now: int) -> OperationSteps[int]:
+    """Returns until when these jobs or their canceled descendants may run, as far as is known."""
+    stopped_at = 0
+    seen: set[str] = set()
+    while job_ids:
+        seen |= job_ids
+        runs = yield Statement(SELECT_RUNS, (json.dumps([*job_ids]),))
+        stopped_at = max([stopped_at, *(until for _, _, until in runs)])
+        if not (parent_ids := [id_ for id_, has_parked, _ in runs if has_parked]):
+            break
+        parents = (json.dumps(parent_ids),)
+        if (yield Statement(waits.SELECT_CHILDREN_OF_CANCELED, parents)):
+            # The cancel has not reached these children yet.
+            yield from follow_ups.record_retry(follow_ups.CHECK_WAITS, parent_ids)
+            return now + follow_ups.LOCKED_ROW_RETRY_MS
+        job_ids = {id_ for (id_,) in (yield Statement(SELECT_CHILDREN, parents))} - seen
+    return stopped_at

@@ -1,0 +1,76 @@
+"""Stored `on_cancel` jobs survive version 0.4.0, transactions and a copy."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+import mqlite
+import postgres
+from mqlite.cli import main
+from mqlite.clock import ManualClock, SystemClock
+from released.test_additions import outbox, remove_additions, rows
+from released.test_rollback import source_of
+
+pytestmark = pytest.mark.slow
+
+OLD_PROGRAM = """
+import sys, mqlite
+assert "on_cancel" not in mqlite.OutJob.__struct_fields__
+with mqlite.open(sys.argv[1]) as mq:
+    mq.receive("q")
+    mq.cancel_job("canceled")
+    for name in ("running", "deleted", "reused"):
+        mq.delete_matching(job=name, jobs_only=True)
+    mq.cancel_job(mq.enqueue("q", id="reused"))
+    mq.maintain()
+"""
+
+
+@pytest.fixture(params=["file", "postgres"])
+def url(request, tmp_path):
+    url = postgres.fresh_schema() if request.param == "postgres" else str(tmp_path / "mq.db")
+    with mqlite.open(url) as mq:
+        mq.create_queue("q")
+        mq.create_queue("undo")
+    return url
+
+
+def chain(name):
+    return mqlite.chain(
+        mqlite.job("q", id=name), mqlite.job("q"), on_cancel=mqlite.job("undo", name)
+    )
+
+
+def cleanups(url):
+    with mqlite.open(url, clock=ManualClock(SystemClock().now())) as mq:
+        mq.maintain()
+        return [job.arguments for job in mq.list_jobs("undo")]
+
+
+def test_maintenance_catches_up_on_the_cancels_and_deletes_of_the_release(url):
+    with mqlite.open(url) as mq:
+        mq.enqueue_batch(map(chain, ("running", "canceled", "deleted", "reused")))
+    environment = os.environ | {"PYTHONPATH": str(source_of("0.4.0"))}
+    subprocess.run([sys.executable, "-c", OLD_PROGRAM, url], env=environment, check=True)
+    assert cleanups(url) == ["canceled"]
+    assert rows(url, "SELECT call_key FROM mqlite_cancel_calls") == []
+
+
+def test_a_callers_transaction_stores_and_cancels_and_a_copy_keeps_the_call(url, tmp_path):
+    with outbox(url) as transaction:
+        transaction.enqueue_batch(chain("a"))
+    with outbox(url) as transaction:
+        transaction.cancel_job("a")
+    copy = str(tmp_path / "copy.db")
+    assert main(["copy", url, copy]) == 0
+    assert cleanups(url) == cleanups(copy) == ["a"]
+
+
+def test_an_unmigrated_database_refuses_only_the_call(url):
+    remove_additions(url)
+    with outbox(url) as transaction:
+        assert transaction.cancel_job(transaction.enqueue("q")).state == "canceled"
+    with pytest.raises(mqlite.SchemaMismatch, match="mqlite migrate"), outbox(url) as transaction:
+        transaction.enqueue_batch(chain("a"))
