@@ -38,7 +38,7 @@ def stored(world):
 
 
 def start(mq):
-    [message] = mq.do(Receive(queue="q", max_messages=1, worker=True))
+    [message] = mq.do(Receive(queue="q", max_messages=1, worker=True)).messages
     return message.seq_number, message.lock_token
 
 
@@ -102,7 +102,7 @@ def test_endings_without_a_request_drop_the_call(world, mq):
     mq.create_queue("gone")
     mq.enqueue_batch([chain(mqlite.job("brief", ttl="1s"), step("b")), chain(mqlite.job("gone"))])
     mq.enqueue_batch(chain(step("old", unique="k", debounce="1s")))
-    mq.delete_queue("gone")
+    mq.delete_queue("gone", discard_messages=True)
     world.later(SECOND)
     superseded = one(mq, "q")
     mq.enqueue_batch(chain(step("new", unique="k", debounce="1s")))

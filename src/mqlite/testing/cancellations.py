@@ -24,22 +24,26 @@ class CancellationWatch:
         self._batch = batch
         self._task: asyncio.Future[Any] | None = None
         self._lock = threading.RLock()
+        self._watcher = None
+        if mq.remote or not any(claim.message.job_id for claim in batch.claims):
+            return
         _, self._watcher = mq._watch_queues(self._wake_loop)
         self._watcher.take_cancellation_flag([batch.lane.queue])
         for claim in batch.claims:
             claim.poll_cancellation = self.poll
 
     def close(self) -> None:
+        if self._watcher is None:
+            return
         self._watcher.close()
         for claim in self._batch.claims:
             claim.poll_cancellation = None
         # The notification of another handle's cancel may not have arrived yet.
-        if any(claim.message.job_id for claim in self._batch.claims):
-            self._mark_canceled()
+        self._mark_canceled()
 
     def poll(self) -> None:
         with self._lock:
-            if self._watcher.take_cancellation_flag([self._batch.lane.queue]):
+            if self._watcher and self._watcher.take_cancellation_flag([self._batch.lane.queue]):
                 self._mark_canceled()
 
     async def interrupt_on_cancel(self, call: Awaitable[T]) -> T:
