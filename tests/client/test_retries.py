@@ -228,7 +228,7 @@ def test_a_lost_response_stays_unknown_if_the_retry_finds_the_broker_busy(
 
 
 def test_a_retried_enqueue_is_the_same_call() -> None:
-    request = jobs.enqueue_batch([jobs.job("q")])
+    request = jobs.Enqueue(jobs=[jobs.job("q")])
     tried = Exchange(lambda: request)
     first = tried.attempt.body
     tried.again(LOST)
@@ -240,7 +240,7 @@ def test_a_broker_that_is_too_old_for_call_ids_gets_none() -> None:
     unknown: set[str] = set()
 
     def enqueue():
-        call = ClientCall(jobs.enqueue_batch([jobs.job("q")]))
+        call = ClientCall(jobs.Enqueue(jobs=[jobs.job("q")]))
         return plan_attempts(call, PATIENCE, ManualClock(), "http://h", unknown)
 
     refusal = b'{"code":"invalid_argument","message":"Object contains unknown field `call_id`"}'

@@ -203,6 +203,13 @@ class Cases(SimpleTestCase):
         with pytest.raises(mqlite.InvalidArgument, match="already belongs to"):
             task_options(aliases="short")(classes)
 
+    def test_a_canceled_chain_runs_its_cleanup(self) -> None:
+        cleanup = job(count_groups)
+        [step] = self.mq.enqueue_batch(mqlite.chain(job(note), on_cancel=cleanup))
+        self.mq.cancel_job(step)
+        testing.work(self.mq)
+        assert count_groups.get_result(cleanup.id).return_value == 0
+
     def test_properties_reach_children_and_follow_up_jobs(self) -> None:
         self.configure(PROPERTIES=f"{__name__}.job_properties")
         request = copy_context()

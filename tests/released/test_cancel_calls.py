@@ -10,6 +10,7 @@ import mqlite
 import postgres
 from mqlite.cli import main
 from mqlite.clock import ManualClock, SystemClock
+from mqlite.stores import migration_policy
 from released.test_additions import outbox, remove_additions, rows
 from released.test_rollback import source_of
 
@@ -58,11 +59,11 @@ def test_maintenance_catches_up_on_the_cancels_and_deletes_of_the_release(url):
     assert rows(url, "SELECT call_key FROM mqlite_cancel_calls") == []
 
 
-def test_a_callers_transaction_stores_and_cancels_and_a_copy_keeps_the_call(url, tmp_path):
+def test_a_callers_transaction_stores_the_call_and_a_copy_keeps_it(url, tmp_path):
     with outbox(url) as transaction:
         transaction.enqueue_batch(chain("a"))
-    with outbox(url) as transaction:
-        transaction.cancel_job("a")
+    with mqlite.open(url, clock=ManualClock(SystemClock().now())) as mq:
+        mq.cancel_job("a")
     copy = str(tmp_path / "copy.db")
     assert main(["copy", url, copy]) == 0
     assert cleanups(url) == cleanups(copy) == ["a"]
@@ -70,7 +71,7 @@ def test_a_callers_transaction_stores_and_cancels_and_a_copy_keeps_the_call(url,
 
 def test_an_unmigrated_database_refuses_only_the_call(url):
     remove_additions(url)
-    with outbox(url) as transaction:
-        assert transaction.cancel_job(transaction.enqueue("q")).state == "canceled"
+    with migration_policy.using("inspect"), mqlite.open(url) as mq:
+        assert mq.cancel_job(mq.enqueue("q")).state == "canceled"
     with pytest.raises(mqlite.SchemaMismatch, match="mqlite migrate"), outbox(url) as transaction:
         transaction.enqueue_batch(chain("a"))

@@ -98,9 +98,9 @@ def test_the_cleanup_follows_the_kill_of_a_function_that_ignores_its_cancel(mq, 
 def test_until_empty_waits_for_a_short_pause_and_reports_a_long_one(mq, tmp_path):
     for key, duration in (("short", "3s"), ("long", "1h")):
         mq.enqueue_batch([call("call", id=key, limit=mqlite.limit(key, concurrency=1))])
-        mq.set_limit(key, pause=duration)
+        mq.set_limit(key, paused=duration)
     done = subprocess.run(WORKER, cwd=tmp_path, capture_output=True, text=True, check=True)
     assert [mq.get_job(key).state for key in ("short", "long")] == ["completed", "limited"]
     assert "limit is paused (1 of 'long')" in done.stderr
-    mq.set_limit("long", pause="59s")
+    mq.set_limit("long", paused="59s")
     assert not mq.do(HasWork(queues=["default"]))

@@ -89,6 +89,10 @@ def warn_of_old_workers(first_steps: Sequence[Job]) -> OperationSteps[None]:
         for each in workers
         if each.version != mqlite.__version__ and each.version.startswith(("0.2.", "0.3.", "0.4."))
     ):
+        names = ", ".join(old[:_MAX_NAMED_WORKERS])
         for job in first_steps:
-            job.warning = f"these workers run mqlite 0.4 or earlier, and cannot start an on_cancel job or make it wait: {', '.join(old[:_MAX_NAMED_WORKERS])}; upgrade them"
+            job.warning = (
+                "these workers run mqlite 0.4 or earlier, and can neither enqueue an on_cancel job"
+                f" nor make it wait: {names}; upgrade them"
+            )
         yield from job_notes.add("warning", [(job.seq_number, job.warning) for job in first_steps])

@@ -52,7 +52,8 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
      WHERE s.call_key {_IN_LIST}
 """)
 SELECT_REASONS: Final = Sql.no_lock(f"""
-    SELECT j.job_id, j.error, j.parent_id, {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
+    SELECT j.job_id, j.seq, j.enqueued_at, j.error, j.parent_id,
+           {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
       FROM mqlite_jobs AS j
      WHERE j.job_id {_IN_LIST} AND j.phase || '' = 'canceled' AND j.retain_ms <> {job_states.ERASED_RETAIN_MS}
 """)
@@ -189,12 +190,15 @@ def _review_one(
 def _find_requested(job_ids: set[str]) -> OperationSteps[set[str]]:
     """Finds the jobs that a request has canceled, directly or through a parent or predecessor."""
     requested: set[str] = set()
+    seqs: dict[str, int] = {}
+    times: dict[str, int] = {}
     canceled_with: dict[str, list[str]] = defaultdict(list)
     seen: set[str] = set()
     while job_ids:
         seen |= job_ids
         rows = yield Statement(SELECT_REASONS, (json.dumps([*job_ids]),))
-        for id_, error, parent_id, has_operator in rows:
+        for id_, seq, enqueued_at, error, parent_id, has_operator in rows:
+            seqs[id_], times[id_] = seq, enqueued_at
             if has_operator:  # The request may have given any text as its reason.
                 requested.add(id_)
             elif error == PARENT_CANCELED_ERROR:
@@ -205,7 +209,13 @@ def _find_requested(job_ids: set[str]) -> OperationSteps[set[str]]:
                 requested.add(id_)
         job_ids = canceled_with.keys() - seen
     causes = requested
-    while causes := {id_ for cause in causes for id_ in canceled_with.pop(cause, ())}:
+    # A newer job has only reused a deleted cause's id. A redrive changes the number, but not the time.
+    while causes := {
+        id_
+        for cause in causes
+        for id_ in canceled_with.pop(cause, ())
+        if seqs[cause] < seqs[id_] or times[cause] <= times[id_]
+    }:
         requested |= causes
     return requested
 
