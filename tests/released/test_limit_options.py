@@ -11,12 +11,15 @@ import postgres
 from mqlite import testing
 from released import history
 
+OLD_CLIENT = """
+import os, sys, mqlite
+with mqlite.connect(sys.argv[1], token=os.environ["TOKEN"]) as client:
+    print(client.list_schedules()[0].job.limit.rate, client.list_limits()[0].rate)
+"""
 OLD_PROGRAM = """
 import sys, mqlite
 from mqlite import testing
-with mqlite.connect(sys.argv[2], token=sys.argv[3]) as client:
-    assert client.list_schedules()[0].job.limit.rate == client.list_limits()[0].rate == 2
-with mqlite.open(sys.argv[1], clock=mqlite.ManualClock(int(sys.argv[4]))) as mq:
+with mqlite.open(sys.argv[1], clock=mqlite.ManualClock(int(sys.argv[2]))) as mq:
     assert mq.receive("q") == []
     mq.cancel_job("a5"), mq.update_job("b5", priority=1), mq.run_schedule("s")
     mq.enqueue("q", limit=mqlite.limit("k", rate=2, per="1s"))
@@ -31,25 +34,31 @@ with mqlite.open(sys.argv[1], clock=mqlite.ManualClock(int(sys.argv[4]))) as mq:
 @pytest.mark.parametrize("store", ["file", "postgres"])
 def test_the_limit_holds_and_no_job_is_stranded(tmp_path, store):
     location = postgres.fresh_schema() if store == "postgres" else tmp_path / "mq.db"
-    old = os.environ | {"PYTHONPATH": str(history.export("0.4.0", tmp_path / "old") / "src")}
+    old = os.environ | {
+        "PYTHONPATH": str(history.export("0.4.0", tmp_path / "old") / "src"),
+        "TOKEN": "mqk_x",
+    }
 
     def call(share, **options):
         limit = mqlite.limit("k", rate=2, per="1s", share=share, count="starts")
         return mqlite.job("q", limit=limit, **options)
 
+    def run_old(*arguments):
+        return subprocess.check_output([sys.executable, "-c", *arguments], env=old).split()
+
     def run_all():
         return len([message.complete() for message in mq.receive("q", max_messages=9)])
 
-    with mqlite.open(location, clock=mqlite.ManualClock()) as mq:
+    clock = mqlite.ManualClock()
+    with mqlite.open(location, clock=clock) as mq:
         mq.create_queue("q")
         mq.create_schedule("s", cron="0 0 29 2 *", job=call("c"))
         mq.enqueue_batch(call(share, id=f"{share}{n}") for share in "ab" for n in range(6))
         assert run_all() == 2
         with mq.serving(tokens=["mqk_x"]) as url:
-            arguments = [location, url, "mqk_x", str(mq.clock.now())]
-            command = [sys.executable, "-c", OLD_PROGRAM, *arguments]
-            assert subprocess.check_output(command, env=old, text=True).split() == ["2", "2"]
-        testing.later(mq, "2s")
+            assert run_old(OLD_CLIENT, url) == [b"2", b"2"]
+    assert run_old(OLD_PROGRAM, location, str(clock.now())) == [b"2", b"2"]
+    with mqlite.open(location, clock=mqlite.ManualClock(clock.now() + 2000)) as mq:
         counts = []
         for _ in range(5):
             counts.append(run_all())
