@@ -119,6 +119,14 @@ def test_a_bulk_cancel_spares_its_cleanups_and_each_chain_gets_its_own(world, mq
     assert {job.state for job in mq.list_jobs("undo")} == {"queued"}
 
 
+def test_a_cleanup_keeps_its_options(world, mq):
+    limit = mqlite.limit("k", concurrency=1)
+    mq.enqueue_batch(chain(step(id_), limit=limit, keep_arguments=False) for id_ in "ab")
+    mq.cancel_matching(queue="q")
+    assert cleanups(world, mq) == ["", ""]
+    assert {job.state for job in mq.list_jobs("undo")} == {"queued", "limited"}
+
+
 def test_a_delete_erases_the_call_in_every_state(world, mq):
     ids = "completed", "failed", "stopping", "running", "canceled", "queued"
     mq.enqueue_batch(chain(step(id_)) for id_ in ids)

@@ -75,3 +75,24 @@ def test_an_unmigrated_database_refuses_only_the_call(url):
         assert mq.cancel_job(mq.enqueue("q")).state == "canceled"
     with pytest.raises(mqlite.SchemaMismatch, match="mqlite migrate"), outbox(url) as transaction:
         transaction.enqueue_batch(chain("a"))
+
+
+def test_background_maintenance_applies_the_cleanups_limit(url):
+    undo = mqlite.job("undo", limit=mqlite.limit("k", concurrency=1))
+    with mqlite.open(url) as mq:
+        mq.cancel_job(*mq.enqueue_batch(mqlite.chain(mqlite.job("q"), on_cancel=undo)))
+        assert mq.receive("undo", wait=20)
+        assert mq.get_job(undo).limit_key == "k"
+
+
+@pytest.mark.parametrize("url", ["postgres"], indirect=True)
+def test_maintenance_skips_a_cleanup_whose_group_a_transaction_holds(url, caplog):
+    with mqlite.open(url, clock=ManualClock(SystemClock().now())) as mq:
+        held = mqlite.chain(mqlite.job("q"), on_cancel=mqlite.job("undo", "held", group_id="g"))
+        mq.enqueue_batch([held, chain("free")])
+        mq.cancel_matching(queue="q")
+    with outbox(url) as transaction:
+        transaction.send("undo", "", group_id="g")
+        assert cleanups(url) == ["free"]
+    assert cleanups(url) == ["held", "free"]
+    assert "failure" not in caplog.text

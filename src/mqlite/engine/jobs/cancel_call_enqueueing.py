@@ -12,10 +12,11 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_tracking
 from mqlite.engine.jobs.debouncing import debounce_delay_ms
 from mqlite.engine.jobs.job_insertion import check_queue_accepts
-from mqlite.engine.state import follow_up_runner
+from mqlite.engine.state import follow_up_runner, follow_ups
 from mqlite.engine.state.jobs import cancel_calls, job_notes
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
+    GET_TIME,
     ExecuteMany,
     OperationSteps,
     Statement,
@@ -25,6 +26,8 @@ from mqlite.engine.steps import (
 from mqlite.errors import GroupRequired, InvalidArgument, NotFound, Unavailable
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import OutJob
+
+_RETRY_MS: Final = 1000
 
 SELECT_READY: Final = Sql.no_lock("SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready'")
 SELECT_JOB: Final = Sql.no_lock("SELECT job FROM mqlite_cancel_calls WHERE call_key = ?")
@@ -59,10 +62,24 @@ def enqueue_ready() -> TransactionPlan[bool]:
     """Each call has its own transaction. One that meets a locked FIFO group or a full disk stays
     ready for the next pass. Returns whether any was ready."""
     keys = yield find_ready_calls()
+    is_delayed = False
     for key in keys:
+        try:
+            yield replace(enqueue_cancel_call(key), fail_fast_if_locked=True)
+        except Unavailable:
+            is_delayed = True
+    if is_delayed:
         with suppress(Unavailable):
-            yield enqueue_cancel_call(key)
+            yield retry_ready_calls()
     return bool(keys)
+
+
+@operation()
+def retry_ready_calls() -> OperationSteps[None]:
+    """Any follow-up makes maintenance return to the ready calls, so this one names no job."""
+    now: int = yield GET_TIME
+    due_at = now - now % _RETRY_MS + _RETRY_MS  # Rounding lets one pass serve all retries.
+    yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [""], due_at_ms=due_at)
 
 
 @operation(read_only=True)
@@ -86,8 +103,9 @@ def enqueue_cancel_call(key: str) -> OperationSteps[None]:
     # be part of the same bulk cancel.
     delay_ms = job.delay_ms + debounce_delay_ms(job)
     job = replace(job, unique="", debounce_ms=0, max_debounce_ms=0, delay_ms=delay_ms)
-    yield from job_enqueueing.enqueue([job], MAX_INT64).create_steps()
+    # This write comes first, because an enqueue without SQLite's write lock would commit by itself.
     yield from cancel_calls.delete([key])
+    yield from job_enqueueing.enqueue([job], MAX_INT64).create_steps()
 
 
 def _record_refusal(key: str, warning: str) -> OperationSteps[None]:
