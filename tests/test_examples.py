@@ -319,3 +319,45 @@ def test_the_django_worker_names_the_backends(start: Start) -> None:
     worker = start(sys.executable, manage, "mqlite_worker", "--backend", "other")
     until_said(worker, "error: TASKS has no mqlite backend named 'other'; it has: default")
     assert worker.wait(PATIENCE_S) == 1
+
+
+def test_the_guide_to_tenants_shows_the_translator_as_it_is() -> None:
+    source = "\n".join(file.read_text() for file in (EXAMPLES / "translator").glob("*.py"))
+    shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tenants.md"), re.M | re.S)
+    assert [part in source for part in shown] == [True] * 5
+
+
+def test_the_translator_serves_tenants_with_real_workers(start: Start, tmp_path: Path) -> None:
+    python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES))
+    mock = python("translator.mock_api", "0")
+    api_url = mock.stdout.readline().strip()
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = str(free.getsockname()[1])
+    until_said(
+        python("uvicorn", "translator.web:api", "--port", port, "--no-access-log"), "running on"
+    )
+    worker = ("worker", "translator.jobs:app", "--processes=2", "--log-level=error")
+    python("mqlite", *worker, TRANSLATOR_API=api_url)
+
+    def upload(tenant, texts):
+        url = f"http://127.0.0.1:{port}/{tenant}/documents"
+        request = urllib.request.Request(
+            url, json.dumps(texts).encode(), {"Content-Type": "application/json"}
+        )
+        with urllib.request.urlopen(request, timeout=PATIENCE_S) as response:
+            return f"{url}/{json.load(response)['id']}"
+
+    def ended(url):
+        eventually(lambda: fetched(url)["state"] != "translating")
+        return fetched(url)
+
+    large = upload("large", ["page"] * 600)
+    eventually(lambda: fetched(large)["done"])
+    assert ended(upload("small", [*"abcdef"]))["result"] == [*"ABCDEF"]
+    until_said(mock, '" 429')
+    rejected = ended(upload("small", ["", *["page"] * 300]))
+    assert (rejected["state"], "rejected a page" in rejected["error"]) == ("failed", True)
+    assert rejected["done"] < 150
+    assert fetched(f"{large}/cancel", b"") == {"state": "canceled"}
+    assert fetched(large)["done"] < 300
+    eventually(lambda: not [*(tmp_path / "uploads").iterdir()])

@@ -944,6 +944,13 @@ HOT: Final[dict[str, list[str]]] = {
     "used_rates.RESTORE_SLOT": [],
     "used_rates.SELECT_EXPIRED": ["mqlite_used_rates_forgotten (forget_at<?)"],
     "used_rates.DELETE": [ROWID],
+    "shares.SELECT_ENTRIES_OF_HOLDERS": [
+        ROWID,
+        "mqlite_share_turns_order (limit_key=?)",
+        "mqlite_job_limits_shared (limit_key=?)",
+        "mqlite_slots_holder (seq=?)",
+        "sort",
+    ],
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"
@@ -952,7 +959,7 @@ _QUEUED: Final = "while runs are queued, of which a schedule has at most a hundr
 _REORDER: Final = "reconfiguring across the strict boundary rewrites every live row on purpose"
 
 COLD: Final[dict[str, str]] = {
-    "cancel_call_storing.SELECT_LIVE_WORKERS": "one row for each worker",
+    "old_workers.SELECT_LIVE_WORKERS": "one row for each worker",
     "run_counts.COUNT_RECENT": "once a scrape, the runs of the last hour by their indexes",
     "failure_groups.SELECT_CHECKSUMS[dead_lettered]": "reads a queue's whole index on purpose",
     "failure_groups.SELECT_CHECKSUMS[retrying]": "reads a queue's whole index on purpose",

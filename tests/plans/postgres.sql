@@ -49,6 +49,63 @@ SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elemen
 -- bulk_selection.SELECT_LIMITED (no_lock, uses_jobs_table)
 SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited';
 
+-- cancel_call_enqueueing.SELECT_JOB (no_lock)
+SELECT job FROM mqlite_cancel_calls WHERE call_key = $1;
+
+-- cancel_call_enqueueing.SELECT_READY (no_lock)
+SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready';
+
+-- cancel_call_storing.INSERT_CALL (write, may_wait_for_row_lock)
+INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job) VALUES ($1, $2, 'stored', $3);
+
+-- cancel_call_storing.INSERT_STEPS (write, may_wait_for_row_lock, uses_jobs_table)
+    INSERT INTO mqlite_cancel_steps (call_key, step_id, enqueued_by, canceled_at)
+    SELECT $1, job_id, abs(call_id), 0 FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
+
+-- cancel_calls.DELETE_CALLS (write, may_wait_for_row_lock)
+DELETE FROM mqlite_cancel_calls WHERE call_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- cancel_calls.DELETE_STEPS (write, may_wait_for_row_lock)
+DELETE FROM mqlite_cancel_steps WHERE call_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- cancel_calls.LOCK_CALLS (skip_locked)
+SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) FOR UPDATE SKIP LOCKED;
+
+-- cancel_calls.SELECT_CHILDREN (no_lock)
+SELECT after_id FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND place < 0;
+
+-- cancel_calls.SELECT_KEYS (no_lock)
+SELECT call_key, step_id FROM mqlite_cancel_steps WHERE step_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- cancel_calls.SELECT_NEXT_KEYS (no_lock)
+SELECT call_key FROM mqlite_cancel_steps WHERE call_key > $1 ORDER BY call_key LIMIT nullif($2::bigint, -1);
+
+-- cancel_calls.SELECT_REASONS (no_lock, uses_jobs_table)
+    SELECT j.job_id, j.seq, j.enqueued_at, j.error, j.parent_id,
+           (SELECT note.saved_at FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) >= j.finished_at
+      FROM mqlite_jobs AS j
+     WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND j.phase || '' = 'canceled' AND j.retain_ms <> -1;
+
+-- cancel_calls.SELECT_RUNS (no_lock, uses_jobs_table)
+    SELECT j.job_id, j.parked_in,
+           coalesce((SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = j.seq), j.lease_until)
+      FROM mqlite_jobs AS j WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND j.forget_at + 0 > 0;
+
+-- cancel_calls.SELECT_STEPS (no_lock, uses_jobs_table)
+    SELECT s.call_key, s.step_id, s.canceled_at, j.phase, j.finished_at, j.retain_ms, coalesce(
+            (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq),
+            (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 <= 0)) IS NOT NULL
+      FROM mqlite_cancel_steps AS s
+      LEFT JOIN mqlite_jobs AS j ON j.job_id = s.step_id AND abs(j.call_id) = s.enqueued_by
+     WHERE s.call_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- cancel_calls.SET_CANCELED_AT (write, may_wait_for_row_lock)
+UPDATE mqlite_cancel_steps SET canceled_at = $1 WHERE call_key = $2 AND step_id = $3;
+
+-- cancel_calls.SET_STATUS (write, may_wait_for_row_lock)
+UPDATE mqlite_cancel_calls SET status = $1 WHERE call_key = $2;
+
 -- canceled_dependents.DELETE_KEPT_MESSAGES (write, may_wait_for_row_lock)
 DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id + 0 <= 0 RETURNING payload_id;
 
@@ -97,6 +154,19 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
      JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND d.place >= 0 AND a.phase || '' IN ('failed', 'canceled');
+
+-- canceled_runs.END (write, may_wait_for_row_lock)
+    UPDATE mqlite_canceled_runs SET runs_until = $1 WHERE id = $2 AND lock_token = $3 AND runs_until > 0
+ RETURNING job_id;
+
+-- canceled_runs.EXTEND (write, may_wait_for_row_lock)
+    UPDATE mqlite_canceled_runs SET runs_until = $1 WHERE id = $2 AND lock_token = $3 AND runs_until > 0;
+
+-- canceled_runs.INSERT (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_canceled_runs (id, job_id, lock_token, runs_until)
+    SELECT seq, job_id, lock_token, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+    ON CONFLICT (id) DO UPDATE SET lock_token = excluded.lock_token, runs_until = excluded.runs_until
+    RETURNING id, lock_token;
 
 -- catalog.SELECT_QUEUE (no_lock)
 SELECT id, name, kind, paused,
@@ -1063,6 +1133,9 @@ SELECT $1::text, $2::bigint;
         SELECT name FROM mqlite_topics WHERE lasting = 0
     AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions AS s WHERE s.topic = mqlite_topics.name) LIMIT 6;
 
+-- doctor.CHECKS[an on_cancel job cannot be enqueued, because its queue is missing or refuses it] (no_lock)
+        SELECT DISTINCT queue_name FROM mqlite_cancel_calls WHERE status = 'refused' LIMIT 6;
+
 -- doctor.CHECKS[an ungrouped message is not its own head] (no_lock)
         SELECT seq FROM mqlite_messages WHERE line IS NULL AND head <> 1 LIMIT 6;
 
@@ -1643,6 +1716,9 @@ DELETE FROM mqlite_dedup WHERE queue_id = $1 AND key = $2;
 -- janitor.DELETE_LOCKS (write, may_wait_for_row_lock)
 DELETE FROM mqlite_locks WHERE hash = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- janitor.DELETE_ORPHANS[mqlite_canceled_runs] (write, may_wait_for_row_lock, uses_jobs_table)
+    DELETE FROM mqlite_canceled_runs WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_canceled_runs.id);
+
 -- janitor.DELETE_ORPHANS[mqlite_failures] (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_failures WHERE id > $1 AND id <= $2 AND
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
@@ -1680,6 +1756,9 @@ DELETE FROM mqlite_attempts WHERE queue_id = $1 AND attempt_id IN (
 
 -- janitor.DELETE_RECEIPT (write, may_wait_for_row_lock)
 DELETE FROM mqlite_receipts WHERE seq = $1 AND digest = $2;
+
+-- janitor.SELECT_ANY_ORPHAN[mqlite_canceled_runs] (no_lock, uses_jobs_table)
+SELECT 1 FROM mqlite_canceled_runs WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_canceled_runs.id) LIMIT 1;
 
 -- janitor.SELECT_ANY_ORPHAN[mqlite_failures] (no_lock, uses_jobs_table)
 SELECT 1 FROM mqlite_failures WHERE id > $1 AND id <= $2 AND
@@ -1719,6 +1798,9 @@ SELECT 1 FROM mqlite_schedule_limits WHERE id > $1 AND id <= $2 AND NOT EXISTS (
 
 -- janitor.SELECT_DELETED_QUEUE (no_lock)
     SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1;
+
+-- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_canceled_runs] (no_lock)
+SELECT max(id) FROM (SELECT id FROM mqlite_canceled_runs WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
 
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_failures] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_failures WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
@@ -2046,7 +2128,8 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND phase || '' = 'canceled' RETURNING seq, job_id, lease_until;
 
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
-    SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0 AND lease_until <= $2
+    SELECT job_id, lease_until, (
+    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0
  FOR UPDATE SKIP LOCKED;
 
 -- job_retention.SELECT_EXPIRED (skip_locked, uses_jobs_table)
@@ -2060,7 +2143,9 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
         SELECT m.seq FROM mqlite_dependencies AS d
          JOIN mqlite_jobs AS j ON j.job_id = d.job_id
          JOIN mqlite_messages AS m ON m.seq = j.seq
-         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL);
+         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL OR (phase || '' = 'canceled' AND ((SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = mqlite_jobs.seq) > $2 OR (
+        SELECT s.step_id FROM mqlite_cancel_steps AS s
+         WHERE s.step_id IN (mqlite_jobs.job_id, mqlite_jobs.parent_id) AND s.canceled_at > 0 LIMIT 1) IS NOT NULL)));
 
 -- job_retention.SET_FORGET_AT (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET forget_at = $1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)));
@@ -2200,7 +2285,11 @@ UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0
            result = coalesce(convert_to(((SELECT $8::text::jsonb) ->> seq::text), 'UTF8'), result), last_attempt = ((SELECT $9::text::jsonb) ->> seq::text)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint)) AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
-              keep_arguments, call_id >= 0;
+              keep_arguments, call_id >= 0, CASE WHEN phase <> 'canceled' THEN 0 WHEN (
+    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL THEN 1
+    WHEN lease_until > 0 AND awaited > 0 AND (
+        SELECT call_key FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key LIMIT 1) IS NOT NULL THEN 1
+    ELSE 0 END;
 
 -- job_transitions.PARK_JOB (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET parked_in = $1, phase = $2 WHERE seq = $3 RETURNING seq, limit_key;
@@ -2562,6 +2651,10 @@ SELECT limit_key FROM mqlite_jobs WHERE seq > 0 ORDER BY seq DESC LIMIT 2000;
     SELECT CASE WHEN length(properties) < 4096 THEN properties END FROM mqlite_job_properties
      WHERE seq > 0 ORDER BY seq DESC LIMIT 2000;
 
+-- old_workers.SELECT_LIVE_WORKERS (no_lock)
+    SELECT report FROM mqlite_workers
+     WHERE stopped = 0 AND seen_at > $1 AND report NOT LIKE '%"feature_level"%';
+
 -- paging.SELECT_EARLIEST[active] (no_lock)
     SELECT seq FROM mqlite_messages
      WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0 AND seq >= $2 ORDER BY seq LIMIT nullif($3::bigint, -1);
@@ -2898,6 +2991,7 @@ UPDATE mqlite_queues SET paused = $1, updated_at = $2 WHERE id = $3;
             AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) <= $3 AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL) LIMIT 1),
         (SELECT id FROM mqlite_schedules
           WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= $4 AND target || '' = q.name LIMIT 1),
+        (SELECT 1 FROM mqlite_cancel_calls WHERE status IN ('stopping', 'ready') AND queue_name = q.name LIMIT 1),
         (SELECT id FROM mqlite_follow_ups WHERE due_at <= $5 ORDER BY due_at LIMIT 1)) IS NOT NULL
      LIMIT 1;
 
@@ -3277,12 +3371,18 @@ DELETE FROM mqlite_share_turns WHERE limit_key = $1 AND queue_id = $2 AND priori
 INSERT INTO mqlite_share_jobs (seq, limit_key, queue_id, priority, share) VALUES ($1, $2, $3, $4, $5);
 
 -- shares.SELECT_CURRENT (no_lock, uses_jobs_table)
-    SELECT seq, limit_key, queue_id, priority,
-           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')
+    SELECT seq, limit_key, queue_id, priority, coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')
       FROM mqlite_jobs AS j WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'limited';
 
 -- shares.SELECT_ENTRIES (no_lock)
 SELECT seq, limit_key, queue_id, priority, share FROM mqlite_share_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- shares.SELECT_ENTRIES_OF_HOLDERS (no_lock, uses_jobs_table)
+    SELECT seq, limit_key, queue_id, priority, coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '') FROM mqlite_jobs AS j
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND coalesce(
+        (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = j.limit_key ORDER BY t.queue_id LIMIT 1),
+        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = j.limit_key AND o.share <> '' LIMIT 1)) IS NOT NULL
+     ORDER BY (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL) DESC;
 
 -- shares.SELECT_JOBS (no_lock, uses_jobs_table)
 SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
@@ -3370,7 +3470,7 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
     SELECT job.priority, -job.seq, job.queue_id, job.queue_name, abs(slot.kept_until),
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
       FROM mqlite_slots AS slot JOIN mqlite_jobs AS job ON job.seq = slot.seq
-     WHERE slot.limit_key = $1 AND slot.free_at IS NULL AND slot.attempts = (
+     WHERE slot.limit_key = $1 AND slot.free_at IS NULL AND job.forget_at + 0 = 0 AND slot.attempts = (
         SELECT message.delivery_count FROM mqlite_messages AS message
          WHERE message.seq = slot.seq AND message.state || '' = 'active');
 

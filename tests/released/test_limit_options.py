@@ -3,12 +3,14 @@
 import os
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
 import mqlite
 import postgres
 from mqlite import testing
+from patience import eventually
 from released import history
 
 OLD_CLIENT = """
@@ -66,3 +68,31 @@ def test_the_limit_holds_and_no_job_is_stranded(tmp_path, store):
         assert counts == [0, 2, 2, 2, 1]
         assert all(job.finished for job in mq.list_jobs())
         assert mq.examine() == []
+
+
+@pytest.mark.slow
+def test_an_old_worker_is_named(tmp_path):
+    (tmp_path / "shop.py").write_text("import mqlite\napp = mqlite.App('mq.db', queues=['idle'])")
+    old = os.environ | {"PYTHONPATH": str(history.export("0.4.0", tmp_path / "old") / "src")}
+    command = [sys.executable, "-m", "mqlite", "worker", "shop:app", "--in-process"]
+    with mqlite.open(tmp_path / "mq.db") as mq, ExitStack() as stack:
+        workers = []
+        for environment in old, None:
+            workers.append(
+                stack.enter_context(subprocess.Popen(command, cwd=tmp_path, env=environment))
+            )
+            stack.callback(workers[-1].kill)
+        eventually(lambda: len(mq.list_workers()) == 2)
+        [name] = [each.id for each in mq.list_workers() if each.pid == workers[0].pid]
+        app = mqlite.App(mq)
+        task = app.task(lambda: None, name="plain", limit=mqlite.limit("k", rate=1))
+        task.enqueue()
+        shared = task.using(limit=mqlite.limit("k", rate=1, share="a"))
+        starts = task.using(limit=mqlite.limit("k", rate=1, count="starts"))
+        for option, use in {
+            "share": shared.enqueue,
+            "'starts'": lambda: mq.create_schedule("s", cron="@daily", job=starts.job()),
+            "on_cancel": lambda: app.enqueue_batch(mqlite.chain(task.job(), on_cancel=task.job())),
+        }.items():
+            with pytest.warns(UserWarning, match=f"{option}: '{name}'; upgrade"):
+                use()

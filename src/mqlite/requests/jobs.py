@@ -178,6 +178,8 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
     Raises NotFound, GroupRequired, MessageTooLarge.
     """
     enqueued: list[Job] = yield Enqueue(jobs=[job(queue, body, **fields)])
+    if enqueued[0].warning:
+        issue_warnings(enqueued)
     return enqueued[0]
 
 

@@ -15,11 +15,13 @@ import msgspec
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, Unsupported
 from mqlite.requests import checks, queues
+from mqlite.requests.activity import ListWorkers
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import TaskRef, resolve_task_name
 from mqlite.requests.name_checks import get_hint
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
+from mqlite.types.activity import describe_workers_without
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import SendFields
@@ -139,6 +141,7 @@ def create_schedule(
     GroupRequired or MessageTooLarge.
     """
     config = build_schedule_config(name, cron, settings, job)
+    yield from _warn_of_old_workers(job)
     request = CreateSchedule(queue=_target_of(queue, job), schedule=config)
     schedule: Schedule
     try:
@@ -183,6 +186,7 @@ def update_schedule(
     if version is not None:
         checks.validate_integer(version, "version", 1, MAX_INT64)
     config = build_schedule_config(name, cron, settings, job)
+    yield from _warn_of_old_workers(job)
     replaced = None if job else (yield from find_schedule(name, queue))
     schedule: Schedule = yield UpdateSchedule(
         queue=_target_of(queue, job), name=name, schedule=config, version=version
@@ -195,6 +199,13 @@ def update_schedule(
             replaced.message.subject,
         )
     return schedule
+
+
+def _warn_of_old_workers(job: OutJob | None) -> RequestGenerator[None]:
+    if job and job.limit and job.limit.has_options:
+        live = [each for each in (yield ListWorkers()) if each.state != "dead"]
+        if warning := describe_workers_without([job], live):
+            warn_at_user_code(warning)
 
 
 def find_schedule(name: str, queue: str) -> RequestGenerator[Schedule | None]:

@@ -192,6 +192,8 @@ class TaskCaller(Generic[P, V_co]):
         app = self._app
         prepared = self._prepare(args, kwargs)
         [job] = app._connection.enqueue([prepared], app.queues, self._transaction)
+        if job.warning:
+            jobs.issue_warnings([job])
         return TaskJob(app, job.id, duplicate=job.duplicate)
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> TaskJob[V_co]:
@@ -199,6 +201,8 @@ class TaskCaller(Generic[P, V_co]):
         app = self._app
         prepared = self._prepare(args, kwargs)
         [job] = await app._connection.enqueue_async([prepared], app.queues, self._transaction)
+        if job.warning:
+            jobs.issue_warnings([job])
         return TaskJob(app, job.id, duplicate=job.duplicate)
 
     def job(self, /, *args: P.args, **kwargs: P.kwargs) -> PreparedJob[V_co]:

@@ -5,9 +5,12 @@ A message's task is its `subject`. An attempt is one run of a handler on a messa
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Annotated, Final, Literal
 
 import msgspec
+
+from mqlite.types.jobs import OutJob
 
 HEARTBEAT_INTERVAL_MS: Final = 5_000
 WORKER_DEAD_AFTER_MS: Final = 30_000
@@ -146,6 +149,28 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Identifies the worker's process to other processes on the same machine."""
     sends_stacks: bool = False
     """Whether it supports `job_stack`."""
+    feature_level: JsonSafeCount = 0
+    """From 1 on, it supports `on_cancel`, and the `share` and `count` of a limit."""
+
+
+def describe_workers_without(jobs: Sequence[OutJob], workers: Iterable[WorkerReport]) -> str:
+    """Returns a warning that names the workers which do not know these jobs' options, or ""."""
+    old = sorted(
+        repr(each.id)
+        for each in workers
+        if not each.feature_level and each.version.startswith(("0.2.", "0.3.", "0.4."))
+    )
+    if not old:
+        return ""
+    used = {
+        "on_cancel": any(job.on_cancel for job in jobs),
+        "share": any(job.limit and job.limit.share for job in jobs),
+        "count='starts'": any(job.limit and job.limit.count == "starts" for job in jobs),
+    }
+    return (
+        f"these workers run mqlite 0.4 or earlier, and may ignore {' and '.join(filter(used.get, used))}:"
+        f" {', '.join(old[:10])}{', and more' if old[10:] else ''}; upgrade them"
+    )
 
 
 class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):

@@ -8,15 +8,13 @@ from typing import Final
 
 import msgspec
 
-import mqlite
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs.job_insertion import check_queue_accepts
-from mqlite.engine.state.jobs import cancel_calls, job_notes
+from mqlite.engine.state.jobs import cancel_calls
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
 from mqlite.runtime.uuids import new_uuid
-from mqlite.types.activity import WORKER_DEAD_AFTER_MS
-from mqlite.types.jobs import Job, OutJob
+from mqlite.types.jobs import OutJob
 
 INSERT_CALL: Final = Sql.write(
     "INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job) VALUES (?, ?, 'stored', ?)"
@@ -25,15 +23,6 @@ INSERT_STEPS: Final = Sql.write("""
     INSERT INTO mqlite_cancel_steps (call_key, step_id, enqueued_by, canceled_at)
     SELECT ?, job_id, abs(call_id), 0 FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))
 """)
-SELECT_LIVE_WORKERS: Final = Sql.no_lock(
-    "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
-)
-_MAX_NAMED_WORKERS: Final = 10
-
-
-class _WorkerVersion(msgspec.Struct):
-    id: str
-    version: str = ""
 
 
 def store(
@@ -77,22 +66,3 @@ def _insert(entries: Sequence[tuple[OutJob, set[str]]]) -> OperationSteps[None]:
     if calls:
         yield ExecuteMany(INSERT_CALL, calls)
         yield ExecuteMany(INSERT_STEPS, steps)
-
-
-def warn_of_old_workers(first_steps: Sequence[Job]) -> OperationSteps[None]:
-    """Gives these jobs a `warning` that names the live workers which do not know cancel calls."""
-    now: int = yield GET_TIME
-    rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
-    workers = (msgspec.json.decode(report, type=_WorkerVersion) for (report,) in rows)
-    if old := sorted(
-        repr(each.id)
-        for each in workers
-        if each.version != mqlite.__version__ and each.version.startswith(("0.2.", "0.3.", "0.4."))
-    ):
-        names = ", ".join(old[:_MAX_NAMED_WORKERS])
-        for job in first_steps:
-            job.warning = (
-                "these workers run mqlite 0.4 or earlier, and can neither enqueue an on_cancel job"
-                f" nor make it wait: {names}; upgrade them"
-            )
-        yield from job_notes.add("warning", [(job.seq_number, job.warning) for job in first_steps])

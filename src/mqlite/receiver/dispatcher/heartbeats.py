@@ -261,6 +261,7 @@ class Heartbeats:
             problem=self._unavailable_reason(),
             process_mark=self._process_mark,
             sends_stacks=True,
+            feature_level=1,
         )
         requested_at = self._clock.elapsed()
         reply = self._mq.do(

@@ -77,7 +77,7 @@ def _log_paused_limits(mq: BaseMQ, queues: list[str]) -> None:
     with suppress(MqliteError):  # The worker's access key may not be allowed to list limits.
         paused = [
             f"{limit.waiting} of {limit.key!r}"
-            for limit in mq.do(ListLimits())
+            for limit in mq.do(ListLimits(only_overridden=True))
             if limit.waiting and limit.override and limit.override.paused
         ]
     if jobs_remain or paused:

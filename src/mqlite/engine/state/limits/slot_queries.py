@@ -116,7 +116,7 @@ SELECT_UNSTARTED: Final = Sql.no_lock("""
     SELECT job.priority, -job.seq, job.queue_id, job.queue_name, abs(slot.kept_until),
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
       FROM mqlite_slots AS slot CROSS JOIN mqlite_jobs AS job ON job.seq = slot.seq
-     WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND slot.attempts = (
+     WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND job.forget_at + 0 = 0 AND slot.attempts = (
         SELECT message.delivery_count FROM mqlite_messages AS message
          WHERE message.seq = slot.seq AND message.state || '' = 'active')
 """)

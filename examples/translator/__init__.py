@@ -1,0 +1,9 @@
+"""A service in which tenants share one slow, rate-limited API. See docs/tenants.md.
+
+python -m examples.translator.mock_api &
+uvicorn examples.translator.web:api &
+mqlite worker examples.translator.jobs:app &
+curl --json '["one", "two"]' localhost:8000/acme/documents
+curl localhost:8000/acme/documents/ID
+curl -X POST localhost:8000/acme/documents/ID/cancel
+"""
