@@ -215,7 +215,7 @@ def failed_descendants(mq, parent):
     children = [
         each for step in mq.list_steps(parent)[-1:] for each in mq.list_children(parent, step.name)
     ]
-    failed = {each.id for each in children if each.state == "failed"}
+    failed = {each.id for each in children if each.state in ("failed", "scheduled") and each.error}
     return failed.union(*(failed_descendants(mq, each) for each in children))
 
 

@@ -56,6 +56,17 @@ def test_a_retry_reaches_the_children_of_a_parent_that_is_about_to_fail(mq):
     assert states(mq, "middle", "bad") == ["blocked", "queued"]
 
 
+@pytest.mark.parametrize("bulk", [False, True])
+def test_a_retry_of_a_parent_ends_the_backoff_of_its_children(mq, bulk):
+    half_failed(mq)
+    one(mq, "kids").abandon(delay="1h", error="down")
+    if bulk:
+        assert mq.retry_matching(task="top", restore=True) == 2
+    else:
+        assert mq.retry_job("top").restored == ["bad", "good"]
+    assert states(mq, "bad", "good", "late") == ["queued", "queued", "scheduled"]
+
+
 @pytest.mark.parametrize("action", ["cancel", "delete"])
 def test_a_bulk_retry_reports_the_children_that_no_parent_wants(mq, action):
     half_failed(mq)
@@ -119,7 +130,7 @@ def test_an_erasure_names_what_keeps_it_from_being_complete(blocking, caplog):
     mq.enqueue("q", id="runs", properties=ACME)
     one(mq, "q")
     mq.delete_matching(properties=ACME)
-    assert "may still run and enqueue others: 'runs'" in caplog.text
+    assert "may still be running: 'runs'" in caplog.text
 
     mq.create_schedule("a b", cron="@daily", job=job("q", properties=ACME))
     mq.enqueue("q", properties=ACME)
@@ -163,5 +174,9 @@ def test_hints_name_what_exists(mq, caplog):
     mq.cancel_matching(task="send", properties={"tenant": "acne"})
     for name in "api:acme", "shop.send", "acme":
         assert f"did you mean {name!r}?" in caplog.text
+    mq.update_job(mq.list_jobs()[0], unset=["mnth"])
+    assert "no named argument 'mnth'" in caplog.text
+    mq.cancel_matching(task="shop.mail")
+    assert caplog.messages[-1].endswith("has no jobs")
     with pytest.raises(mqlite.NotFound, match="did you mean 'kids'"):
         mq.send("kid", "x")

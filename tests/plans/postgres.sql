@@ -1406,7 +1406,8 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
 
 -- fatal_waits.SELECT_CHILDREN_OF_OPEN_GATHERS (no_lock, uses_jobs_table)
     SELECT child.queue_id, child.job_id, child.seq, cm.state = 'dead_lettered' OR (
-        cm.state = 'scheduled' AND (SELECT w.fatal FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in) = 1)
+        cm.state = 'scheduled' AND cm.failure_count > 0 AND cm.visible_at <> coalesce(
+            (SELECT w.due_at FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in), 0))
       FROM mqlite_jobs AS j
      JOIN mqlite_messages AS m ON m.seq = j.seq
      JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
@@ -1415,7 +1416,7 @@ DELETE FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elem
      JOIN mqlite_messages AS cm ON cm.seq = child.seq
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND m.state || '' NOT IN ('locked', 'dead_lettered')
        AND (c.state = 'waiting' OR c.fatal = 1) AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children
-       AND (child.phase || '' = 'failed' OR child.parked_in > 0);
+       AND (child.phase || '' = 'failed' OR child.parked_in + cm.failure_count > 0);
 
 -- fatal_waits.SELECT_UNSUCCESSFUL_CHILDREN (no_lock, uses_jobs_table)
     SELECT child.queue_id, child.job_id, child.seq
@@ -1952,20 +1953,18 @@ SELECT seq FROM mqlite_jobs WHERE workflow = ANY (ARRAY(SELECT jsonb_array_eleme
     UPDATE mqlite_messages SET expires_at = 0
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND expires_at > 0;
 
--- job_inspection.LOCK_CANCELED (keep, may_wait_for_row_lock, uses_jobs_table)
-    SELECT seq, attempts, lease_until FROM mqlite_jobs
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
-       AND retain_ms <> -1
- FOR KEY SHARE;
+-- job_inspection.LOCK_CANCELED (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET attempts = attempts WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
+       AND retain_ms <> -1 RETURNING lease_until;
 
 -- job_inspection.SELECT_CANCELED (no_lock, uses_jobs_table)
-    SELECT seq, attempts, lease_until FROM mqlite_jobs
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
+SELECT seq, attempts, lease_until FROM mqlite_jobs WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND phase || '' = 'canceled'
        AND retain_ms <> -1;
 
--- job_inspection.SELECT_LEASES (no_lock)
+-- job_inspection.SELECT_LEASES (for_update, may_wait_for_row_lock)
     SELECT seq, lock_token, job_id FROM mqlite_messages
-     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job_id <> '' AND locked_until > $2;
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job_id <> '' AND locked_until > $2 ORDER BY seq
+ FOR UPDATE;
 
 -- job_inspection.SELECT_STACK (no_lock, uses_jobs_table)
     SELECT coalesce((SELECT note.id FROM mqlite_job_notes AS note
@@ -2124,7 +2123,7 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
     UPDATE mqlite_jobs
        SET retain_ms = -1, forget_at = lease_until + 20000, keep_arguments = 0,
            arguments = NULL, result = NULL, last_attempt = NULL, error = 'it was deleted', note = '',
-           former_key = '', debounce_key = ''
+           former_key = '', debounce_key = '', limit_key = ''
      WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND phase || '' = 'canceled' RETURNING seq, job_id, lease_until;
 
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
@@ -3970,6 +3969,19 @@ SELECT q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND q.paused = 
     AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0) ORDER BY seq LIMIT 1) OR (SELECT job_id <> '' AND subject <> '' AND enqueued_at <= $1 AND visible_at <= $1
     AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1) OR (SELECT job_id <> '' AND subject <> '' AND enqueued_at <= $1 AND visible_at <= $1
     AND (q.max_delivery_count = 1000000 OR content_type = 'application/json') FROM mqlite_messages WHERE queue_id + 0 = q.id AND state = 'scheduled' AND visible_at <= $1 ORDER BY visible_at LIMIT 1));
+
+-- unattended_queues.SELECT_UNKNOWN_TASKS (no_lock, uses_jobs_table)
+    SELECT q.name, min(CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(m.subject) > 255
+    THEN regexp_replace(substr(m.subject, 1, 255), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(m.subject, 1, 255) END)
+      FROM (SELECT seq, queue_id, subject, enqueued_at FROM mqlite_messages
+             WHERE state = 'scheduled' AND visible_at <= $2 ORDER BY visible_at LIMIT 200) AS m
+     JOIN mqlite_queues AS q ON q.id = m.queue_id
+     WHERE m.enqueued_at <= $1 AND (
+        SELECT f.error LIKE 'UnknownTask: %' AND f.failed_at <= $1 AND f.failed_at >= coalesce((
+            SELECT c.saved_at FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+             WHERE j.seq = m.seq), 0)
+          FROM mqlite_failures AS f WHERE f.seq = m.seq ORDER BY f.id DESC LIMIT 1)
+     GROUP BY q.name;
 
 -- uncounted_runs.DELETE_OLDEST (write, may_wait_for_row_lock)
     DELETE FROM mqlite_failures WHERE seq = $1 AND rejected > 1 AND id <= (

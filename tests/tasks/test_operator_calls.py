@@ -61,3 +61,26 @@ def test_a_secret_that_an_update_adds_is_masked(app, kind):
     job = sign_in.enqueue(None)
     app.mq.update_job(job, kwargs={"token": kind("hunter2")})
     assert (job.result(), job.status().arguments) == (7, '{"kwargs":{"token":"**********"}}')
+
+
+@pytest.mark.parametrize(("action", "successors"), [("cancel", 1), ("delete", 0)])
+def test_a_deleted_job_cannot_enqueue_its_successor(app, action, successors):
+    @app.task(name="sync pages")
+    def sync():
+        getattr(app.mq, f"{action}_matching")(task=sync)
+        sync.using(delay="1h").enqueue()
+
+    sync.enqueue()
+    testing.work(app)
+    assert len(app.mq.list_jobs(state="scheduled")) == successors
+
+
+def test_the_status_names_a_task_that_no_worker_has_known_for_a_minute(app):
+    app.task(name="known")(lambda: None).enqueue()
+    app.mq.enqueue("default", subject="removed")
+    named = []
+    for _ in range(3):
+        testing.later(app, "31s"), testing.work(app)
+        named.append(app.mq.list_stats()[0].unknown_task)
+    assert named == ["", "", "removed"]
+    assert "knows task 'removed'" in app.mq.status().warnings[-1]

@@ -27,7 +27,7 @@ from mqlite.types.jobs import MAX_JOBS_PER_PAGE
 from mqlite.types.limits import MAX_PRIORITY
 
 _MAX_NAMED_JOBS: Final = 10
-_MAX_PASSES: Final = 10
+_MAX_PASSES: Final = 20
 _STOP_POLL_S: Final = 0.5
 _MAX_STOP_WAIT_S: Final = 60
 
@@ -251,9 +251,7 @@ def _log_hints(request: BulkStep, total: BulkProgress) -> RequestGenerator[None]
         if not (yield from name_checks.get_hint("task", alias)):
             hints.append(f"this task also has jobs under the name {alias!r}, which are left out")
     if total.stopping:
-        hints.append(
-            f"these deleted jobs may still run and enqueue others: {_name(total.stopping)}"
-        )
+        hints.append(f"these deleted jobs may still be running: {_name(total.stopping)}")
     name_checks.log_hint(*hints)
 
 

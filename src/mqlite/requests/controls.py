@@ -92,7 +92,8 @@ def pause_task(name: TaskRef) -> RequestGenerator[None]:
     hints = []
     for each in names:
         warning = yield PauseTask(name=each)
-        hints.append((yield from get_hint("task", each)))
+        # A task itself cannot be mistyped.
+        hints.append((yield from get_hint("task", each)) if isinstance(name, str) else "")
     log_hint(hints[0] if all(hints) else "", (yield from _describe_missed(names[0], "pause")))
     if warning:
         warn_at_user_code(warning)
@@ -223,6 +224,7 @@ def update_job(
     elif due is not None:
         request.delay_ms = to_ms(due, "at")
     updated = yield from _send_update(request)
+    log_hint(updated.warning)
     if updated.kept_children:
         warn_at_user_code(
             f"the {updated.kept_children} existing children of job {updated.id!r} keep their old"

@@ -9,7 +9,7 @@ from typing import Final
 
 _MAX_SUGGESTIONS: Final = 3
 _MAX_COMPARED_CHARS: Final = 100
-_MIN_SIMILARITY: Final = 0.7
+_MIN_SIMILARITY: Final = 0.66
 _MAX_GAP_TO_BEST: Final = 0.05
 
 
@@ -19,14 +19,18 @@ def find_similar(name: str, existing: Iterable[str]) -> list[str]:
     from difflib import SequenceMatcher
 
     word = name[-_MAX_COMPARED_CHARS:].casefold()
-    last_part = word.rpartition(".")[2]
-    matcher = SequenceMatcher(b=word)
     scores = {}
     for each in {*existing} - {name, ""}:
-        whole = each[-_MAX_COMPARED_CHARS:].casefold()
-        score = 0.9 if whole.rpartition(".")[2] == last_part else 0.0
-        for part in {whole, *re.split("[.:/]", whole)}:
-            matcher.set_seq1(part)
+        other = each[-_MAX_COMPARED_CHARS:].casefold()
+        (module, _, last), (other_module, _, other_last) = (
+            word.rpartition("."),
+            other.rpartition("."),
+        )
+        # A common module makes no two tasks similar.
+        ours, theirs = (last, other_last) if module == other_module else (word, other)
+        score = 0.9 if last == other_last else 0.0
+        for part in {theirs, *re.split("[.:/]", theirs)}:
+            matcher = SequenceMatcher(None, part, ours)
             if matcher.quick_ratio() >= _MIN_SIMILARITY:
                 score = max(score, matcher.ratio())
         scores[each] = score

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from copy import copy
 from datetime import datetime
@@ -12,7 +13,7 @@ from inspect import isawaitable
 from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
 from mqlite.durations import to_ms
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, LockLost, MqliteError
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import controls, jobs
@@ -31,7 +32,7 @@ from mqlite.tasks.retries import attempt_number_of
 from mqlite.tasks.run_failures import prepare_retry, stop_run
 from mqlite.tasks.step_runner import StepCall
 from mqlite.tasks.step_warnings import warn_once
-from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
+from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
 
 P = ParamSpec("P")
@@ -501,3 +502,15 @@ def current_task() -> TaskContext:
     InvalidArgument.
     """
     return _current_task_context.get(_NO_JOB_CONTEXT)
+
+
+def refuse_if_deleted() -> None:
+    """Raises LockLost in a task whose job was deleted. A task that enqueues its own successor could
+    otherwise never be erased."""
+    context = _current_task_context.get(None)
+    if context and context.id and context.canceled:
+        error = ""
+        with suppress(MqliteError), cast(Any, context.message).mq.blocking() as mq:
+            error = mq.get_job(context.id).error
+        if error == DELETED_ERROR:
+            raise LockLost(f"job {context.id} was deleted, so it cannot enqueue other jobs")

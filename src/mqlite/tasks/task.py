@@ -17,6 +17,7 @@ from mqlite.requests import checks, jobs, resumable
 from mqlite.tasks import direct_calls, result_waits, transactions, wait_hints
 from mqlite.tasks.arguments import ArgumentCodec
 from mqlite.tasks.connection import AppConnection
+from mqlite.tasks.context import refuse_if_deleted
 from mqlite.tasks.options import EnqueueOptions
 from mqlite.tasks.properties import PropertiesFunction, add_properties
 from mqlite.tasks.rules import TaskRules
@@ -243,6 +244,7 @@ class TaskCaller(Generic[P, V_co]):
         self, args: tuple[Any, ...], kwargs: dict[str, Any], *, may_be_child: bool = False
     ) -> OutJob:
         """Encodes the arguments of one call, and returns the job to enqueue."""
+        refuse_if_deleted()
         body, properties = self._arguments.encode(
             args, kwargs, self._app._connection.max_body_bytes
         )

@@ -57,7 +57,7 @@ class WaitHints:
 
     def warn(self, mq: Any, job: Job, waited_ms: int = 0) -> RequestGenerator[bool]:
         """Logs a new obstacle of a job that has waited long enough. Returns whether it did."""
-        key = job.queue, job.subject if _was_unknown(job) else ""
+        key = job.queue, job.subject if _was_unknown(job) or job.paused else ""
         # The job's age counts too, for a caller that polls with a short timeout.
         age_ms = (yield READ_CLOCK) - job.enqueued_at_ms
         if key in self._warned or max(waited_ms, age_ms) < _WARN_AFTER_MS:
@@ -73,6 +73,8 @@ class WaitHints:
         """Returns why no worker can run the job, and the fix, or an empty string."""
         if _was_unknown(job) and (yield from _is_still_unknown(job)):
             return job.error
+        if job.paused in ("task", "queue"):
+            return f"its {job.paused} is paused, and must be resumed"
         now_ms: int = yield READ_CLOCK
         needs_worker = job.state in ("queued", "limited", "blocked")
         if not needs_worker or now_ms < self._served_until_ms.get(job.queue, 0):

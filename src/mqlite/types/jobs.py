@@ -40,6 +40,9 @@ HANDLER_NOT_NEEDED_ERROR: Final = "not needed: no job before it has failed"
 """A job with `if_failed` runs only if a job before it has failed. Otherwise it is canceled with
 this error."""
 
+DELETED_ERROR: Final = "it was deleted"
+"""The error of a deleted job whose empty row stays until its worker or parent has seen it."""
+
 PARENT_PROPERTY: Final = "mqlite.parent"
 """The property of a child's message that has its parent's id, for log records."""
 

@@ -199,6 +199,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     - `limited` counts the jobs that wait for a limit. Their messages count as `deferred`.
     - `longest_wait_ms` is like `oldest_message_age_ms`, but includes the limited jobs.
     - `unattended` is true if jobs of tasks have waited a minute without a worker.
+    - `unknown_task` names a task whose job has waited a minute for a worker that knows it.
     """
 
     kind: QueueKind
@@ -210,6 +211,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     limited: int = 0
     longest_wait_ms: int = 0
     unattended: bool = False
+    unknown_task: str = ""
 
 
 class QueueSpace(msgspec.Struct, kw_only=True, frozen=True):

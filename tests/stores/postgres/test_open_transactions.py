@@ -15,8 +15,9 @@ import pytest
 import mqlite
 import postgres
 from mqlite.embedded import publish_buffer
-from mqlite.requests.activity import HasWork
+from mqlite.requests.activity import HasWork, SaveSnapshot
 from mqlite.requests.receiving import Receive
+from mqlite.types.activity import AttemptReport
 from patience import eventually, start
 
 ONE = mqlite.limit("key", concurrency=1)
@@ -418,3 +419,25 @@ def test_jobs_join_their_shares_after_the_commit(mq, own):
     own.commit()
     later(mq)
     assert [run_next() for _ in range(5)] == ["a1", "a2", "b", "plain", "a3"]
+
+
+@pytest.mark.parametrize("is_canceled", [False, True])
+def test_logs_that_arrive_during_an_erasure_are_not_stored(mq, url, own, is_canceled):
+    mq.enqueue("q", id="erased")
+    [message] = mq.receive("q")
+    if is_canceled:
+        mq.cancel_job("erased")
+    lease = {"seq_number": message.seq_number, "lock_token": message.lock_token}
+    # The lock stops the erasure after it has deleted the job's notes, and before its commit.
+    own.execute(f"LOCK TABLE {url.rpartition('=')[2]}.mqlite_job_limits IN SHARE MODE")
+
+    def waiting():
+        return len(postgres.rows(url, "SELECT 1 FROM pg_locks WHERE NOT granted"))
+
+    erasure = start(lambda: mq.delete_matching(job="erased"))
+    eventually(lambda: waiting() >= 1)
+    report = start(lambda: mq.do(SaveSnapshot(**lease, attempt=AttemptReport(logs="private"))))
+    eventually(lambda: waiting() >= 2 or report.done())
+    own.rollback()
+    erasure.result(), report.result()
+    assert postgres.rows(url, "SELECT * FROM mqlite_job_notes") == []

@@ -37,20 +37,24 @@ from mqlite.types.messages import Lease
 
 T = TypeVar("T")
 
-SELECT_LEASES: Final = Sql.no_lock("""
+SELECT_LEASES: Final = Sql.for_update("""
     SELECT seq, lock_token, job_id FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND job_id <> '' AND locked_until > ?
+     WHERE seq IN (SELECT value FROM json_each(?)) AND job_id <> '' AND locked_until > ? ORDER BY seq
 """)
+"""The lock keeps a concurrent delete from missing the note that the caller is about to add."""
 SELECT_UNREPORTED: Final = Sql.no_lock("""
     SELECT seq, queue_id FROM mqlite_jobs
      WHERE seq IN (SELECT value FROM json_each(?)) AND last_attempt IS NULL
 """)
-LOCK_CANCELED: Final = Sql.for_key_share(f"""
-    SELECT seq, attempts, lease_until FROM mqlite_jobs
-     WHERE seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
-       AND retain_ms <> {job_states.ERASED_RETAIN_MS}
-""")
-SELECT_CANCELED: Final = Sql.no_lock(LOCK_CANCELED.text)
+_IS_CANCELED: Final = f"""seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
+       AND retain_ms <> {job_states.ERASED_RETAIN_MS}"""
+LOCK_CANCELED: Final = Sql.write(
+    f"UPDATE mqlite_jobs SET attempts = attempts WHERE {_IS_CANCELED} RETURNING lease_until"
+)
+"""An update's lock orders the caller with an erasure, but not with the enqueue of a dependent."""
+SELECT_CANCELED: Final = Sql.no_lock(
+    f"SELECT seq, attempts, lease_until FROM mqlite_jobs WHERE {_IS_CANCELED}"
+)
 """For the transaction that has canceled the jobs. A lock would wait for any open transaction that
 has enqueued a dependent."""
 SELECT_STACK: Final = Sql.no_lock(f"""
@@ -158,7 +162,7 @@ def save_snapshot(seq: int, token: str, report: AttemptReport | None) -> Operati
             yield ExecuteMany(job_notes.KEEP_NEWEST, [(seq, "stack_request", 0)])
             yield from job_notes.add("stack", note)
             yield job_ending.job_ended_signal(job_id)  # Readers of the stack wait on this too.
-    for _, _, lease_until in (yield Statement(LOCK_CANCELED, (json.dumps([seq]),))):
+    for (lease_until,) in (yield Statement(LOCK_CANCELED, (json.dumps([seq]),))):
         if lease_until:
             yield from job_notes.add("canceled", note)
 

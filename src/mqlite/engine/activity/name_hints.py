@@ -89,6 +89,8 @@ def _check_task(name: str, _: str) -> OperationSteps[_Finding]:
     while len(names) <= _MAX_NAMES and (rows := (yield Statement(SELECT_NEXT_TASK, (names[-1],)))):
         names.append(rows[0][0])
     names += [json.loads(row[1])[1] for row in (yield Statement(task_history.SELECT_TASKS))]
+    if name in (yield from _read_neighbours(name, "schedule")):  # It is a periodic task.
+        names = []
     return f"task {name!r} has no jobs", name, () if name in names else names
 
 

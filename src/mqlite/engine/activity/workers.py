@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from mqlite.engine.activity import task_history
-from mqlite.engine.admin.unattended_queues import find_unattended_queues
+from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -225,6 +225,10 @@ def find_warnings() -> OperationSteps[list[str]]:
     warnings = [
         f"jobs in queue {name!r} have waited over a minute without a worker; start `mqlite worker`"
         for name in sorted(unattended)
+    ]
+    warnings += [
+        f"jobs in queue {name!r} have waited over a minute for a worker that knows task {task!r}"
+        for name, task in sorted((yield from find_unknown_tasks(now)).items())
     ]
     dead = [worker for worker in listed if worker.state == "dead"]
     for worker in sorted(dead, key=lambda each: not each.problem)[:_MAX_WARNINGS]:

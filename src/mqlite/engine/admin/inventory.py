@@ -6,7 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.engine.admin.unattended_queues import find_unattended_queues
+from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
 from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.state_ranges import count_in_state_sql
@@ -132,13 +132,17 @@ def list_stats() -> OperationSteps[list[QueueOverview]]:
     now: int = yield GET_TIME
     topic_rows = yield Statement(SELECT_TOPICS)
     unattended = yield from find_unattended_queues(now)
+    unknown = yield from find_unknown_tasks(now)
     topic_by_queue_id = {queue_id: (name, paused) for queue_id, name, paused in topic_rows}
     overviews = []
     queues = yield from _count_all_queues()
     for queue in (yield from _add_limited(queues)):
         # Only the queue of a subscription has a topic.
         topic, topic_paused = topic_by_queue_id.get(queue.id, ("", False))
-        overviews.append(_overview(queue, now, topic, bool(topic_paused), queue.name in unattended))
+        overview = _overview(queue, now, topic, bool(topic_paused), queue.name in unattended)
+        overviews.append(
+            msgspec.structs.replace(overview, unknown_task=unknown.get(queue.name, ""))
+        )
     return overviews
 
 

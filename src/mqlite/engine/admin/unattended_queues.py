@@ -9,7 +9,7 @@ import msgspec
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, index_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
-from mqlite.types.activity import WorkerReport
+from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerReport
 from mqlite.types.queues import UNLIMITED_DELIVERIES
 
 _UNATTENDED_AFTER_MS: Final = 60_000
@@ -36,6 +36,19 @@ SELECT_STALLED_QUEUES: Final = Sql.no_lock(
     + ")"
 )
 """Selects the queues in which a task's job has been due since `?1`, and nothing runs at `?2`."""
+SELECT_UNKNOWN_TASKS: Final = Sql.no_lock(f"""
+    SELECT q.name, min(substr(m.subject, 1, 255))
+      FROM (SELECT seq, queue_id, subject, enqueued_at FROM mqlite_messages
+             WHERE state = 'scheduled' AND visible_at <= ?2 ORDER BY visible_at LIMIT 200) AS m
+     CROSS JOIN mqlite_queues AS q ON q.id = m.queue_id
+     WHERE m.enqueued_at <= ?1 AND (
+        SELECT f.error LIKE '{UNKNOWN_TASK_REASON_PREFIX}: %' AND f.failed_at <= ?1 AND f.failed_at >= coalesce((
+            SELECT c.saved_at FROM mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+             WHERE j.seq = m.seq), 0)
+          FROM mqlite_failures AS f WHERE f.seq = m.seq ORDER BY f.id DESC LIMIT 1)
+     GROUP BY q.name
+""")
+"""A worker postpones the job of an unknown task for at most 30 s, so it is among the next to be due."""
 SELECT_RECENT_REPORTS: Final = Sql.no_lock("SELECT report FROM mqlite_workers WHERE seen_at > ?")
 
 
@@ -50,3 +63,9 @@ def find_unattended_queues(now: int) -> OperationSteps[set[str]]:
             if not report.problem:
                 names.difference_update(report.queues)
     return names
+
+
+def find_unknown_tasks(now: int) -> OperationSteps[dict[str, str]]:
+    """Maps queues to a task whose job has waited a minute for a worker that knows it."""
+    period = (now - _UNATTENDED_AFTER_MS, now + _UNATTENDED_AFTER_MS)
+    return dict((yield Statement(SELECT_UNKNOWN_TASKS, period)))

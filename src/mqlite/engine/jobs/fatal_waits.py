@@ -61,7 +61,8 @@ LOCK_AWAITING_ATTEMPT: Final = Sql.for_update("""
 out, because its task has since handled the error."""
 SELECT_CHILDREN_OF_OPEN_GATHERS: Final = Sql.no_lock(f"""
     SELECT child.queue_id, child.job_id, child.seq, cm.state = 'dead_lettered' OR (
-        cm.state = 'scheduled' AND (SELECT w.fatal FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in) = 1)
+        cm.state = 'scheduled' AND cm.failure_count > 0 AND cm.visible_at <> coalesce(
+            (SELECT w.due_at FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in), 0))
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
      CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
@@ -70,10 +71,10 @@ SELECT_CHILDREN_OF_OPEN_GATHERS: Final = Sql.no_lock(f"""
      CROSS JOIN mqlite_messages AS cm ON cm.seq = child.seq
      WHERE j.seq IN (SELECT value FROM json_each(?)) AND m.state || '' NOT IN ('locked', 'dead_lettered')
        AND (c.state = 'waiting' OR c.fatal = 1) AND {waits.IS_LINK_OF_WAIT_SQL}
-       AND (child.phase || '' = 'failed' OR child.parked_in > 0)
+       AND (child.phase || '' = 'failed' OR child.parked_in + cm.failure_count > 0)
 """)
 """Selects the children that have failed or may have children themselves, and whether each needs a
-retry. A gather is open until its task has handled the outcome."""
+retry or waits for one. A gather is open until its task has handled the outcome."""
 
 
 def find_failed_descendants(seqs: Collection[int]) -> OperationSteps[dict[int, dict[str, int]]]:

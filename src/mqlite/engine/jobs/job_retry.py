@@ -26,7 +26,7 @@ from mqlite.engine.jobs.fatal_waits import (
 from mqlite.engine.messages import redriving
 from mqlite.engine.messages.dependents import RestoreOutcome
 from mqlite.engine.names import check_name
-from mqlite.engine.state import follow_up_runner, superseded
+from mqlite.engine.state import delayed, follow_up_runner, superseded
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GetQueueById,
@@ -86,7 +86,7 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
         can_restore = True
     else:
         seq_by_job_id = (yield from start_next_attempts([seq])) or (
-            yield from _redrive_children((yield from find_failed_descendants([seq])))
+            yield from _retry_descendants([seq])
         )
         can_restore = bool(seq_by_job_id)
     if not can_restore:
@@ -168,6 +168,17 @@ def _redrive_children(
             redriven |= yield from start_next_attempts({*seq_by_child_id.values()} - redriven_seqs)
     # A child that was retried earlier may be waiting with failed children of its own.
     waiting = {seq for each in children_by_queue_id.values() for seq in each.values()}
-    if below := (yield from find_failed_descendants(waiting - {*redriven.values()})):
-        redriven |= yield from _redrive_children(below)
-    return redriven
+    return redriven | (yield from _retry_descendants(waiting - {*redriven.values()}))
+
+
+def _retry_descendants(seqs: Collection[int]) -> OperationSteps[dict[str, int]]:
+    """Retries the failed descendants of waiting jobs, and ends the backoff of the failing ones."""
+    if not (by_queue_id := (yield from find_failed_descendants(seqs))):
+        return {}
+    retried = yield from _redrive_children(by_queue_id)
+    for queue_id, seq_by_id in sorted(by_queue_id.items()):
+        failing = {id_: seq for id_, seq in seq_by_id.items() if id_ not in retried}
+        if failing and (queue := (yield GetQueueById(queue_id))):
+            yield from delayed.deliver_now(queue.name, [*failing.values()]).create_steps()
+            retried |= failing
+    return retried

@@ -110,8 +110,11 @@ def update_job(
         reason = "has failed, and runs when it is retried" if job.finished else f"waits in {wait!r}"
         raise InvalidArgument(f"at cannot be set: job {job_id!r} {reason}")
 
+    unknown: set[str] = set()
     if kwargs or unset:
-        needs_new_worker = yield from _replace_arguments(job, kwargs, unset, secret, max_bytes)
+        needs_new_worker, unknown = yield from _replace_arguments(
+            job, kwargs, unset, secret, max_bytes
+        )
         if needs_new_worker and (
             old := (yield from describe_old_workers("updated positional arguments").create_steps())
         ):
@@ -131,6 +134,8 @@ def update_job(
     job.kept_signals = [name for _, kind, name, _ in records if kind == "signal"][
         :MAX_JOBS_PER_PAGE
     ]
+    if unknown:
+        job.warning = f"job {job_id!r} had no named argument {min(unknown)[:255]!r} to unset"
     if kwargs or unset:
         job.kept_children = sum(children for *_, children in records)
     return job
@@ -147,8 +152,9 @@ def _due_time(at_ms: int | None, delay_ms: int | None, now: int) -> int | None:
 
 def _replace_arguments(
     job: Job, kwargs: Mapping[str, msgspec.Raw], unset: set[str], secret: set[str], max_bytes: int
-) -> OperationSteps[bool]:
-    """Returns whether the worker may have to replace an argument that is stored by position."""
+) -> OperationSteps[tuple[bool, set[str]]]:
+    """Returns whether the worker may have to replace an argument that is stored by position, and
+    the names in `unset` that the job does not have."""
     [(data, stored_properties, content_type, payload_id)] = yield Statement(
         SELECT_CONTENT, (job.seq_number,)
     )
@@ -189,7 +195,7 @@ def _replace_arguments(
     yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
     yield from content.delete_unreferenced_payloads([payload_id])
     yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
-    return UPDATED_PROPERTY in properties
+    return UPDATED_PROPERTY in properties, unset - named.keys()
 
 
 def check_priority(priority: int) -> None:

@@ -47,6 +47,7 @@ from mqlite.requests import task_facts
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settings import to_stored_settings
 from mqlite.tasks import periodic
+from mqlite.tasks.context import refuse_if_deleted
 from mqlite.tasks.execution import build_task_route
 from mqlite.tasks.location import size_limits
 from mqlite.tasks.properties import PropertiesFunction, add_properties
@@ -111,6 +112,7 @@ class MqliteBackend(BaseTaskBackend):
         """Validates a task and its arguments. Returns the job to enqueue, and the `TaskCall` that
         is encoded in the job's body."""
         self.validate_task(task)
+        refuse_if_deleted()
         require_importable(task)
         refuse_huge_arguments(args, kwargs)
         run_after = task.run_after

@@ -21,6 +21,7 @@ from mqlite.engine.state.jobs import (
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
+from mqlite.types.jobs import DELETED_ERROR
 from mqlite.types.limits import MAX_WAIT_MS
 
 JOBS_PER_TRANSACTION: Final = 500
@@ -85,8 +86,8 @@ column is above 0 for a dependent or a child."""
 ERASE_CANCELED: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET retain_ms = {job_states.ERASED_RETAIN_MS}, forget_at = lease_until + {MAX_WAIT_MS}, keep_arguments = 0,
-           arguments = NULL, result = NULL, last_attempt = NULL, error = 'it was deleted', note = '',
-           former_key = '', debounce_key = ''
+           arguments = NULL, result = NULL, last_attempt = NULL, error = '{DELETED_ERROR}', note = '',
+           former_key = '', debounce_key = '', limit_key = ''
      WHERE {_ID_IN_LIST} AND phase || '' = 'canceled' RETURNING seq, job_id, lease_until
 """)
 DELETE_FAILURES: Final = Sql.write(
