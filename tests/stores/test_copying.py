@@ -73,6 +73,13 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_queue("failing")
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("failing", "x" * 5000) for _ in range(2))))
         mq.receive("failing")[0].reject()
+        mq.create_queue("tenants")
+        shared = mqlite.limit("shared", rate=1, per="1h", share="é")
+        steps = [mqlite.job("tenants", limit=shared) for _ in range(4)]
+        mq.enqueue_batch(mqlite.chain(steps, on_cancel=mqlite.job("tenants")))
+        mq.create_schedule("shared", cron="0 * * * *", job=mqlite.job("tenants", limit=shared))
+        mq.set_limit("shared", rate=1, per="1m")
+        mq.cancel_job(mq.receive("tenants")[0].job_id)
         mq.pause_task("held")
         mq.set_limit("overridden", concurrency=2)
         paused = mq.enqueue("failing", subject="held", properties={"tenant": "é"})
