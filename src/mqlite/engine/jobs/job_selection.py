@@ -31,7 +31,9 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT j.seq, j.queue_id, j.queue_name, j.subject, {job_states.state_sql("m.state")}, m.failure_count,
            j.job_id, substr(j.error, 1, {MAX_NOTE_CHARS}), {job_properties.IS_INDEXED_SQL},
            j.limit_key, j.workflow, j.if_failed,
-           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0
+           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0,
+           CASE WHEN j.parked_in > 0 THEN m.visible_at = (
+               SELECT c.due_at FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in) END
       FROM {JOBS_WITH_MESSAGES} WHERE j.seq {_IN_LIST}
 """)
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
@@ -81,10 +83,14 @@ class Candidate(NamedTuple):
     is_linked: bool = False
     """Whether it may have a predecessor, dependent, parent or child."""
     has_parked: bool = False
+    is_due_with_wait: bool | None = None
+    """Whether its time is the end of a sleep or of a wait's timeout, and not that of a retry."""
 
     @property
     def awaits_retry(self) -> bool:
-        return self.state == "failed" or (self.state == "scheduled" and bool(self.failure_count))
+        if self.state == "scheduled":
+            return bool(self.failure_count) and not self.is_due_with_wait
+        return self.state == "failed"
 
     @property
     def has_message(self) -> bool:

@@ -60,6 +60,11 @@ CLEAR_PROGRESS: Final = Sql.write(
 CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
 )
+REOPEN_RUNS: Final = Sql.write("""
+    UPDATE mqlite_runs SET status = 'running', finished_at = 0, error = ''
+     WHERE message_id IN (SELECT value FROM json_each(?))
+""")
+"""Makes the schedules that enqueued these jobs treat them as unfinished runs again."""
 RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
@@ -138,6 +143,7 @@ def reopen_failed_jobs(queue: Queue, seq_by_job_id: Mapping[str, int]) -> Operat
         job_transitions.REOPEN,
         [(seq, queue.id, queue.name, job_id) for job_id, seq in seq_by_job_id.items()],
     )
+    yield ExecuteMany(REOPEN_RUNS, [(json.dumps([*seq_by_job_id]),)])
     if queue.is_strict_fifo:
         yield from job_limits.check_no_limited_jobs(queue)
     yield from set_phases_of_due_jobs([*seq_by_job_id.values()])
