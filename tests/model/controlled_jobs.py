@@ -7,7 +7,6 @@ from msgspec.structs import replace
 
 import mqlite
 
-from .jobs import LIMITS
 from .waiting_jobs import WaitingJobModel
 
 
@@ -29,7 +28,7 @@ class ControlledJobModel(WaitingJobModel):
         (self.mq.pause_task if task in self.paused_tasks else self.mq.resume_task)(task)
 
     def set_limit(self, queue):
-        limit = self.random.choice(LIMITS)
+        limit = self.random.choice(self.limits)
         key, number = limit.key, self.random.randint(1, 4)
         part = self.random.choice(
             ("reset", "paused", "concurrency", "rate" if limit.rate else "reset")
@@ -39,7 +38,11 @@ class ControlledJobModel(WaitingJobModel):
             self.mq.reset_limit(key)
             self.overrides[key], self.paused_until[key] = {}, 0
             return
-        self.mq.set_limit(key, **{part: number})
+        changes = {part: number}
+        if part == "rate" and (per := self.random.choice((0, 1, 1, 12))):
+            print("   per", per)
+            changes["per"], self.overrides.setdefault(key, {})["per_ms"] = per, 1000 * per
+        self.mq.set_limit(key, **changes)
         if part == "paused":
             until = self.clock.now() + 1000 * number
             self.paused_until[key] = max(self.paused_until.get(key, 0), until)
@@ -56,7 +59,7 @@ class ControlledJobModel(WaitingJobModel):
                 self.mq.update_job(job.given.id, priority=priority)
             return
         changes = {"priority": priority}
-        job.given = replace(job.given, message=replace(job.given.message, priority=priority))
+        self._set_priority(job, priority)
         if not job.given.unique:
             changes["kwargs"], job.body = {"a": priority}, b'{"kwargs":{"a":%d}}' % priority
         if job.state in ("ready", "scheduled") and not job.parked_in and priority >= 0:
@@ -64,6 +67,9 @@ class ControlledJobModel(WaitingJobModel):
             self._schedule(job, self.clock.now() + 1000 * priority)
             job.expires = job.expires and job.due + job.given.ttl_ms
         self.mq.update_job(job.given.id, **changes)
+
+    def _set_priority(self, job, priority):
+        job.given = replace(job.given, message=replace(job.given.message, priority=priority))
 
     def _some_job(self, *args, **options):
         job = super()._some_job(*args, **options)
@@ -74,6 +80,12 @@ class ControlledJobModel(WaitingJobModel):
 
     def _may_start(self, job):
         return job.given.message.subject not in self.paused_tasks and super()._may_start(job)
+
+    def _may_release(self, job):
+        """A released job keeps its slot even if a reset has lowered the limit meanwhile."""
+        if not (limit := job.given.limit) or self.overrides.get(limit.key):
+            return True
+        return super()._room(limit, len(self._under(limit, "running"))) >= 0
 
     def _overridden(self, limit):
         return replace(limit, **self.overrides.get(limit.key, {}))

@@ -74,6 +74,15 @@ class Expected:
         return [child for wait in self.waits.values() for child in wait.children]
 
 
+@dataclass
+class Use:
+    """An attempt that counts toward a rate. It is forgotten after the longest period that it has met."""
+
+    limit: Limit
+    at: int
+    longest_ms: int
+
+
 def _latest(first_call: int, given: OutJob) -> int:
     """Until when this call may delay a debounced job."""
     return first_call + (getattr(given, "max_debounce_ms", 0) or 10**9)
@@ -83,6 +92,7 @@ class JobModel:
     """Each `step` does one thing to the queue and to the model, and compares them."""
 
     rare_settlements: tuple[str, ...] = ("reject", "release", "defer")
+    limits: tuple[Limit, ...] = LIMITS
 
     def __init__(self, database: str, seed: int) -> None:
         self.database, self.random, self.clock = database, random.Random(seed), ManualClock()
@@ -90,15 +100,14 @@ class JobModel:
         self.writer: Any = self.mq
         """The queue, or a transaction on it."""
         self.jobs: dict[str, Expected] = {}
-        self.ended: list[tuple[Limit, int]] = []
-        """When attempts have ended."""
+        self.used: list[Use] = []
         self.paused: set[str] = set()
         self.numbers = count()
         for queue in QUEUES:
             self._create(queue)
 
     def actions(self) -> dict[Callable[[str], None], float]:
-        crowded = sum(job.state not in FINISHED for job in self.jobs.values()) > _CROWD
+        crowded = self._is_crowded()
         return {
             self.enqueue: 0 if crowded else 16,
             self.receive: 25,
@@ -114,6 +123,9 @@ class JobModel:
             self.delete_queue: 0.3,
             self.reopen: 0.2,
         }
+
+    def _is_crowded(self) -> bool:
+        return sum(job.state not in FINISHED for job in self.jobs.values()) > _CROWD
 
     def step(self) -> None:
         weights = self.actions()
@@ -184,6 +196,7 @@ class JobModel:
         assert job in allowed, f"{job.given.id} is not the next to run"
         assert message.body == job.body
         job.state, job.message, job.attempts = "running", message, job.attempts + 1
+        self._use_rate(job, "starts")
         if not message.lock_token:
             self._finish(job, "completed")
 
@@ -193,6 +206,8 @@ class JobModel:
         job = self.random.choice(running)
         lease = (queue, job.message.seq_number, job.message.lock_token)
         how = self.random.choice(("complete", "batch", "abandon") * 2 + self.rare_settlements)
+        if how == "release" and not self._may_release(job):
+            return
         print("  ", job.given.id, how)
         if how in ("complete", "batch"):
             done = running if how == "batch" else [job]
@@ -223,6 +238,9 @@ class JobModel:
             job.state, job.was_deferred = "deferred", True
         self._follow_all()
 
+    def _may_release(self, job: Expected) -> bool:
+        return True
+
     def let_time_pass(self, queue: str) -> None:
         now = self.clock.advance(self.random.choice((1000, 1000, 2000, 6000)))
         for job in self._in("", "running"):
@@ -233,22 +251,32 @@ class JobModel:
         for job in self._in("", "scheduled", "ready", "running", "deferred"):
             if 0 < job.expires <= now:
                 self._finish(job, "canceled" if job.queue == "dropping" else "failed")
-        self.mq.maintain()
+        self._maintain()
         assert self.mq.examine() == []
+
+    def _maintain(self) -> None:
+        self.mq.maintain()
 
     def cancel(self, queue: str) -> None:
         if not (jobs := self._in(queue)):
             return
         job = self.random.choice(jobs)
         print("  ", job.given.id)
-        if job.state not in FINISHED:
-            self._finish(job, "canceled")
-            if self.random.random() < 0.3:
-                self.writer.cancel(queue, job.seq_number, force=True)
+        if job.state not in FINISHED and self.random.random() < 0.3:
+            self.writer.cancel(queue, job.seq_number, force=True)
+        self._cancel_on_request([job])
         assert self.writer.cancel_job(job.given.id).state == job.state
         if job.message and job.message.lock_token and job.state == "canceled":
             with pytest.raises(mqlite.LockLost):
                 self.writer.complete(queue, job.message.seq_number, job.message.lock_token)
+
+    def _cancel_on_request(self, jobs: list[Expected]) -> None:
+        self._cancel_all(jobs)
+
+    def _cancel_all(self, jobs: list[Expected]) -> None:
+        for job in jobs:
+            if job.state not in FINISHED:
+                self._finish(job, "canceled")
 
     def deliver_now(self, queue: str) -> None:
         now = self.clock.now()
@@ -265,15 +293,17 @@ class JobModel:
         replaced = [job for job in dead if self._has_successor(job)]
         assert self.mq.redrive(queue, target=target).count == len(dead) - len(replaced)
         for job in dead:
-            job.debounced &= target == queue
-            job.redriven = True
-            job.state, job.queue, job.attempts, job.dead_letter = "ready", target, 0, False
-            if target != queue:
-                job.expires = 0
-            elif 0 < job.expires <= self.clock.now():
-                job.expires = self.clock.now() + job.given.ttl_ms
+            self._revive(job, target)
         for job in replaced:
             self._finish(job, "canceled")
+
+    def _revive(self, job: Expected, queue: str) -> None:
+        if queue != job.queue:
+            job.expires, job.debounced = 0, False
+        elif 0 < job.expires <= self.clock.now():
+            job.expires = self.clock.now() + job.given.ttl_ms
+        job.redriven = True
+        job.state, job.queue, job.attempts, job.dead_letter = "ready", queue, 0, False
 
     def purge(self, queue: str) -> None:
         self.mq.purge(queue)
@@ -315,7 +345,9 @@ class JobModel:
         choice, name = self.random.choice, f"job {next(self.numbers)}"
         recent = [*[*self.jobs][-6:], *(each.id for each in batch)]
         options: dict[str, Any] = {"id": name, "retain": choice((1, 9))}
-        options |= choice(({}, {"group_id": choice("gh")}, *({"limit": each} for each in LIMITS)))
+        options |= choice(
+            ({}, {"group_id": choice("gh")}, *({"limit": each} for each in self.limits))
+        )
         options |= choice(({}, {}, {}, {"ttl": choice((2, 15))}))
         options |= choice(({}, {}, {"priority": choice((-1, 1, 2))}))
         options |= choice(({}, {}, {}, {"delay": choice((1, 8))}))
@@ -407,9 +439,18 @@ class JobModel:
         self._follow_all()
 
     def _end_attempt(self, job: Expected) -> None:
-        if job.given.limit and (job.state == "running" or job.was_deferred):
-            self.ended.append((job.given.limit, self.clock.now()))
+        if job.state == "running" or job.was_deferred:
+            self._use_rate(job, "attempts")
         job.was_deferred = False
+
+    def _use_rate(self, job: Expected, count: str) -> None:
+        if (limit := job.given.limit) and limit.count == count:
+            self.used.append(Use(limit, self.clock.now(), limit.per_ms))
+
+    def _under(self, limit: Limit, *states: str) -> list[Expected]:
+        return [
+            j for j in self._in("", *states) if j.given.limit and j.given.limit.key == limit.key
+        ]
 
     def _in(self, queue: str, *states: str) -> list[Expected]:
         jobs = [job for job in self.jobs.values() if queue in ("", job.queue)]
@@ -430,13 +471,15 @@ class JobModel:
     def _may_start(self, job: Expected) -> bool:
         if not (limit := job.given.limit) or job.was_deferred:
             return True
-        jobs = [each for each in self.jobs.values() if each.given.limit == limit]
+        jobs = self._under(limit)
         return self._room(limit, sum(j.state == "running" or j.was_deferred for j in jobs)) > 0
 
     def _room(self, limit: Limit, taken: int) -> int:
-        now = self.clock.now()
-        counted = taken + sum(each == limit and at + limit.per_ms > now for each, at in self.ended)
         limit = self._overridden(limit)
+        since = self.clock.now() - limit.per_ms
+        counted = taken + sum(use.limit.key == limit.key and use.at > since for use in self.used)
+        if limit.count == "starts":
+            counted -= len(self._under(limit, "running"))
         bounds = ((limit.concurrency, taken), (limit.rate, counted))
         return min(bound - used for bound, used in bounds if bound)
 
@@ -469,9 +512,15 @@ class JobModel:
             elif (state, job.state) == ("blocked", "parked"):
                 state = "parked"
             assert (state, real.queue, real.attempts) == (job.state, job.queue, job.attempts), name
+            assert real.limit_key == (job.given.limit.key if job.given.limit else ""), name
             job.seq_number = real.seq_number
-        self.ended = [(limit, at) for limit, at in self.ended if at + limit.per_ms > now]
-        for limit in LIMITS:
+        self._compare_limits(found, held)
+
+    def _compare_limits(self, found: dict[str, mqlite.Job], held: set[str]) -> None:
+        for use in self.used:
+            use.longest_ms = max(use.longest_ms, self._overridden(use.limit).per_ms)
+        self.used = [use for use in self.used if use.at + use.longest_ms > self.clock.now()]
+        for limit in self.limits:
             states = [
                 job.state
                 for job in found.values()

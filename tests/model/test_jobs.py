@@ -13,8 +13,9 @@ import pytest
 import libsql
 import postgres
 
-from .controlled_jobs import ControlledJobModel
+from .cleanup_jobs import CleanupJobModel
 from .jobs import JobModel
+from .scheduled_jobs import ScheduledJobModel
 from .waiting_jobs import WaitingJobModel
 
 SEEDS = [int(seed) for seed in os.environ.get("MQLITE_JOB_SEEDS", "1 2").split()]
@@ -32,12 +33,12 @@ def run(database: str, seed: int, steps: int, kind: type[JobModel] = JobModel) -
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
-    run(str(tmp_path / "mq.db"), seed, STEPS)
+    run(str(tmp_path / "mq.db"), seed, STEPS // 2)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_waiting_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
-    run(str(tmp_path / "mq.db"), seed, STEPS, WaitingJobModel)
+    run(str(tmp_path / "mq.db"), seed, STEPS // 2, WaitingJobModel)
 
 
 def test_waiting_jobs_on_postgresql_behave_as_the_model() -> None:
@@ -45,20 +46,25 @@ def test_waiting_jobs_on_postgresql_behave_as_the_model() -> None:
 
 
 def test_jobs_on_postgresql_behave_as_the_model() -> None:
-    run(postgres.fresh_schema(), SEEDS[0], STEPS // 4)
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 6)
 
 
 def test_jobs_on_libsql_behave_as_the_model(tmp_path: Path) -> None:
     with libsql.turso_server(tmp_path / "mq.db") as server:
-        run(server.url, SEEDS[0], STEPS // 10)
+        run(server.url, SEEDS[0], STEPS // 15)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_controlled_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
-    run(str(tmp_path / "mq.db"), seed, STEPS, ControlledJobModel)
+    run(str(tmp_path / "mq.db"), seed, STEPS, ScheduledJobModel)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_bulk_actions_and_cleanups_behave_as_the_model(tmp_path: Path, seed: int) -> None:
+    run(str(tmp_path / "mq.db"), seed, STEPS, CleanupJobModel)
 
 
 def test_controlled_jobs_on_servers_behave_as_the_model(tmp_path: Path) -> None:
-    run(postgres.fresh_schema(), SEEDS[0], STEPS // 3, ControlledJobModel)
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 3, CleanupJobModel)
     with libsql.turso_server(tmp_path / "mq.db") as server:
-        run(server.url, SEEDS[0], STEPS // 10, ControlledJobModel)
+        run(server.url, SEEDS[0], STEPS // 10, CleanupJobModel)

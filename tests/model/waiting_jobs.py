@@ -12,6 +12,7 @@ from msgspec.structs import replace
 import mqlite
 from contract.test_steps import ask
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
+from mqlite.types.jobs import OutJob
 
 from .jobs import FINISHED, Expected, JobModel
 
@@ -90,7 +91,7 @@ class WaitingJobModel(JobModel):
 
     def _gather(self, parent: Expected, wait: Wait, *, is_new: bool) -> bool:
         """False if the queue refuses a child that could never run."""
-        batch = self._some_jobs(parent.queue)[:2]
+        batch = self._some_children(parent)
         try:
             ask(self.mq, Gather, parent.message, name=wait.name, jobs=batch)
         except mqlite.InvalidArgument as error:
@@ -107,6 +108,9 @@ class WaitingJobModel(JobModel):
                 wait.children.append(child := self.jobs[real.id])
                 child.is_child |= not real.duplicate
         return True
+
+    def _some_children(self, parent: Expected) -> list[OutJob]:
+        return self._some_jobs(parent.queue)[:2]
 
     def _started(self, job: Expected) -> None:
         job.has_steps, job.expires, job.given = True, 0, replace(job.given, ttl_ms=0)
