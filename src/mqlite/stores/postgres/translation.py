@@ -86,7 +86,7 @@ _JSON_OBJECT_RULES: Final = (
 # `column IN (SELECT value FROM json_each(?))` becomes `column = ANY (ARRAY(...))`.
 _JSON_LIST_RULES: Final = (
     (  # integer columns
-        r"\b((?:\w+\.)?(?:seq|id|value|workflow|hash)) IN \(SELECT value FROM json_each\(\?\)\)",
+        r"\b((?:\w+\.)?(?:seq|id|slot_id|value|workflow|hash)) IN \(SELECT value FROM json_each\(\?\)\)",
         r"\1 = ANY (ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb)::bigint))",
     ),
     (  # `message_id`: the lists hold UUIDs, so comparing the first 100 characters is enough

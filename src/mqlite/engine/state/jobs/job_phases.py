@@ -62,7 +62,7 @@ CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
 )
 REOPEN_RUNS: Final = Sql.write("""
     UPDATE mqlite_runs SET status = 'running', finished_at = 0, error = ''
-     WHERE message_id IN (SELECT value FROM json_each(?))
+     WHERE mqlite_runs.message_id IN (SELECT value FROM json_each(?))
 """)
 """Makes the schedules that enqueued these jobs treat them as unfinished runs again."""
 RESTART_AGE: Final = Sql.write(f"""
