@@ -77,7 +77,7 @@ def with_requests(path="moved"):
 
 
 def with_urllib():
-    request = urllib.request.Request(f"{Provider.url}/?api_key={SECRET}", b"", HEADERS)
+    request = urllib.request.Request(f"{Provider.url}/?k={SECRET}", b"", HEADERS)
     urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request)
 
 
@@ -132,6 +132,11 @@ class Refused(Exception):
     def __init__(self, problem):
         super().__init__("refused")
         self.problem = problem
+
+
+class Quiet(Exception):
+    def __str__(self):
+        return "refused"
 
 
 def in_group():

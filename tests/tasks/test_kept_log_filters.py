@@ -89,6 +89,20 @@ def test_filters_behind_a_queue_listener_apply(app, handler, is_running):
         assert "tok_1" not in text
 
 
+@pytest.mark.parametrize("links", ["queue queue", "buffer buffer", "buffer queue buffer queue"])
+def test_filters_at_the_end_of_a_chain_apply(app, handler, links, request):
+    handler.addFilter(redact)
+    for link in links.split():
+        if link == "buffer":
+            log.handlers = [MemoryHandler(10, target=log.handlers[0])]
+        else:
+            listener = QueueListener(queue.Queue(), *log.handlers)
+            listener.start()
+            request.addfinalizer(listener.stop)
+            log.handlers = [QueueHandler(listener.queue)]
+    assert kept(app).endswith("filtered: > with ***\n")
+
+
 def test_a_record_is_withheld_if_a_filter_fails(app, handler):
     handler.setLevel("ERROR")
     handler.addFilter(lambda record: record.missing)

@@ -5,14 +5,17 @@ import subprocess
 import sys
 from base64 import b64encode
 
+import httpx2 as httpx
 import psycopg
 import pytest
+import requests
+from urllib3.exceptions import ReadTimeoutError
 
 import postgres
 from mqlite import current_task
 from mqlite.requests.resumable import SaveStepErrors
 from released import history
-from tasks.library_errors import ERRORS, SECRET, serving, throw, with_httpx
+from tasks.library_errors import ERRORS, SECRET, Quiet, Refused, serving, throw, with_httpx
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -68,6 +71,37 @@ def test_psycopg_keeps_its_diagnostics(app, options, expected):
 def test_logged_headers_lack_their_cookies_with_a_warning(app, caplog):
     _, second = read_in_two_runs(app, with_httpx, lambda error: dict(error.response.headers))
     assert "'retry-after': '7', 'set-cookie': <not stored>" in second[2]
+    assert "shortened form" in caplog.text
+
+
+SENT = {"User-Agent": "shop", "X-Shop": SECRET}
+
+
+@pytest.mark.parametrize("error_class", [Refused, Quiet])
+@pytest.mark.parametrize(
+    "part",
+    [
+        SENT,
+        requests.structures.CaseInsensitiveDict(SENT),
+        httpx.Headers(SENT),
+        httpx.Headers(SENT).raw,
+        {"pwd": SECRET, "jwt": SECRET, "DB_PASS": SECRET},
+        f"Server=db;Pwd={SECRET}",
+        f"/pay?k={SECRET}",
+        [f"/pay?k={SECRET}"],
+        requests.ReadTimeout(ReadTimeoutError(None, f"/pay?k={SECRET}", "late")),
+    ],
+    ids=lambda part: type(part).__name__,
+)
+def test_a_secret_is_not_stored_under_a_harmless_name(app, error_class, part):
+    first, second = read_in_two_runs(app, lambda: throw(error_class(part)), bool)
+    assert first == second
+
+
+def test_a_logged_url_lacks_its_query_with_a_warning(app, caplog):
+    error = Refused(f"https://shop.test/pay?k={SECRET}")
+    _, second = read_in_two_runs(app, lambda: throw(error), lambda error: f"{error.problem}")
+    assert second[2] == "'https://shop.test/pay?<not stored>'"
     assert "shortened form" in caplog.text
 
 

@@ -11,7 +11,7 @@ import mqlite
 from contract.ways import World
 from mqlite import current_task, testing
 from mqlite.testing.inline import InlineRunner
-from tasks.library_errors import SECRET, Account, throw
+from tasks.library_errors import SECRET, Account, Quiet, Refused, throw
 
 
 class Shop:
@@ -155,6 +155,28 @@ def test_a_returned_part_that_was_not_stored_counts_as_used(app, strict):
         assert_refused(job)
     else:
         assert job.result() == {"key": SECRET}
+
+
+@pytest.mark.parametrize(
+    "part",
+    [
+        "error.args[0].api_key",
+        "error.args[1].problem['body']",
+        "error.args[2].pattern",
+        "error.other",
+    ],
+)
+def test_the_refusal_names_the_missing_part(app, part):
+    def flow():
+        try:
+            current_task().step(
+                "card", throw, Quiet(Account(), Refused({"body": "x" * 70_000}), re.compile("a"))
+            )
+        except Quiet as error:
+            current_task().sleep("nap", 1)
+            len(eval(part, {"error": error}))
+
+    assert_refused(enqueue(app, flow, strict_steps=True), re.escape(f"({part})"))
 
 
 def test_a_hook_is_strict_too(app):

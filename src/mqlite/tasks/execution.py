@@ -124,7 +124,10 @@ def _returned_ending(context: TaskContext, result: Any) -> BaseException | None:
             to_json(result.answer if isinstance(result, Complete) else result)
     if context._park_outcome:  # The task has caught `Parked`, and is parked anyway.
         return Parked(context._park_outcome)
-    return result if isinstance(result, Exception) else None
+    if isinstance(result, Exception):
+        return result
+    context._job_run.report_changed_branches(has_returned=True)
+    return None
 
 
 def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPolicy) -> Any:

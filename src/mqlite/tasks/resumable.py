@@ -51,7 +51,12 @@ from mqlite.tasks.concurrency import RunConcurrency, current_caller
 from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.record_errors import RecordErrorTracker
 from mqlite.tasks.step_errors import ErrorData, StepError, StepErrorLog
-from mqlite.tasks.step_warnings import strict_refusal, warn_of_old_workers, warn_once
+from mqlite.tasks.step_warnings import (
+    report_changed_branch,
+    strict_refusal,
+    warn_of_old_workers,
+    warn_once,
+)
 from mqlite.tasks.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
@@ -160,7 +165,8 @@ class JobRun:
         self.warn = partial(warn_once, [message])
         route = message.claim.route
         refuse = self._refuse_rerun if route and route.strict_steps else None
-        self.step_errors = step_errors = StepErrorLog(self.warn, refuse)
+        report = partial(report_changed_branch, message)
+        self.step_errors = step_errors = StepErrorLog(self.warn, report, refuse)
         self.checkpoints = CheckpointUsage(self.warn)
         self.concurrency = RunConcurrency(message.claim, self.warn)
         self.records = JobRecordCache(message, step_errors)
@@ -408,6 +414,7 @@ class JobRun:
         still holds the lease.
         """
         self.step_errors.clear_skipped()
+        self.report_changed_branches(has_returned=False)
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 
     def park_if_worker_is_stopping(self) -> None:
@@ -422,17 +429,17 @@ class JobRun:
         if not self.enclosing_step_name() or self.checkpoints.was_restored(name):
             self.park_if_worker_is_stopping()
 
-    def restart_for(self, error: StepError) -> None:
+    def restart_for(self, error: StepError, part: str) -> None:
         """Raises `Parked`, so that a new run gets the original exception from the error's step."""
         if self.failed_in is None and self.park_outcome is None and not self.message.claim.settled:
             self.is_restarting = True
-            self.step_errors.stop_replaying("unstored error", error)
+            self.step_errors.stop_replaying("unstored error", error, part)
             reason = f"step {error.data.step!r} must run again"
             self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))
 
-    def _refuse_rerun(self, cause: str, step: str) -> NoReturn:
+    def _refuse_rerun(self, cause: str, *names: str) -> NoReturn:
         # Unlike `Reject` itself, `Parked` passes through the task's `except Exception`.
-        self._raise_parked(strict_refusal(cause, step))
+        self._raise_parked(strict_refusal(cause, *names))
 
     def stop_if_ending(self) -> None:
         """Raises `Parked` if the run must begin nothing new. Hooks may go on after a failure."""
@@ -459,6 +466,11 @@ class JobRun:
             raise
 
     # Ending
+
+    def report_changed_branches(self, *, has_returned: bool) -> None:
+        position = self.checkpoints.position()
+        if self.step_errors.report_changed_branches(position, has_returned=has_returned):
+            self.finish_after_hooks()
 
     def finish_after_hooks(self) -> None:
         claim = self.message.claim

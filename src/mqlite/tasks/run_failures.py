@@ -11,6 +11,7 @@ from mqlite.tasks.concurrency import current_caller
 from mqlite.tasks.exception_groups import deciding_exception, leaves_of
 from mqlite.tasks.record_errors import linked_exceptions
 from mqlite.tasks.resumable import JobRun
+from mqlite.tasks.step_warnings import strict_refusal
 
 _MISSING_VALUE_ERRORS: Final = (NameError, AttributeError, TypeError, LookupError, AssertionError)
 """What a `finally` block raises if it uses a value that the interrupted block has yet to set."""
@@ -40,15 +41,15 @@ def _park_if_not_the_tasks_fault(run: JobRun, error: BaseException) -> BaseExcep
         run.warn("error while parking", type(error).__name__, run.park_outcome.reason)
     for leaf in leaves_of(error):
         if isinstance(leaf, AttributeError) and issubclass(type(leaf.obj), BaseException):
-            suspects = [cast(BaseException, leaf.obj)]
+            suspects, part = [cast(BaseException, leaf.obj)], f"error.{leaf.name}"
         elif isinstance(leaf, TypeError) and _may_come_from_placeholder(leaf):
-            suspects = run.errors.find_causes(leaf)
+            suspects, part = run.errors.find_causes(leaf), _part_refused_by(leaf)
         else:
             continue
         try:
             for step_error in run.step_errors.find(suspects):
                 if step_error.is_replayed and step_error.data.kind == "raised":
-                    run.restart_for(step_error)
+                    run.restart_for(step_error, part)
         except Parked as parked:
             return parked
     return error
@@ -61,10 +62,18 @@ def _may_come_from_placeholder(error: TypeError) -> bool:
     return any(cls in types or cls.__name__ in str(error) for cls in (UnstoredValue, StoredHeaders))
 
 
+def _part_refused_by(error: TypeError) -> str:
+    values = [each for frame, _ in walk_tb(error.__traceback__) for each in frame.f_locals.values()]
+    paths = [each._path for each in values if issubclass(type(each), UnstoredValue)]
+    return paths[-1] if paths else "the value that caused a TypeError"
+
+
 def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -> BaseException:
     """Notes which records the next attempt should see, and returns the exception that decides the
     job's outcome. `JobRun.finish` stores the changes."""
     deciding = deciding_exception(error)
+    if isinstance(deciding, Exception):
+        run.report_changed_branches(has_returned=isinstance(deciding, Complete))
     if not isinstance(deciding, Exception) or isinstance(deciding, Complete) or run.message.lost:
         return deciding
     if deciding is run.park_outcome:  # A retry with corrected code needs all stored errors.
@@ -88,8 +97,9 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
             isinstance(each, BaseExceptionGroup) or _was_raised_by_call(run, each)
         ),
     )
-    run.step_errors.clear_for_retry(
+    refused = run.step_errors.clear_for_retry(
         set(run.step_errors.find(direct_causes)),
+        uncaught=set(run.step_errors.find(leaves_of(error))),
         keep_handled=keep_handled,
         is_rejected=is_rejected,
         is_last=is_rejected or is_last_attempt,
@@ -102,6 +112,11 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
             run.flag_changes.append(request)
     if run.flag_changes or run.step_errors.unsaved_count:
         run.finish_after_hooks()
+    if refused and not is_rejected:
+        deciding = strict_refusal(
+            "cleared error", refused.data.step, type(deciding).__name__, refused.later_step
+        )
+        deciding.__cause__ = error
     return deciding
 
 

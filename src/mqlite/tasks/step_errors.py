@@ -7,16 +7,21 @@ should call again are cleared.
 
 from __future__ import annotations
 
+import re
+import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 from typing import Any, Literal
+from weakref import WeakKeyDictionary
 
 import msgspec
 
+from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_rlock
+from mqlite.tasks.concurrency import current_caller
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StoredError
 
 
@@ -25,10 +30,10 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
 
     step: str
     function: str = ""
-    kind: Literal["raised", "canceled", "unstorable", "rerun", "warning"] = "raised"
+    kind: Literal["raised", "canceled", "unstorable", "rerun", "cleared", "warning"] = "raised"
     """With "unstorable", the function has returned a result that could not be stored. With "rerun",
-    the task needs the original exception, so every run calls the function. A "warning" is no error:
-    it reports that such a call has succeeded."""
+    the task needs the original exception, so every run calls the function. "cleared" marks where
+    an error was before a retry. A "warning" reports that a step has succeeded after its fallback."""
     exception: dict[str, Any] = {}
     after_s: float = 0
     """For a canceled step: how long the run had lasted."""
@@ -36,6 +41,8 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
     """A checksum of the checkpoints that the run had restored when it called the step."""
     warning: str = ""
     """The database shows this text on the job."""
+    has_fallback: bool = False
+    """For a cleared error; see `StepError`."""
 
 
 @dataclass(eq=False)
@@ -50,6 +57,9 @@ class StepError:
     identity: tuple[type, int, tuple[Any, ...]] | None = None
     """The exception's class, id and arguments. The exception itself would keep the step's local
     variables alive, such as a connection with an open transaction."""
+    caller: int = 0
+    """The number of the thread or asyncio task that called the step."""
+    is_async: bool = False
     later_step: str = ""
     """The first step or gather that has completed since."""
     has_later_wait: bool = False
@@ -61,12 +71,17 @@ class StepErrorLog:
     """The errors of one job's steps, as one run sees them. Threads may share it."""
 
     def __init__(
-        self, warn: Callable[..., None], refuse: Callable[[str, str], None] | None
+        self,
+        warn: Callable[..., None],
+        report: Callable[[str, str], str],
+        refuse: Callable[..., None] | None,
     ) -> None:
-        """With `strict_steps`, `refuse` takes a cause and a step, and ends the run."""
+        """`report` takes a step and its fallback, and returns the job's warning. With
+        `strict_steps`, `refuse` takes a cause and a step, and ends the run."""
         self.tick = count(1).__next__
         """Numbers the run's errors and the starts of its steps in their order."""
         self._warn = warn
+        self._report = report
         self._refuse = refuse
         self._lock = new_rlock()
         self._next_index = 0
@@ -77,6 +92,14 @@ class StepErrorLog:
         self._function_by_rerun_step: dict[str, str] = {}
         self._later_step_by_rerun_step: dict[str, str] = {}
         self._completed_steps: set[str] = set()
+        self._callers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
+        """Numbers threads and asyncio tasks by the tick at which they were first seen."""
+        self._last_start_by_caller: dict[int, int] = {}
+        """When each of them began the last step that it completed before the run failed."""
+        self._stored_names: list[str] = []
+        """The steps and gathers of earlier runs, newest first."""
+        self._cleared: dict[str, tuple[StepError, int]] = {}
+        """Each step's cleared error, and how many of the stored names are newer."""
         self._sent: set[int] = set()
         self._changes: dict[int, ErrorData | None] = {}
 
@@ -87,7 +110,9 @@ class StepErrorLog:
         history: list[StoredError | JobStep] = [*stored, *records]
         for each in sorted(history, key=lambda each: -each.number):
             if isinstance(each, JobStep):
-                later_step = each.name if each.kind in ("step", "gather") else later_step
+                if each.kind in ("step", "gather"):
+                    later_step = each.name
+                    self._stored_names.append(each.name)
                 if each.kind == "step":
                     stored_steps.add(each.name)
                 has_later_wait |= each.kind in ("sleep", "wait", "gather")
@@ -96,7 +121,10 @@ class StepErrorLog:
             with suppress(msgspec.ValidationError):
                 error = StepError(each.index, msgspec.convert(each.value, ErrorData), True)
                 error.later_step, error.has_later_wait = later_step, has_later_wait
-                errors.append(error)
+                if error.data.kind == "cleared":
+                    self._cleared[error.data.step] = error, len(self._stored_names)
+                else:
+                    errors.append(error)
         for error in sorted(errors, key=lambda error: error.index):
             if error.data.kind == "rerun" and self._refuse and error.data.step not in stored_steps:
                 error.data.kind = "raised"  # The task has become strict since.
@@ -145,15 +173,32 @@ class StepErrorLog:
 
     def note_raised(self, error: StepError, exception: BaseException) -> None:
         with self._lock:
+            if self._refuse:
+                error.caller = self._number_of(current_caller())
+                error.is_async = not isinstance(current_caller(), threading.Thread)
+                for sibling in asyncio.all_tasks() if error.is_async else ():
+                    self._number_of(sibling)
             error.tick = self.tick()
             error.identity = (type(exception), id(exception), exception.args)
             self._raised.append(error)
             self._without_later_step.append(error)
 
-    def note_completed(self, step: str, began_at: int, handling: Iterable[StepError] = ()) -> None:
+    def _number_of(self, caller: Any) -> int:
+        return self._callers.setdefault(caller, self.tick())
+
+    def note_completed(
+        self,
+        step: str,
+        began_at: int,
+        handling: Iterable[StepError] = (),
+        *,
+        is_failing: bool = False,
+    ) -> None:
         """Notes that a step has a result. It began in the handlers of the errors `handling`."""
         with self._lock:
             self._completed_steps.add(step)
+            if self._refuse and self._raised and not is_failing:
+                self._last_start_by_caller[self._number_of(current_caller())] = began_at
             errors = self._without_later_step
             self._without_later_step = [error for error in errors if error.tick > began_at]
             for error in errors:
@@ -177,9 +222,9 @@ class StepErrorLog:
                     break
         return found
 
-    def announce_rerun(self, cause: str, error: StepError) -> None:
+    def announce_rerun(self, cause: str, error: StepError, *details: str) -> None:
         """Warns that the error's step runs again, or ends the run if the task is strict."""
-        (self._refuse or self._warn)(cause, error.data.step)
+        (self._refuse or self._warn)(cause, error.data.step, *details)
         self._note_later_step(error)
 
     def _note_later_step(self, error: StepError) -> None:
@@ -193,20 +238,20 @@ class StepErrorLog:
             if has_old_broker or error.index >= MAX_STEPS:
                 self._refuse("old broker" if has_old_broker else "too many errors", error.data.step)
 
-    def note_success(self, step: str, report: Callable[[str, str], str]) -> bool:
+    def note_success(self, step: str) -> bool:
         """Reports it, and returns True, if a later step had completed after this step's error."""
         later_step = self._later_step_by_rerun_step.pop(step, "")
         if later_step:
-            data = ErrorData(step, kind="warning", warning=report(step, later_step))
+            data = ErrorData(step, kind="warning", warning=self._report(step, later_step))
             with self._lock:
                 if self._next_index < MAX_STEPS:
                     self._changes[self._next_index] = data
                     self._next_index += 1
         return bool(later_step)
 
-    def stop_replaying(self, cause: str, error: StepError) -> None:
+    def stop_replaying(self, cause: str, error: StepError, *details: str) -> None:
         """Makes every run call the error's step, because the rebuilt exception is not enough."""
-        self.announce_rerun(cause, error)
+        self.announce_rerun(cause, error, *details)
         function = error.data.function
         with self._lock:
             errors = [error]
@@ -235,31 +280,101 @@ class StepErrorLog:
                 self.announce_rerun("skipped error", error)
                 self.clear(error)
 
+    def report_changed_branches(self, position: int, *, has_returned: bool) -> bool:
+        """Reports each step that has succeeded in a retry, if the run has left out a step that
+        followed its error. That one was a fallback. Returns whether there is a report to store."""
+        names, count_before = self._stored_names, len(self._cleared)
+        for step, (error, newer) in [*self._cleared.items()]:
+            data = error.data
+            if step not in self._completed_steps or not (has_returned or data.has_fallback):
+                continue
+            left_out = [name for name in names[:newer] if name not in self._completed_steps]
+            # A loop over the items that remain to be done leaves out steps too.
+            skips_done_items = (
+                position != data.position
+                or not self._completed_steps.issuperset(names[newer : newer + 1])
+                or [*map(_first_word, left_out[-2:])] == [_first_word(step)] * 2
+            )
+            has_left_handler = data.has_fallback and error.later_step in left_out
+            if has_left_handler or (has_returned and left_out and not skips_done_items):
+                with self._lock:
+                    if self._cleared.pop(step, None):
+                        warning = self._report(step, left_out[-1])
+                        self._changes[error.index] = ErrorData(
+                            step, kind="warning", warning=warning
+                        )
+        return len(self._cleared) < count_before
+
     def clear_for_retry(
-        self, fatal: Collection[StepError], *, keep_handled: bool, is_rejected: bool, is_last: bool
-    ) -> None:
+        self,
+        fatal: Collection[StepError],
+        *,
+        uncaught: Collection[StepError],
+        keep_handled: bool,
+        is_rejected: bool,
+        is_last: bool,
+    ) -> StepError | None:
         """Clears the errors whose steps the next attempt should call again.
 
-        `fatal` has the errors that failed the run. With `keep_handled`, another error stays if a
-        later step has completed. `is_last` says that only a manual retry can follow.
+        `fatal` has the errors that failed the run, and `uncaught` those that the task has raised
+        as they are. With `keep_handled`, another error stays if a later step has completed.
+        `is_last` says that only a manual retry can follow.
+
+        Returns a fatal error that stays because the task is strict, if any.
         """
         # A task that goes on after errors and raises one of them later wants them all retried.
         collected = [error for error in fatal if error.later_step and not error.has_fallback]
         first_tick = min((error.tick for error in collected), default=self.tick())
         functions = {error.data.function for error in collected}
+        refused = None
         for error in [*self._raised]:
             step, is_fatal = error.data.step, error in fatal
             is_peer = error.tick > first_tick or error.data.function in functions
             is_handled = error.later_step and (error.has_fallback or not is_peer)
-            is_kept = keep_handled or (self._refuse and error.has_fallback)
-            if is_kept and is_handled and not is_fatal:
+            if keep_handled and is_handled and not is_fatal:
+                continue
+            has_gone_on = error.later_step and step not in self._completed_steps
+            if (
+                self._refuse
+                and error.later_step
+                and not (error in uncaught and self._only_siblings_went_on(error))
+            ):
+                if has_gone_on and is_fatal:
+                    refused = error
+                elif has_gone_on and not is_rejected:
+                    self._warn("kept error", step, error.later_step)
                 continue
             if error.data.kind == "unstorable" and not is_last:
                 continue
             self.clear(error)
-            runs_again = step not in self._completed_steps and not (is_rejected and is_fatal)
-            if error.later_step and runs_again:
-                self._warn("cleared error", step, error.later_step)
+            if has_gone_on:
+                self._mark_cleared(error)
+                if not (is_rejected and is_fatal):
+                    self._warn("cleared error", step, error.later_step)
+        return refused
+
+    def _only_siblings_went_on(self, error: StepError) -> bool:
+        """Whether the later steps ran concurrently, while the error was on its way to the task."""
+        main = self._number_of(current_caller())
+        later = [each for each, at in [*self._last_start_by_caller.items()] if at > error.tick]
+        if error.has_fallback or main in (error.caller, *later):
+            return False
+        # A pool reuses and starts threads by itself, but only the task's code does so in asyncio.
+        return not error.is_async or all(
+            each != error.caller and each < error.tick for each in later
+        )
+
+    def _mark_cleared(self, error: StepError) -> None:
+        step = error.data.step
+        is_known = step in self._cleared or step in self._function_by_rerun_step
+        if error.index < MAX_STEPS and not is_known:
+            with self._lock:
+                self._changes[error.index] = ErrorData(
+                    step,
+                    kind="cleared",
+                    position=error.data.position,
+                    has_fallback=error.has_fallback,
+                )
 
     # Storage
 
@@ -285,3 +400,7 @@ class StepErrorLog:
             for index, data in changes.items():
                 if self._changes.get(index) == data:
                     self._changes.pop(index, None)
+
+
+def _first_word(name: str) -> str:
+    return re.split(r"[\W\d_]", name)[0]

@@ -30,7 +30,6 @@ from mqlite.tasks.concurrency import POLL_INTERVAL_S
 from mqlite.tasks.record_errors import linked_exceptions
 from mqlite.tasks.resumable import JobRun
 from mqlite.tasks.step_errors import ErrorData, StepError
-from mqlite.tasks.step_warnings import report_changed_branch
 
 _CANCELLATION_MARGIN_S: Final = 1
 _MAX_CANCELLATION_WAIT_S: Final = 60
@@ -79,7 +78,10 @@ class StepCall:
             return self._decode(value)
 
     def _decode(self, value: Any) -> Any:
-        self._errors.note_completed(self._name, self._began_at, self._handling)
+        is_failing = self._run.failed_in is not None
+        self._errors.note_completed(
+            self._name, self._began_at, self._handling, is_failing=is_failing
+        )
         return step_calls.decode_step_result(self._name, self._fn, value)
 
     @contextmanager
@@ -175,7 +177,7 @@ class StepCall:
 
     def _build_request(self, result: Any) -> RequestGenerator[SaveCheckpoint]:
         self._must_not_repeat = True
-        if self._errors.note_success(self._name, partial(report_changed_branch, self._run.message)):
+        if self._errors.note_success(self._name):
             yield from self._run.save_errors(self._transaction)
         request = yield from self._run.build_value_request("step", self._name, result)
         # If saving in a transaction fails, the rollback undoes the step, which may then run again.

@@ -17,8 +17,12 @@ _TEXT_BY_CAUSE: Final = {
         "step %r raised, and a retry runs it again although step %r has completed since; to end"
         " the job after a compensation, raise Reject from the error, or use an on_failure job"
     ),
+    "kept error": (
+        "step %r raised, and no retry runs it again, because the task is strict and step %r has"
+        " completed since; to retry independent items, make them children with gather"
+    ),
     "unstored error": (
-        "step %r runs again, because the task needs a part of its error that cannot be stored;"
+        "step %r runs again, because the task needs a part of its error that cannot be stored (%s);"
         " catch the error inside the step, and return what the task needs"
     ),
     "unusable error": (
@@ -82,8 +86,12 @@ _TEXT_BY_CAUSE: Final = {
     ),
 }
 _STRICT_REMEDY_BY_CAUSE: Final = {
+    "cleared error": (
+        "its handler raised %s after step %r had completed; let the handler end or raise Reject"
+    ),
     "unstored error": (
-        "the task needs a part of its error that is not stored; change the handler to do without it"
+        "the task needs a part of its error that is not stored (%s); change the handler to do"
+        " without it"
     ),
     "unusable error": "its error cannot be rebuilt; raise an error of your own inside the step",
     "too many errors": "the job has too many errors to store its error; catch it inside the step",
@@ -94,11 +102,12 @@ _STRICT_REMEDY_BY_CAUSE: Final = {
 """The reasons to call a step again, which `strict_steps` turns into failures."""
 
 
-def strict_refusal(cause: str, step: str) -> Reject:
+def strict_refusal(cause: str, step: str, *details: str) -> Reject:
+    remedy = _STRICT_REMEDY_BY_CAUSE[cause] % details
     return Reject(
         "StepWouldRepeat",
-        f"step {step!r} would run again, because {_STRICT_REMEDY_BY_CAUSE[cause]}, and retry the"
-        " job. To let the step run again, rename it or turn strict_steps off",
+        f"step {step!r} would run again, because {remedy}, and retry the job."
+        " To let the step run again, rename it or turn strict_steps off",
     )
 
 
@@ -106,7 +115,7 @@ def report_changed_branch(message: Any, step: str, later_step: str) -> str:
     """Logs an error for each such job, and returns the text to show on the job."""
     text = (
         f"step {step!r} ran again and succeeded, although step {later_step!r} had completed after"
-        " its error, so both took effect; strict_steps=True fails the job instead"
+        " its error, so both took effect; strict_steps=True prevents that"
     )
     log.error("task %s, job %r: %s", message.subject, message.job_id, text)
     return text

@@ -9,10 +9,11 @@ from __future__ import annotations
 import logging
 import threading
 from collections import deque
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
+from itertools import chain
 from typing import Any, Final
 
 _applied: Final[ContextVar[tuple[logging.LogRecord, set[int]] | None]] = ContextVar(
@@ -60,9 +61,13 @@ def apply_remaining(
     """Returns a copy of the record, as all other filters change it. Raises their exceptions."""
     record = copy(record)
     record.args = copy(record.args)
-    handlers = [*_handlers_of(logger)]
+    handlers = _with_targets(_handlers_of(logger))
     record = _apply(handlers, record, applied)
-    queued = [each for handler in handlers for each in _handlers_behind_queue(handler)]
+    queued: list[logging.Handler] = []
+    for handler in chain(handlers, queued):  # A listener's handler may feed another queue.
+        queued += [
+            each for each in _with_targets(_handlers_behind_queue(handler)) if each not in queued
+        ]
     if any(map(_filters_of, queued)):
         # These filters expect what a `QueueHandler` sends: one text, with the traceback in it.
         record.msg = record.message = logging.Formatter().format(record)
@@ -110,11 +115,18 @@ def _with_own_state(log_filter: Any) -> Any:
 
 def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
     while logger:
-        for handler in logger.handlers:
-            yield handler
-            if isinstance(target := getattr(handler, "target", None), logging.Handler):
-                yield target  # A `MemoryHandler` passes its records on later.
+        yield from logger.handlers
         logger = logger.parent if logger.propagate else None
+
+
+def _with_targets(handlers: Iterable[logging.Handler]) -> list[logging.Handler]:
+    """Adds the handlers to which a `MemoryHandler` passes its records later."""
+    found = [*handlers]
+    for handler in found:
+        target = getattr(handler, "target", None)
+        if isinstance(target, logging.Handler) and target not in found:
+            found.append(target)
+    return found
 
 
 def _handlers_behind_queue(handler: Any) -> list[logging.Handler]:

@@ -3,26 +3,32 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
+from itertools import islice
 from typing import Any, Final
 
 _WORDS: Final = (
     r"(authorization|auth|cookie(s|2|jar)?|credentials?|pass(word|wd|phrase)|secrets?|signature"
     r"|(api|access|private|secret|signing).?key|(?<!page)(?<!page_)(?<!next)(?<!next_)token"
-    r"|request.?headers|environ)"
+    r"|pwd|jwt|bearer|passcode|_pass|(?<![a-z])pw|(request|req|sent).?headers|environ)"
 )
 _NAME: Final = re.compile(rf"{_WORDS}$", re.IGNORECASE)
 _SERVICE_NAME: Final = re.compile(
     r"(client|session|conn|connection|cursor|pool|stream|requestor|config|settings|^obj)$"
 )
 _CREDENTIAL: Final = re.compile(
-    rf"Bearer [\w.~+/-]+=*$|(\w+=\S* +)*password=|[\w+]+://[^/\s]*@"
+    rf"Bearer [\w.~+/-]+=*$|(\w+=.*[ ;])?(password|pwd)=|[\w+]+://[^/\s]*@"
     rf"|([\w+]+:/)?/\S*({_WORDS}|[?&](key|sig))=",
     re.IGNORECASE,
 )
 _URL_WITH_QUERY: Final = re.compile(r"([\w+]+:/)?/[^\s?]*\?\S")
-_REVEALING_REPR: Final = re.compile(rf"({_WORDS}|headers)['\"]?[=:,]|://\S*[@?]", re.IGNORECASE)
+_REVEALING_REPR: Final = re.compile(
+    rf"({_WORDS}|headers)['\"]?[=:,]|://\S*[@?]|\?\w+=|user-agent", re.IGNORECASE
+)
 _PUBLIC_IN_REQUEST: Final = ("method", "url", "real_url")
+_REQUEST_HEADER: Final = re.compile(
+    r"(?i:user-agent|accept-encoding|x-api-key)|Authorization|Cookie"
+)
 
 
 def is_secret_name(name: Any) -> bool:
@@ -42,14 +48,31 @@ def is_secret_field(name: Any, siblings: Collection[Any], *, of_error: bool = Fa
     return is_secret_name(name) or (name == "params" and "statement" in siblings)
 
 
+def is_request_headers(value: Any) -> bool:
+    """Whether a mapping or a list of pairs has a header that only clients send."""
+    names = []
+    if issubclass(type(value), Mapping):
+        names = [*islice(value, 100)]
+    elif type(value) in (list, tuple):
+        names = [each[0] for each in value[:100] if type(each) in (list, tuple) and each]
+    names = [name.decode("latin-1") if type(name) is bytes else name for name in names]
+    return any(isinstance(name, str) and _REQUEST_HEADER.fullmatch(name) for name in names)
+
+
+def url_without_query(text: str) -> str:
+    """Returns "" unless the text is a URL whose only secret is its query."""
+    url = text.partition("?")[0]
+    return url if _URL_WITH_QUERY.match(text) and not _CREDENTIAL.match(url) else ""
+
+
 def is_service_name(name: Any) -> bool:
     """Whether an object under this name is probably a client or its configuration."""
     return isinstance(name, str) and bool(_SERVICE_NAME.search(name[-40:]))
 
 
-def is_secret_text(text: str, *, any_query: bool) -> bool:
-    """Whether the text is a token, or an address with credentials."""
-    return bool(_CREDENTIAL.match(text) or (any_query and _URL_WITH_QUERY.match(text)))
+def is_secret_text(text: str) -> bool:
+    """Whether the text is a token, or an address with credentials or a query."""
+    return bool(_CREDENTIAL.match(text) or _URL_WITH_QUERY.match(text))
 
 
 def is_revealing_repr(text: str) -> bool:

@@ -139,7 +139,7 @@ class _Encoder:
             with suppress(Exception):
                 if isinstance(status_code := value.status_code, int):
                     data |= {"status_code": int(status_code), "_is_true": bool(value)}
-            if with_repr or "status_code" in data:
+            if (with_repr and not (type(value) is str and data)) or "status_code" in data:
                 data |= self._known_repr(value, place)
         return [tag, data]
 
@@ -179,12 +179,17 @@ class _Encoder:
             return ["enum", [name_of(cls), value.name]]
         if issubclass(cls, (str, bytes, bytearray, *COLLECTIONS, *DICTS)):
             self._spend(len(value))
+        if credentials.is_request_headers(value):
+            place = place._replace(is_secret=True)
         if cls in (list, tuple, dict):
             return self._container(value, place)
         if libraries.is_lazy_text(cls):
             return self._tagged(str(value), place)
         if _is_withheld(value, place):
-            return ["unstored", {"_is_masked": True}]
+            # Handlers log an error's own URL, which is no reason to call the step again.
+            is_own_text = cls is str and not (place.is_secret or place.is_in_object)
+            url = is_own_text and credentials.url_without_query(value)
+            return ["unstored", {"_is_masked": True} | ({"_url": url} if url else {})]
         if cls in (str, int) or (cls is float and math.isfinite(value)):
             self._spend(len(msgspec.json.encode(value)) - (len(value) if cls is str else 0))
             return ["json", value]
@@ -293,8 +298,7 @@ def _is_withheld(value: Any, place: _Place) -> bool:
         text = value.geturl()
     else:
         return place.is_secret or hasattr(cls, "get_secret_value")
-    # An error's own `url` keeps a harmless query, because handlers rely on it.
-    is_secret = place.is_secret or credentials.is_secret_text(text, any_query=place.is_in_object)
+    is_secret = place.is_secret or credentials.is_secret_text(text)
     return is_secret and text not in place.shown and repr(value) not in place.shown
 
 
@@ -306,7 +310,7 @@ def _needs_headers_placeholder(value: Any) -> bool:
     ):
         return False
     has_secret = any(
-        credentials.is_secret_name(name) or credentials.is_secret_text(str(each), any_query=True)
+        credentials.is_secret_name(name) or credentials.is_secret_text(str(each))
         for name, each in value.items()
     )
     if not has_secret and classes.is_plain(cls):

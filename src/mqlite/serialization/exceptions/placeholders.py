@@ -24,35 +24,47 @@ def muted() -> Generator[None]:
 class UnstoredValue:
     """Stands for a value that was not stored. Any use beyond what is `known` calls `on_use`."""
 
-    def __init__(self, on_use: Callable[[], None], known: dict[str, Any]) -> None:
+    def __init__(self, on_use: Callable[[str], None], known: dict[str, Any], path: str) -> None:
+        self._path = path
         self._on_use = on_use
         self._known = known
 
     def _use(self, *_: Any, **__: Any) -> NoReturn:
-        self._on_use()
+        self._use_part(self._path)
+
+    def _use_part(self, path: str) -> NoReturn:
+        self._on_use(path)
         raise AttributeError("this part of a step's error was not stored")
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):  # Code that formats a traceback looks for such names.
             raise AttributeError(name)
-        return self._known[name] if name in self._known else self._use()
+        return self._known[name] if name in self._known else self._use_part(f"{self._path}.{name}")
 
     def __getattribute__(self, name: str) -> Any:
         if name == "__class__" and self._known.get("_class"):
             return self._known["_class"]
         if name in ("__class__", "__dict__"):  # `isinstance` and `vars` read them.
-            self._on_use()
+            self._on_use(self._path)
         return object.__getattribute__(self, name)
 
     def __repr__(self) -> str:
         if "_repr" not in self._known:
-            self._known.get("_on_masked", self._on_use)()
+            self._known.get("_on_masked", self._on_use)(self._path)
         return str(self._known.get("_repr", NOT_STORED))
 
     def __bool__(self) -> bool:
-        return bool(self._is_true)
+        return bool(self._known["_is_true"] if "_is_true" in self._known else self._use())
 
-    __str__ = __format__ = __len__ = __iter__ = __contains__ = __getitem__ = cast(Any, _use)
+    def __str__(self) -> str:
+        if "_url" not in self._known:
+            self._use()
+        return f"{self._known['_url']}?{self!r}"
+
+    def __format__(self, spec: str) -> str:
+        return format(str(self), spec)
+
+    __len__ = __iter__ = __contains__ = __getitem__ = cast(Any, _use)
     __bytes__ = __int__ = __float__ = __index__ = __fspath__ = __reduce_ex__ = _use
     __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = __call__ = _use
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = _use
@@ -72,7 +84,6 @@ class StoredHeaders(UnstoredValue):
         return text if "_repr" in self._known else repr(dict(self._headers))
 
     __str__ = __repr__
-    __format__ = object.__format__
 
     def __len__(self) -> int:
         return len(self._headers)

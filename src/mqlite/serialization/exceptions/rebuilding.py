@@ -29,10 +29,11 @@ from mqlite.serialization.exceptions.placeholders import (
 
 
 def rebuild_exception(
-    encoded: Any, on_unstored_use: Callable[[], None], on_shortened: Callable[[], None]
+    encoded: Any, on_unstored_use: Callable[[str], None], on_shortened: Callable[[], None]
 ) -> Exception | None:
     """Returns an exception of the nearest loaded class, or None if it cannot be rebuilt.
 
+    `on_unstored_use` gets the path of the missing part, such as "error.request.headers".
     `on_shortened` reports a text or a chain of causes that is incomplete. Handlers mostly log those,
     which is no reason to call a step again.
     """
@@ -44,18 +45,19 @@ def rebuild_exception(
 
 
 class _Rebuilder:
-    def __init__(self, on_use: Callable[[], None], on_shortened: Callable[[], None]) -> None:
+    def __init__(self, on_use: Callable[[str], None], on_shortened: Callable[[], None]) -> None:
         self._report_use = on_use
         self._use_count = 0
-        self._on_masked = lambda: None if is_muted.get() else on_shortened()
+        self._path = "error"
+        self._on_masked = lambda _: None if is_muted.get() else on_shortened()
         self._on_shortened = on_shortened
         self._find_class = cache(classes.find_class)
         self._copy_class = cache(self._new_copy_class)
 
-    def _on_use(self) -> None:
+    def _on_use(self, path: str) -> None:
         self._use_count += 1
         if not is_muted.get():
-            self._report_use()
+            self._report_use(path)
 
     def _uses_placeholder(self, show: Callable[[Any], str], value: Any) -> bool:
         count = self._use_count
@@ -66,11 +68,11 @@ class _Rebuilder:
     def exception(self, encoded: Any) -> Exception:
         cls = next(filter(None, (self._find_class(name, Exception) for name in encoded["classes"])))
         attributes = {
-            name: self._value(value)
+            name: self._part(f".{name}", value)
             for name, value in encoded["attributes"].items()
             if name == "__notes__" or not name.startswith("__")
         }
-        args = tuple(map(self._value, encoded["args"]))
+        args = tuple(self._part(f".args[{n}]", each) for n, each in enumerate(encoded["args"]))
         overrides = self._take_unwritable(cls, encoded, attributes)
         error = self._instantiate(cls, encoded, args, attributes)
         text = str(encoded["text"])
@@ -83,7 +85,7 @@ class _Rebuilder:
         libraries.replay_body(error, encoded.get("body"), self._placeholder)
         for link in encoded.keys() & {"cause", "context"}:
             try:
-                linked = self.exception(encoded[link])
+                linked = self._part(f".__{link}__", encoded[link], self.exception)
             except Exception:
                 self._on_shortened()
                 continue
@@ -112,9 +114,13 @@ class _Rebuilder:
         if issubclass(cls, BaseExceptionGroup):
             message, members = encoded["group"]
             group_class: Any = BaseExceptionGroup
-            error = group_class.__new__(cls, message, [*map(self.exception, members)])
+            members = [
+                self._part(f".exceptions[{n}]", each, self.exception)
+                for n, each in enumerate(members)
+            ]
+            error = group_class.__new__(cls, message, members)
         elif classes.has_base(cls, libraries.PYDANTIC_ERROR):
-            error = libraries.new_pydantic_error(cls, self._value(encoded["native"]))
+            error = libraries.new_pydantic_error(cls, self._part(".errors()", encoded["native"]))
         else:
             base = cls
             while (
@@ -125,6 +131,13 @@ class _Rebuilder:
             vars(BaseException)["args"].__set__(error, args)
         _set_attributes(error, attributes)
         return cast(Exception, error)
+
+    def _part(self, suffix: str, encoded: Any, build: Callable[[Any], Any] | None = None) -> Any:
+        outer, self._path = self._path, self._path + suffix[:80]
+        try:
+            return (build or self._value)(encoded)
+        finally:
+            self._path = outer
 
     def _value(self, encoded: Any) -> Any:
         match encoded:
@@ -156,23 +169,28 @@ class _Rebuilder:
         self, known: dict[str, Any], cls: type[UnstoredValue] = UnstoredValue
     ) -> UnstoredValue:
         masking = {"_on_masked": self._on_masked} if known.get("_is_masked") else {}
-        return cls(self._on_use, known | masking)
+        return cls(self._on_use, known | masking, self._path)
 
     def _object(self, parts: Any, known: dict[str, Any]) -> Any:
         cls = self._find_class(parts["class"])
         if "headers" in parts:
-            headers = [(name, self._value(value)) for name, value in parts["headers"]]
+            headers = [(name, self._part(f"[{name!r}]", value)) for name, value in parts["headers"]]
             return self._placeholder(known | {"_class": cls, "_headers": headers}, StoredHeaders)
         if "error_fields" in parts:
             read_field = self._value(parts["error_fields"]).get
             return self._placeholder({"_class": cls, "_is_true": True, "error_field": read_field})
-        attributes = {name: self._value(each) for name, each in parts.get("attributes", {}).items()}
+        attributes = {
+            name: self._part(f".{name}", each) for name, each in parts.get("attributes", {}).items()
+        }
         public = {name: each for name, each in attributes.items() if not name.startswith("_")}
         if cls is None or (cls := self._copy_class(cls, known.get("_repr"))) is None:
             return self._placeholder(public | known)
         base, content = classes.native_base(cls), parts["content"]
         if base in COLLECTIONS or base in DICTS:
-            content = [*map(self._value, content)]
+            items, content = content, []
+            for each in items:
+                has_key = base in DICTS and len(content) % 2 and type(content[-1]) is str
+                content.append(self._part(f"[{content[-1]!r}]" if has_key else "[...]", each))
         elif base in (bytes, bytearray):
             content = content.encode("latin-1")
         value = base.__new__(cls) if content is None else base.__new__(cls, content)
