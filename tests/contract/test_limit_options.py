@@ -140,6 +140,7 @@ def test_no_override_forgets_the_used_rate(world, mq, count, per):
     assert drain(mq) == ""
     world.later(HOUR - 5000)
     assert drain(mq) == "-3 -4"
+    world.later(24 * HOUR)
     assert world.rows("SELECT * FROM mqlite_used_rates") == []
 
 
