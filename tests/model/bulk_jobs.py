@@ -153,7 +153,8 @@ class BulkJobModel(ScheduledJobModel):
         """The model's tasks never read a gather's outcome, so a resumed parent has yet to meet it."""
         waits = parent.parked_in and parent.state not in ("running", *FINISHED)
         for child in parent.parked_in.children if waits else ():
-            yield from [child] if child.dead_letter else self._failed_children(child)
+            has_failed = child.dead_letter or self._awaits_retry(child)
+            yield from [child] if has_failed else self._failed_children(child)
 
     def _is_orphan(self, job):
         parents = [each for each in self._parents(job) if each.state != "canceled"]

@@ -1,6 +1,7 @@
 """The job model, with paused tasks, overridden limits and updates."""
 
 import json
+import warnings
 
 import pytest
 from msgspec.structs import replace
@@ -66,7 +67,10 @@ class ControlledJobModel(WaitingJobModel):
             changes["at"] = priority
             self._schedule(job, self.clock.now() + 1000 * priority)
             job.expires = job.expires and job.due + job.given.ttl_ms
-        self.mq.update_job(job.given.id, **changes)
+        with warnings.catch_warnings():
+            if "kwargs" in changes and job.children:
+                warnings.filterwarnings("ignore", ".* old arguments")
+            self.mq.update_job(job.given.id, **changes)
 
     def _set_priority(self, job, priority):
         job.given = replace(job.given, message=replace(job.given.message, priority=priority))

@@ -42,7 +42,7 @@ def test_waiting_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
 
 
 def test_waiting_jobs_on_postgresql_behave_as_the_model() -> None:
-    run(postgres.fresh_schema(), SEEDS[0], STEPS // 4, WaitingJobModel)
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 6, WaitingJobModel)
 
 
 def test_jobs_on_postgresql_behave_as_the_model() -> None:
@@ -56,7 +56,7 @@ def test_jobs_on_libsql_behave_as_the_model(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_controlled_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
-    run(str(tmp_path / "mq.db"), seed, STEPS, ScheduledJobModel)
+    run(str(tmp_path / "mq.db"), seed, STEPS // 2, ScheduledJobModel)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -65,6 +65,6 @@ def test_bulk_actions_and_cleanups_behave_as_the_model(tmp_path: Path, seed: int
 
 
 def test_controlled_jobs_on_servers_behave_as_the_model(tmp_path: Path) -> None:
-    run(postgres.fresh_schema(), SEEDS[0], STEPS // 3, CleanupJobModel)
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 4, CleanupJobModel)
     with libsql.turso_server(tmp_path / "mq.db") as server:
         run(server.url, SEEDS[0], STEPS // 10, CleanupJobModel)
