@@ -41,13 +41,15 @@ def document(language: str, /) -> list:
 
 @app.task
 def upload() -> None:
-    """Enqueues one document before it is erased, and one afterwards."""
+    """Enqueues one document before it is erased, and tries another afterwards."""
     document.enqueue("de")
     while not mqlite.current_task().canceled:
         time.sleep(0.05)
     time.sleep(0.5)  # A delete that does not wait for this job has returned by now.
-    document.enqueue("de")
-    Path("late document").touch()
+    try:
+        document.enqueue("de")
+    except mqlite.LockLost:
+        Path("refused").touch()
 
 
 @app.task

@@ -119,13 +119,12 @@ def test_each_incident_is_resolved_in_two_commands(tmp_path):
         enqueue("upload")
         eventually(lambda: states().count("blocked") == 2)
         assert "would_delete=21" in run("bulk delete")
-        # The late document may have created its two pages by the time that it is deleted.
         erased = run("bulk delete")
-        assert re.search(r"deleted=2[2-4]\n", erased)
+        assert "deleted=21" in erased
+        assert (tmp_path / "refused").exists()
         assert "remain" not in erased
         worker.terminate()
         assert worker.wait(PATIENCE_S) == 0
-        assert (tmp_path / "late document").exists()
         assert {job.id for job in mq.list_jobs()} == others
 
         mq.pause_task("documents.export")
