@@ -951,6 +951,7 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_slots_holder (seq=?)",
         "sort",
     ],
+    "job_phases.REOPEN_RUNS": ["mqlite_runs_job (message_id=?)"],
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"

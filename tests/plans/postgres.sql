@@ -2031,6 +2031,10 @@ UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, lim
 -- job_phases.RECORD_HELD (write, may_wait_for_row_lock)
 INSERT INTO mqlite_held_jobs (task, held_seq) VALUES ($1, $2) ON CONFLICT (task, held_seq) DO NOTHING;
 
+-- job_phases.REOPEN_RUNS (write, may_wait_for_row_lock)
+    UPDATE mqlite_runs SET status = 'running', finished_at = 0, error = ''
+     WHERE mqlite_runs.message_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
 -- job_phases.RESET_AFTER_FAILURE (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET progress = 0, note = '', error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) RETURNING seq, limit_key;
 
@@ -2175,7 +2179,9 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
            j.job_id, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
     THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, (j.call_id < 0 OR m.state IS NULL AND (SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = j.seq LIMIT 1) IS NOT NULL),
            j.limit_key, j.workflow, j.if_failed,
-           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0
+           j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0,
+           CASE WHEN j.parked_in > 0 THEN m.visible_at = (
+               SELECT c.due_at FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in) END
       FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_selection.SELECT_MESSAGES (no_lock)
@@ -4000,7 +4006,7 @@ SELECT q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND q.paused = 
 SELECT length(CAST($1 AS TEXT));
 
 -- used_rates.DELETE (write, may_wait_for_row_lock)
-DELETE FROM mqlite_used_rates WHERE slot_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+DELETE FROM mqlite_used_rates WHERE slot_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- used_rates.INSERT (write, may_wait_for_row_lock)
 INSERT INTO mqlite_used_rates (slot_id, limit_key, counted_at, own_per_ms, forget_at) VALUES ($1, $2, $3, $4, $5) ON CONFLICT (slot_id) DO NOTHING;

@@ -21,7 +21,7 @@ from mqlite.tasks.context import refuse_if_deleted
 from mqlite.tasks.options import EnqueueOptions
 from mqlite.tasks.properties import PropertiesFunction, add_properties
 from mqlite.tasks.rules import TaskRules
-from mqlite.types.jobs import Job, OutJob, PreparedJob as PreparedJob
+from mqlite.types.jobs import Job, OutJob, PreparedJob as PreparedJob, V_co
 from mqlite.types.times import Duration
 
 if TYPE_CHECKING:
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 Ret_co = TypeVar("Ret_co", covariant=True)
-V_co = TypeVar("V_co", covariant=True)
 
 _METHOD_HINTS = {
     **dict.fromkeys(("delay", "send", "defer"), "enqueue(...)"),
