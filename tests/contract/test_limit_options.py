@@ -79,11 +79,32 @@ def test_an_override_takes_no_turn_from_a_job_that_has_its_slot(world, mq, chang
     assert drain(mq) == "b1 c1 a2 a3"
 
 
-def test_a_queue_that_takes_slots_over_serves_its_shares_in_turns(mq):
+def test_a_queue_that_takes_slots_over_serves_its_shares_in_turns(world, mq):
     mq.create_queue("idle")
     add(mq, "c1 c2", queue="idle")
     add(mq, "a1 a2 a3 b1 b2")
+    assert drain(mq) == ""
+    world.later(1000)
     assert (drain(mq), drain(mq, "idle")) == ("a1 b1 a2 b2 a3", "c1 c2")
+
+
+def test_shares_take_turns_across_queues(mq):
+    mq.create_queue("other")
+    add(mq, "a1 a2 a3 a4 a5")
+    add(mq, "b1 b2 c1 c2", queue="other")
+    order = [drain(mq, queue) for queue in ("q", "other") * 3]
+    assert order == ["a1 a2", "b1 c1", "a3", "b2 c2", "a4 a5", ""]
+
+
+def test_a_rate_that_time_frees_goes_to_the_queue_whose_turn_it_is(world, mq):
+    mq.create_queue("other")
+    add(mq, "a1 a2 a3 a4 a5", STARTS)
+    add(mq, "b1 c1 d1", STARTS, queue="other")
+    order = []
+    for _ in range(3):
+        order += drain(mq).split() + drain(mq, "other").split()
+        world.later(1000)
+    assert order == ["a1", "a2", "a3", "b1", "c1", "d1"]
 
 
 def test_a_schedule_and_a_redrive_keep_the_options(mq):

@@ -186,9 +186,14 @@ class JobModel:
         messages = self.mq.receive(queue, max_messages=most, mode=mode)
         for message in messages:
             claimable = self._claimable(queue)
+            claimable = [job for job in claimable if not self._waits_for_turn(job)]
             highest = max((job.given.message.priority for job in claimable), default=None)
             self._run(message, [j for j in claimable if j.given.message.priority == highest])
-        assert len(messages) == most or not self._claimable(queue), "a claimable job was left"
+        left = [job for job in self._claimable(queue) if not self._waits_for_turn(job)]
+        assert len(messages) == most or not left, "a claimable job was left"
+
+    def _waits_for_turn(self, job: Expected) -> bool:
+        return False
 
     def _run(self, message: Any, allowed: list[Expected]) -> None:
         job = self.jobs[message.job_id]

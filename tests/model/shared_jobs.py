@@ -49,6 +49,17 @@ class SharedJobModel(ControlledJobModel):
         print("   share", limit.share)
         return replace(job, limit=limit, queue="plain" if job.limit == FLOODED else job.queue)
 
+    def _waits_for_turn(self, job):
+        """Whether a job in another queue has a slot, which may still be reserved for it."""
+        if not (limit := job.given.limit) or not (
+            others := [each for each in self._under(limit, "ready") if each.queue != job.queue]
+        ):
+            return False
+        states = {each.id: each.state for each in self.mq.list_jobs(limit=1000)}
+        return states.get(job.given.id) == "limited" and any(
+            states.get(each.given.id) == "queued" for each in others
+        )
+
     def _compare_limits(self, found, held):
         super()._compare_limits(found, held)
         for info in self.mq.list_limits():

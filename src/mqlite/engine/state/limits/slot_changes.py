@@ -44,7 +44,12 @@ whose jobs share one slot:
 
 A reservation prevents step 3: a worker that does not serve "reports" cannot move the slot. A
 waiting job of higher priority can still take it.
+
+A share's turn is reserved too, as otherwise the queue that is claimed first would get all slots.
 """
+_TURN_UNUSED: Final = -1
+"""The `missed` of a share's job that has lost its slot to another queue. Its next slot is not
+reserved, so a queue without a free worker delays the others only once."""
 
 ACTIVATE: Final = Sql.write(f"""
     UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {SEQ_IN_LIST}
@@ -119,7 +124,8 @@ def give_slots(
         if key.has_shares:
             seqs_by_shared_key[key.name].append(job.seq)
         attempts = delivery_count_by_seq[job.seq]
-        reserved_until = now + SLOT_RESERVATION_MS if job.missed_claim else 0
+        is_reserved = job.missed_claim != _TURN_UNUSED and (job.missed_claim or key.has_shares)
+        reserved_until = now + SLOT_RESERVATION_MS if is_reserved else 0
         per_ms = job.per_ms
         if key.override:
             per_ms, reserved_until = key.override.period_ms(per_ms), -max(reserved_until, 1)
@@ -226,6 +232,11 @@ def revoke_slots(
         yield mark_waiting(seqs_json, reserve_next_slot=False)
         yield ExecuteMany(DELETE_SLOTS, [(seqs_json,)])
         shared_keys = {key.name for key, _ in holders if key.has_shares}
+        if shared_keys and make_standbys:
+            unused = [job.seq for key, job in holders if key.has_shares and job.seq in revoked_seqs]
+            yield ExecuteMany(
+                job_transitions.SET_PHASE, [("limited", _TURN_UNUSED, json.dumps(unused))]
+            )
         yield from shares.give_turns_back(shared_keys, sorted(revoked_seqs, reverse=True))
     return [*dict.fromkeys(key for key, job in holders if job.seq in revoked_seqs)]
 

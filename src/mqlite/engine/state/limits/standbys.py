@@ -66,6 +66,17 @@ def reassign_slots(
     """
     now: int = yield GET_TIME
     keys = yield from _lock_limit_keys_of(flagged_seqs)
+    # Slots that time has just freed go to the shares in turn, not to the queue that asks first.
+    if unassigned := [
+        key.name
+        for key in keys
+        if key.has_shares
+        and key.spans_queues
+        and key.next_waiting_job
+        and key.free_slot_count(key.next_waiting_job) > 0
+    ]:
+        yield from admission.assign_slots(unassigned, claiming_queue_id=queue.id)
+        keys = yield from _lock_limit_keys_of(flagged_seqs)
     # A job that counts starts has the flag even if no other queue competes with it.
     keys = [key for key in keys if key.spans_queues or not key.counts_starts]
 
@@ -80,7 +91,7 @@ def reassign_slots(
     to_revoke: list[tuple[LimitKeyState, UnstartedJob]] = []
     for key, unstarted_jobs in unstarted_by_key.items():
         revocable = yield from _revocable_jobs(
-            unstarted_jobs, queue, target_queues[key], claimant, now
+            key, unstarted_jobs, queue, target_queues[key], claimant, now
         )
         revoke_count = _count_slots_to_revoke(key, candidates_by_key[key], len(revocable))
         to_revoke += [(key, job) for job in revocable[:revoke_count]]
@@ -135,6 +146,7 @@ def _select_candidates(
 
 
 def _revocable_jobs(
+    key: LimitKeyState,
     unstarted_jobs: Sequence[UnstartedJob],
     own_queue: Queue,
     target_queue: Queue,
@@ -146,11 +158,12 @@ def _revocable_jobs(
         # The claimant prefers another queue, so the jobs in `own_queue` give up their slots.
         return [job for job in unstarted_jobs if job.queue_id == own_queue.id]
     # Take slots from other queues. Spare a job if its slot is reserved for other workers, or if the
-    # claimant prefers its queue.
+    # claimant prefers its queue. A share's turn holds among the claimant's own queues too.
+    keeps_turns = key.has_shares and not claimant.strict_order
     revocable = []
     for job in unstarted_jobs:
-        is_reserved_for_others = (
-            job.reserved_until_ms > now and job.queue_name not in claimant.queues
+        is_reserved_for_others = job.reserved_until_ms > now and (
+            keeps_turns or job.queue_name not in claimant.queues
         )
         if job.queue_id == own_queue.id or is_reserved_for_others:
             continue
