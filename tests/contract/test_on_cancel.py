@@ -56,6 +56,13 @@ def test_cancels_of_waiting_steps_enqueue_one_cleanup(world, mq):
         assert (cleanups(world, mq), stored(world)) == (["x"], [])
 
 
+def test_each_chain_gets_its_cleanup_although_the_id_is_taken(world, mq):
+    for id_ in "ab":
+        mq.enqueue_batch(chain(step(id_), body=id_, id="cleanup"))
+        mq.cancel_job(id_)
+    assert cleanups(world, mq) == ["a", "b"]
+
+
 def test_it_waits_while_the_worker_still_runs_the_step(world, mq):
     mq.enqueue_batch(chain(step("a", retain="1s", limit=mqlite.limit("k", concurrency=1))))
     lease = start(mq)

@@ -24,6 +24,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import GroupRequired, InvalidArgument, NotFound, Unavailable
+from mqlite.runtime.uuids import new_uuid
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import OutJob
 
@@ -103,6 +104,8 @@ def enqueue_cancel_call(key: str) -> OperationSteps[None]:
     # be part of the same bulk cancel.
     delay_ms = job.delay_ms + debounce_delay_ms(job)
     job = replace(job, unique="", debounce_ms=0, max_debounce_ms=0, delay_ms=delay_ms)
+    if (yield from job_tracking.find_jobs([job.id])):
+        job = replace(job, id=new_uuid((yield GET_TIME)))
     # This write comes first, because an enqueue without SQLite's write lock would commit by itself.
     yield from cancel_calls.delete([key])
     yield from job_enqueueing.enqueue([job], MAX_INT64).create_steps()
