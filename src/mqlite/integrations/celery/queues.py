@@ -21,6 +21,7 @@ from mqlite.integrations.celery.heartbeats import (
 from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.requests.base import run_requests
 from mqlite.requests.queues import CreateQueue, build_create_request
+from mqlite.requests.receiving import stats
 from mqlite.requests.settings import ConfigFields
 from mqlite.types.limits import MAX_PEEK_MESSAGES, MAX_RECEIVE_BATCH
 from mqlite.types.messages import MessageData
@@ -50,7 +51,8 @@ class QueueAdmin:
         """Creates the queue if it is missing, and returns its number of ready messages. An
         existing queue keeps its settings."""
         try:
-            return self._database.mq.stats(queue.name).active
+            # The method `stats` would search for similar names, which slows the first send.
+            return run_requests(self._database.mq, stats(queue.name)).active
         except NotFound:
             self.create(queue)
             return 0
