@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Any, TypeVar
@@ -11,6 +10,7 @@ from typing import Any, TypeVar
 from mqlite.queue import MQ
 from mqlite.receiver.state import Batch
 from mqlite.requests.jobs import CanceledJobs
+from mqlite.runtime.locks import new_rlock
 
 T = TypeVar("T")
 
@@ -23,7 +23,7 @@ class CancellationWatch:
         self._mq = mq
         self._batch = batch
         self._task: asyncio.Future[Any] | None = None
-        self._lock = threading.RLock()
+        self._lock = new_rlock()
         self._watcher = None
         if mq.remote or not any(claim.message.job_id for claim in batch.claims):
             return
