@@ -952,6 +952,10 @@ HOT: Final[dict[str, list[str]]] = {
         "sort",
     ],
     "job_phases.REOPEN_RUNS": ["mqlite_runs_job (message_id=?)"],
+    "limit_overrides.SELECT_KEYS_TO_ASSIGN": [
+        "mqlite_follow_ups_due (due_at<?)",
+        "mqlite_jobs_limited (limit_key=? AND phase=?)",
+    ],
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"

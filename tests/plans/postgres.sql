@@ -2579,6 +2579,10 @@ SELECT id, seq FROM mqlite_slots WHERE limit_key = $1 FOR UPDATE SKIP LOCKED;
 -- limit_overrides.SELECT_ENDED_PAUSES (no_lock)
 SELECT limit_key FROM mqlite_limit_overrides WHERE concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $1 LIMIT 1000;
 
+-- limit_overrides.SELECT_KEYS_TO_ASSIGN (no_lock, uses_jobs_table)
+    SELECT f.name FROM mqlite_follow_ups AS f WHERE f.name > $1 AND f.due_at <= $2 AND f.kind = 'limit'
+       AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = f.name AND j.phase = 'limited' ORDER BY j.priority DESC, j.seq LIMIT 1) IS NOT NULL;
+
 -- limit_overrides.SELECT_KEYS_WITH_SLOTS (no_lock)
 SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key > $1 ORDER BY limit_key LIMIT 200;
 

@@ -74,6 +74,12 @@ def test_thousands_of_held_keys_block_no_other_key(mq, own) -> None:
     own.rollback()
 
 
+def test_a_limit_is_listed_as_soon_as_its_first_job_is_committed(mq, own):
+    mq.join(own).enqueue("q", limit=ONE)
+    own.commit()
+    assert [(each.key, each.waiting) for each in mq.list_limits()] == [("key", 1)]
+
+
 WRITES = {
     "id": lambda tx: tx.enqueue("q", id="k"),
     "unique": lambda tx: tx.enqueue("q", unique="k"),

@@ -86,7 +86,11 @@ SELECT_OVERRIDDEN_KEYS: Final = Sql.no_lock(f"""
 SELECT_KEYS_WITH_SLOTS: Final = Sql.no_lock(
     f"SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key > ? ORDER BY limit_key LIMIT {LIMITS_PER_PAGE}"
 )
-"""A key with waiting jobs has a slot in use, unless it is paused."""
+"""A key with waiting jobs has a slot in use, unless it is paused or awaits a follow-up."""
+SELECT_KEYS_TO_ASSIGN: Final = Sql.no_lock(f"""
+    SELECT f.name FROM mqlite_follow_ups AS f WHERE f.name > ? AND f.due_at <= ? AND f.kind = '{follow_ups.ASSIGN_SLOTS}'
+       AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = f.name AND j.phase = 'limited' ORDER BY j.priority DESC, j.seq LIMIT 1) IS NOT NULL
+""")
 COUNT_OVERRIDES: Final = Sql.no_lock("""
     SELECT count(CASE WHEN concurrency + rate > 0 THEN 1 END), count(CASE WHEN paused_until > ? THEN 1 END)
       FROM mqlite_limit_overrides WHERE limit_key > ''
@@ -211,7 +215,10 @@ def list_limits(after_key: str, only_overridden: bool) -> OperationSteps[list[Li
         check_name(after_key, "after_key")
     now: int = yield GET_TIME
     overridden = {*(yield Statement(SELECT_OVERRIDDEN_KEYS, (after_key, now)))}
-    in_use = [] if only_overridden else (yield Statement(SELECT_KEYS_WITH_SLOTS, (after_key,)))
+    in_use: list[Row] = []
+    if not only_overridden:
+        in_use += yield Statement(SELECT_KEYS_TO_ASSIGN, (after_key, now))
+        in_use += yield Statement(SELECT_KEYS_WITH_SLOTS, (after_key,))
     keys = sorted({*overridden, *in_use})[:LIMITS_PER_PAGE]
     numbers = yield from slot_queries.select_each(SELECT_OWN_NUMBERS, keys)
     overrides = yield from slot_queries.select_each(SELECT_OVERRIDE, keys)
