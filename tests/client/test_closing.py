@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import socket
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -377,3 +378,25 @@ def test_a_connection_closed_while_the_loop_was_blocked_is_replaced() -> None:
 
     with scripted(script) as peer:
         asyncio.run(main(peer.url))
+
+
+def test_a_call_that_is_canceled_while_connecting_closes_its_socket(monkeypatch) -> None:
+    opened, connect = [], socket.socket.connect
+
+    def record(sock, address):
+        opened.append(sock)
+        connect(sock, address)
+
+    async def main(url: str, iterations: int) -> None:
+        async with await mqlite.connect_async(url) as client:
+            call = asyncio.create_task(client.list_queues())
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            call.cancel()
+            await asyncio.wait([call])
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        monkeypatch.setattr(socket.socket, "connect", record)
+        for iterations in range(15):
+            asyncio.run(main(f"http://127.0.0.1:{server.getsockname()[1]}", iterations))
+    assert {sock.fileno() for sock in opened} == {-1}

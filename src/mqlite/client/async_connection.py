@@ -48,9 +48,11 @@ class HttpAsyncConnection(asyncio.Protocol):
         """Opens the connection. Raises OSError."""
         origin, loop = self._origin, self._loop
         # Happy Eyeballs tries a host's addresses concurrently. uvloop lacks that option, so pass
-        # it only to asyncio's own event loops.
-        supports_happy_eyeballs = isinstance(loop, asyncio.BaseEventLoop)
-        connect_options: Any = {"happy_eyeballs_delay": 0.25} if supports_happy_eyeballs else {}
+        # it only to asyncio's own event loops. An IP address does not need it, and is better off
+        # without: after a cancel, it can leave a connected socket to the garbage collector.
+        is_address = ":" in origin.host or origin.host.replace(".", "").isdigit()
+        use_happy_eyeballs = isinstance(loop, asyncio.BaseEventLoop) and not is_address
+        connect_options: Any = {"happy_eyeballs_delay": 0.25} if use_happy_eyeballs else {}
         await loop.create_connection(
             lambda: self, origin.host, origin.port, ssl=origin.tls, **connect_options
         )
