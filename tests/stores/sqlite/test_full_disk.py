@@ -38,7 +38,7 @@ def test_each_full_disk_scenario_passes(tmp_path: Path, scenario: str) -> None:
     ("limit", "ending", "size", "way_out"),
     [
         ("file size", "result", 200, "api"),
-        ("disk", "result", 250, "api after a crash"),
+        ("disk", "result", 500, "api after a crash"),
         ("disk", "result", 20_000, "command"),
         ("disk", "rejection", 16_000, "api after a crash"),
         ("disk", "retry", 2_000, "api"),
