@@ -1,6 +1,6 @@
 """What the console's pages cost in a large database, and what recording attempts costs a worker.
 
-    PYTHONPATH=tests python -m bench.activity [pages|drain] [--store file] [--store postgres]
+    python -m bench.activity [pages|drain] [--store file] [--store postgres]
 
 A page is all requests that the console makes for it, in process. The first load also waits for the
 counts that later loads reuse, and is shown separately.

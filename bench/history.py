@@ -1,7 +1,7 @@
 """What a day of history costs: an operator's requests, and a long run on top of it.
 
-    PYTHONPATH=tests python -m bench.history requests [--jobs 2000000] [--store file]
-    PYTHONPATH=tests python -m bench.history steady [--minutes 20] [--store file]
+    python -m bench.history requests [--jobs 2000000] [--store file]
+    python -m bench.history steady [--minutes 20] [--store file]
 
 `steady` runs 200 tasks a second on one worker, while old jobs expire at that rate. A broker is scraped
 every 15 s, and gets the requests of the console's overview every 5 s.

@@ -1,4 +1,4 @@
-"""What a task costs PostgreSQL when many workers wait for it: `PYTHONPATH=tests python -m bench.idle_workers`.
+"""What a task costs PostgreSQL when many workers wait for it: `python -m bench.idle_workers`.
 
 Five tasks arrive each second. The statements of an idle period are subtracted. In the last column, the
 worker that ran the latest task is frozen.

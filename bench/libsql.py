@@ -1,7 +1,7 @@
 """How many round trips to a libSQL server each operation takes, and what many callers reach when each
 of these takes 30 ms more.
 
-PYTHONPATH=tests .venv/bin/python -m bench.libsql
+.venv/bin/python -m bench.libsql
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The store on PostgreSQL beside two job queues that live there, and beside bare inserts.
 
 .venv/bin/python -m pip install --group bench
-PYTHONPATH=tests .venv/bin/python -m bench.postgres
+.venv/bin/python -m bench.postgres
 
 All use one server, whose commits reach the disk, in alternating rounds; each peer as its own
 documentation has it where it is to be fast.

@@ -1,5 +1,5 @@
 """What a claim costs on PostgreSQL behind a million rows that nobody can claim, and behind a transaction
-that somebody has forgotten to end: `PYTHONPATH=tests python -m bench.postgres_backlog [--snapshot]`."""
+that somebody has forgotten to end: `python -m bench.postgres_backlog [--snapshot]`."""
 
 from __future__ import annotations
 

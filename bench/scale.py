@@ -1,7 +1,7 @@
 """What jobs cost in a large database, and with many worker processes.
 
-    PYTHONPATH=tests python -m bench.scale sizes 10000 1000000 10000000 [--store file]
-    PYTHONPATH=tests python -m bench.scale processes 1 2 4 8 16 32
+    python -m bench.scale sizes 10000 1000000 10000000 [--store file]
+    python -m bench.scale processes 1 2 4 8 16 32
 
 Half of a size's jobs are completed and retained, and half wait. Processor time is that of this
 process and the server together; unlike elapsed time it changes little on a busy machine.

@@ -1,5 +1,5 @@
 """How long enqueues of 0.3.0 stall while this version migrates a database with a day of history:
-`PYTHONPATH=tests python -m bench.upgrade [--jobs 2000000]`."""
+`python -m bench.upgrade [--jobs 2000000]`."""
 
 from __future__ import annotations
 

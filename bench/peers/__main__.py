@@ -2,7 +2,7 @@
 
     python3.13 -m venv .cache/peers
     .cache/peers/bin/pip install -r bench/peers/requirements.txt -e '.[postgres,broker]'
-    PYTHONPATH=tests .cache/peers/bin/python -m bench.peers [--short]
+    .cache/peers/bin/python -m bench.peers [--short]
 
 It needs `redis-server` on PATH, and PostgreSQL as the tests do. Every measurement gets an empty store.
 """
@@ -24,6 +24,7 @@ from bench.peers.contenders import (
     MEASURES,
     PGQUEUER,
     POSTGRES,
+    REALISTIC,
     SHORT,
 )
 from bench.peers.trial import Figures, Trial
@@ -81,11 +82,15 @@ def goals(found: dict[str, Figures]) -> list[Result]:
         ("`send` on PostgreSQL / pgqueuer", (POSTGRES, "message"), (PGQUEUER, "task"), "at least", 1),
         (f"drain, file / {HUEY}", (FILE, "drain"), (HUEY, "drain"), "at least", 3),
         ("drain with default logging / without", (LOGGING, "drain"), (FILE, "drain"), "at least", 0.75),
-        ("drain on PostgreSQL / pgqueuer", (POSTGRES, "drain"), (PGQUEUER, "drain"), "at least", 0.7),
-        ("median latency, likewise", (POSTGRES, "median"), (PGQUEUER, "median"), "at most", 1),
+        ("median latency on PostgreSQL / pgqueuer", (POSTGRES, "median"), (PGQUEUER, "median"), "at most", 1),
         (f"cores at 100 tasks/s, file / {HUEY}", (FILE, "cores"), (HUEY, "cores"), "at most", 1.4),
-        ("single enqueue, file / huey on SQLite", (FILE, "task"), ("huey, SQLite", "task"), "at least", 0.45),
+        ("single enqueue, file / huey on SQLite", (FILE, "task"), ("huey, SQLite", "task"), "at least", 0.5),
     ]  # fmt: skip
+    for name in REALISTIC:
+        peer, _, kind = name.partition(", realistic")
+        if peer != POSTGRES:
+            sides = (f"{POSTGRES}, realistic{kind}", "drain"), (name, "drain")
+            ratios.append((f"drain / {name}", *sides, "at least", 1))
     results = []
     for name, *sides, bound, target in ratios:
         with suppress(KeyError):
@@ -107,6 +112,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--short", action="store_true", help="only what the goals need")
+    parser.add_argument("--realistic", action="store_true", help="only the realistic tasks")
     parser.add_argument("--only", action="append", choices=CONTENDERS, help="may be repeated")
     parser.add_argument("--measure", action="append", choices=MEASURES, help="may be repeated")
     parser.add_argument("--rounds", type=int, default=2)
@@ -117,7 +123,7 @@ def main() -> None:
     plan = {
         name: [kind for kind in kinds if kind in (options.measure or MEASURES)]
         for name, kinds in wanted.items()
-        if name in (options.only or CONTENDERS)
+        if name in (options.only or (REALISTIC if options.realistic else CONTENDERS))
     }
     found = measure(plan, options)
     print_figures(found)

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+from bench.peers.apps import SLOTS
+
 MEASURES = ("enqueue", "drain", "paced")
 
 
@@ -22,6 +24,8 @@ class Contender(NamedTuple):
     processes: int = 2
     measures: tuple[str, ...] = MEASURES
     environment: tuple[tuple[str, str], ...] = ()
+    delay_ms: int = 0
+    """Added to each round trip to PostgreSQL."""
 
 
 def ours(store, processes, *, level="warning", **more) -> Contender:
@@ -68,6 +72,22 @@ CONTENDERS = {
         ["-m procrastinate --app={app}.app --log-level warning worker -c 100"] * 2,
     ),
 }
+_REALISTIC_FLAGS = {
+    POSTGRES: f"--concurrency {SLOTS}",
+    PGQUEUER: "",
+    "oban": f"--queues default:{SLOTS}",
+    "procrastinate": f"-c {SLOTS}",
+}
+REALISTIC = {
+    f"{name}, realistic{suffix}": CONTENDERS[name]._replace(
+        workers=[f"{command} {flags}" for command in CONTENDERS[name].workers],
+        environment=(("BENCH_REALISTIC", "1"),),
+        delay_ms=delay_ms,
+    )
+    for suffix, delay_ms in (("", 0), (", +2 ms", 2))
+    for name, flags in _REALISTIC_FLAGS.items()
+}
+CONTENDERS |= REALISTIC
 SHORT = {
     FILE: MEASURES,
     LOGGING: _DRAIN,

@@ -2,7 +2,7 @@
 
     python -m venv .cache/steps
     .cache/steps/bin/pip install dbos==3.9.0 psutil pytest -e '.[postgres]'
-    PYTHONPATH=tests .cache/steps/bin/python -m bench.peers.steps
+    .cache/steps/bin/python -m bench.peers.steps
 
 Each measurement is a new process on an empty database, which both enqueues and works. Steps do nothing.
 Both libraries get a file with a write-ahead log and `synchronous=NORMAL`, and PostgreSQL with its default

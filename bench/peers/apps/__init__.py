@@ -4,10 +4,29 @@
 - `send(stamp)` enqueues one task, and `send_many(count)` many, in the fastest documented way;
 - `unfinished()` counts the tasks that are not acknowledged yet.
 
-The task returns a number, which each queue keeps if it can.
+The task returns a number, which each queue keeps if it can. With BENCH_REALISTIC, the queues on
+PostgreSQL run a task that has 2 KB of arguments and a tenant, waits for 20 ms, and returns 1 KB.
 """
 
+import asyncio
+import base64
 import os
+import random
+
+from bench.peers.probe import record
 
 URL = os.environ.get("BENCH_URL", "")
-PAD = "x" * 100
+REALISTIC = bool(os.environ.get("BENCH_REALISTIC"))
+_TEXT = base64.b64encode(random.Random(0).randbytes(3000)).decode()  # hard to compress
+PAD = _TEXT[:2048] if REALISTIC else "x" * 100
+TENANT = {"tenant": "acme"} if REALISTIC else {}
+SLOTS = 100
+"""How many realistic tasks each process of any queue may run at a time."""
+
+
+async def run_task(stamp):
+    number = record(stamp)
+    if not REALISTIC:
+        return number
+    await asyncio.sleep(0.02)
+    return _TEXT[-1024:]

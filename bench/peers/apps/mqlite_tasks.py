@@ -1,16 +1,16 @@
 import os
 
 import mqlite
-from bench.peers.apps import PAD, URL
+from bench.peers.apps import PAD, REALISTIC, TENANT, URL, run_task
 from bench.peers.probe import record
 
-app = mqlite.App(URL)
+app = mqlite.App(URL, properties=TENANT.copy if REALISTIC else None)
 
-if os.environ.get("BENCH_ASYNC"):
+if REALISTIC or os.environ.get("BENCH_ASYNC"):
 
     @app.task
-    async def task(stamp: int, pad: str) -> int:
-        return record(stamp)
+    async def task(stamp: int, pad: str) -> int | str:
+        return await run_task(stamp)
 else:
 
     @app.task

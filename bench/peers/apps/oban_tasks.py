@@ -1,8 +1,7 @@
 from oban import Oban, Record, worker
 from oban.schema import install
 
-from bench.peers.apps import PAD, URL
-from bench.peers.probe import record
+from bench.peers.apps import PAD, TENANT, URL, run_task
 
 oban = pool = None
 
@@ -10,7 +9,7 @@ oban = pool = None
 @worker(queue="default")
 class Task:
     async def process(self, job):
-        return Record(record(job.args["stamp"]))
+        return Record(await run_task(job.args["stamp"]))
 
 
 async def _value(query):
@@ -27,11 +26,11 @@ async def prepare():
 
 
 async def send(stamp):
-    await Task.enqueue({"stamp": stamp, "pad": PAD})
+    await Task.enqueue({"stamp": stamp, "pad": PAD}, meta=TENANT)
 
 
 async def send_many(count):
-    await oban.enqueue_many(Task.new({"stamp": 0, "pad": PAD}) for _ in range(count))
+    await oban.enqueue_many(Task.new({"stamp": 0, "pad": PAD}, meta=TENANT) for _ in range(count))
 
 
 async def unfinished():

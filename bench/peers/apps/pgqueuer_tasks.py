@@ -8,8 +8,7 @@ from pgqueuer import PgQueuer
 from pgqueuer.db import AsyncpgDriver
 from pgqueuer.queries import Queries
 
-from bench.peers.apps import PAD, URL
-from bench.peers.probe import record
+from bench.peers.apps import PAD, REALISTIC, SLOTS, TENANT, URL, run_task
 
 queries = None
 
@@ -19,9 +18,12 @@ async def work():
 
     @queuer.entrypoint("task")
     async def task(job):
-        record(int(job.payload.split()[0]))
+        await run_task(int(job.payload.split()[0]))
 
-    await queuer.run(batch_size=100)
+    if REALISTIC:  # It allows a batch of at most half the limit.
+        await queuer.run(batch_size=SLOTS // 2, max_concurrent_tasks=SLOTS)
+    else:
+        await queuer.run(batch_size=100)
 
 
 async def prepare():
@@ -32,11 +34,16 @@ async def prepare():
 
 
 async def send(stamp):
-    await queries.enqueue("task", f"{stamp} {PAD}".encode())
+    await queries.enqueue("task", f"{stamp} {PAD}".encode(), headers=TENANT or None)
 
 
 async def send_many(count):
-    await queries.enqueue(["task"] * count, [f"0 {PAD}".encode()] * count, [0] * count)
+    await queries.enqueue(
+        ["task"] * count,
+        [f"0 {PAD}".encode()] * count,
+        [0] * count,
+        headers=[TENANT or None] * count,
+    )
 
 
 async def unfinished():

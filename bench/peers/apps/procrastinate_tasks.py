@@ -2,15 +2,14 @@
 
 from procrastinate import App, PsycopgConnector
 
-from bench.peers.apps import PAD, URL
-from bench.peers.probe import record
+from bench.peers.apps import PAD, TENANT, URL, run_task
 
 app = App(connector=PsycopgConnector(conninfo=URL))
 
 
 @app.task(name="task")
-async def task(stamp, pad):
-    return record(stamp)
+async def task(stamp, pad, tenant=None):
+    return await run_task(stamp)
 
 
 async def prepare():
@@ -20,11 +19,11 @@ async def prepare():
 
 
 async def send(stamp):
-    await task.defer_async(stamp=stamp, pad=PAD)
+    await task.defer_async(stamp=stamp, pad=PAD, **TENANT)
 
 
 async def send_many(count):
-    await task.batch_defer_async(*[{"stamp": 0, "pad": PAD}] * count)
+    await task.batch_defer_async(*[{"stamp": 0, "pad": PAD, **TENANT}] * count)
 
 
 async def unfinished():
