@@ -956,6 +956,16 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_follow_ups_due (due_at<?)",
         "mqlite_jobs_limited (limit_key=? AND phase=?)",
     ],
+    "claim_sql.LEASE_AHEAD": [
+        ROWID,
+        "mqlite_messages_ready (queue_id=?)",
+        "mqlite_messages_overtaken (queue_id=? AND line=? AND head=? AND state=?)",
+        "key (task>?)",
+        "key (limit_key>?)",
+        "key (task=?)",
+        "mqlite_slots_holder (seq=?)",
+        "key (limit_key=?)",
+    ],
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"

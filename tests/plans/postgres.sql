@@ -381,7 +381,8 @@ SELECT 1 FROM mqlite_messages AS this WHERE
  LIMIT 1;
 
 -- claim_sql.DELETE_BATCH (write)
-    WITH candidates AS MATERIALIZED (
+    WITH
+    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq,
     CASE WHEN line IS NOT NULL AND (
             SELECT later.seq FROM mqlite_messages AS later
@@ -396,9 +397,9 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
-         WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
+          FROM mqlite_messages AS this WHERE
+    queue_id = (SELECT $1::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
            AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
@@ -411,7 +412,8 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
          WHERE s.queue_id = $1 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
- LIMIT $3 FOR UPDATE SKIP LOCKED),
+ LIMIT (SELECT $3::bigint) FOR UPDATE SKIP LOCKED) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $3::bigint)),
     batch AS MATERIALIZED (
         SELECT batch_seq FROM (
             SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
@@ -423,14 +425,14 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         SELECT CAST(json_build_array(
                    p.idempotency_key, upper(encode(p.fingerprint, 'hex')), p.scheduled_at, p.conflicts) AS TEXT)
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
-, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until,
-    (SELECT count(*) FROM (
-        SELECT 1 FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1
-         ORDER BY priority DESC, sort_at, seq LIMIT $3 + 1) AS ready)
-    > (SELECT count(*) FROM batch);
+, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = (SELECT $1::bigint) AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $3 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $3 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.DELETE_BATCH, from floors
-    WITH candidates AS MATERIALIZED (
+    WITH
+    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq,
     CASE WHEN line IS NOT NULL AND (
             SELECT later.seq FROM mqlite_messages AS later
@@ -445,9 +447,10 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
+          FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
-             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+             WHERE queue_id = (SELECT $1::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
            AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
@@ -461,7 +464,8 @@ SELECT 1 FROM mqlite_messages AS this WHERE
          WHERE s.queue_id = $1 AND t.paused = 1)
      AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT $3 FOR UPDATE SKIP LOCKED) AS this LIMIT $3),
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $3::bigint) FOR UPDATE SKIP LOCKED) AS this LIMIT (SELECT $3::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $3::bigint)),
     batch AS MATERIALIZED (
         SELECT batch_seq FROM (
             SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
@@ -473,18 +477,18 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         SELECT CAST(json_build_array(
                    p.idempotency_key, upper(encode(p.fingerprint, 'hex')), p.scheduled_at, p.conflicts) AS TEXT)
           FROM mqlite_payloads AS p WHERE p.id = payload_id AND p.scheduled_at IS NOT NULL), '')
-, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until,
-    (SELECT count(*) FROM (
+, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
         SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
-             WHERE queue_id = $1 AND state = 'active' AND head = 1
+             WHERE queue_id = (SELECT $1::bigint) AND state = 'active' AND head = 1
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT $3 + 1) AS this LIMIT $3 + 1) AS ready)
-    > (SELECT count(*) FROM batch);
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $3 + 1::bigint)) AS this LIMIT (SELECT $3 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $3 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
--- claim_sql.LEASE_BATCH (write)
-    WITH candidates AS MATERIALIZED (
+-- claim_sql.LEASE_AHEAD (write)
+        WITH
+    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -493,9 +497,101 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
-         WHERE
-    queue_id = $3 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, subject, failure_count
+          FROM mqlite_messages AS this WHERE
+    queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $6)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $5 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $5 AND t.paused = 1)
+    ORDER BY priority DESC, sort_at, seq
+ LIMIT (SELECT $7::bigint) FOR UPDATE SKIP LOCKED) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $7::bigint)),
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before, (count(*) OVER (ORDER BY priority DESC, sort_at, seq) <= $3 OR 0 = sum(
+        CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END) OVER (ORDER BY priority DESC, sort_at, seq)) AS may_lease
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $8 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1) AND may_lease)
+        UPDATE mqlite_messages
+           SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+               delivery_count = delivery_count + 1
+         WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $7 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $7 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
+
+-- claim_sql.LEASE_AHEAD, from floors
+        WITH
+    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        SELECT seq, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, subject, failure_count
+          FROM unnest($9::bigint[], $10::bigint[], $11::bigint[], $12::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $6)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $5 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $5 AND t.paused = 1)
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $7::bigint) FOR UPDATE SKIP LOCKED) AS this LIMIT (SELECT $7::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $7::bigint)),
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before, (count(*) OVER (ORDER BY priority DESC, sort_at, seq) <= $3 OR 0 = sum(
+        CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END) OVER (ORDER BY priority DESC, sort_at, seq)) AS may_lease
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $8 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1) AND may_lease)
+        UPDATE mqlite_messages
+           SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+               delivery_count = delivery_count + 1
+         WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        SELECT 1 FROM unnest($9::bigint[], $10::bigint[], $11::bigint[], $12::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1
+          AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $7 + 1::bigint)) AS this LIMIT (SELECT $7 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $7 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
+
+-- claim_sql.LEASE_BATCH (write)
+        WITH
+    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        SELECT seq, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
+          FROM mqlite_messages AS this WHERE
+    queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
            AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
@@ -508,24 +604,25 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
          WHERE s.queue_id = $3 AND t.paused = 1)
     ORDER BY priority DESC, sort_at, seq
- LIMIT $5 FOR UPDATE SKIP LOCKED),
+ LIMIT (SELECT $5::bigint) FOR UPDATE SKIP LOCKED) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5::bigint)),
     batch AS MATERIALIZED (
         SELECT batch_seq FROM (
             SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
               FROM candidates) AS with_totals
          WHERE bytes_before < $6 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
-    UPDATE mqlite_messages
-       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
-           delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
-    (SELECT count(*) FROM (
-        SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
-         ORDER BY priority DESC, sort_at, seq LIMIT $5 + 1) AS ready)
-    > (SELECT count(*) FROM batch);
+        UPDATE mqlite_messages
+           SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+               delivery_count = delivery_count + 1
+         WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BATCH, from floors
-    WITH candidates AS MATERIALIZED (
+        WITH
+    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -534,9 +631,10 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
+          FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
-             WHERE queue_id = $3 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+             WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
            AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
@@ -550,25 +648,25 @@ SELECT 1 FROM mqlite_messages AS this WHERE
          WHERE s.queue_id = $3 AND t.paused = 1)
      AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT $5 FOR UPDATE SKIP LOCKED) AS this LIMIT $5),
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5::bigint) FOR UPDATE SKIP LOCKED) AS this LIMIT (SELECT $5::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5::bigint)),
     batch AS MATERIALIZED (
         SELECT batch_seq FROM (
             SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
               FROM candidates) AS with_totals
          WHERE bytes_before < $6 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
-    UPDATE mqlite_messages
-       SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
-           delivery_count = delivery_count + 1
-     WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
-    (SELECT count(*) FROM (
+        UPDATE mqlite_messages
+           SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+               delivery_count = delivery_count + 1
+         WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
         SELECT 1 FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
-             WHERE queue_id = $3 AND state = 'active' AND head = 1
+             WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT $5 + 1) AS this LIMIT $5 + 1) AS ready)
-    > (SELECT count(*) FROM batch);
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5 + 1::bigint)) AS this LIMIT (SELECT $5 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BY_SEQ (write, may_wait_for_row_lock)
     UPDATE mqlite_messages
@@ -601,11 +699,9 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
-    (SELECT count(*) FROM (
+    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
-         ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS ready)
-    > (SELECT count(*) FROM batch);
+         ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_ONE, from floors
     WITH batch AS MATERIALIZED (
@@ -633,15 +729,13 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at,
-    (SELECT count(*) FROM (
+    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (
         SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
              WHERE queue_id = $3 AND state = 'active' AND head = 1
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS this LIMIT 1 + 1) AS ready)
-    > (SELECT count(*) FROM batch);
+             ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS this LIMIT 1 + 1) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LOCK_NEXT_READY_ROWS (skip_locked)
 SELECT seq, standby, (
@@ -726,25 +820,24 @@ SELECT coalesce(sum(size), 0) FROM (
  LIMIT nullif($3::bigint, -1);
 
 -- claim_sql.SELECT_OBSTACLES (no_lock)
-    SELECT (SELECT max(standby) FROM (
-                SELECT standby FROM mqlite_messages AS this WHERE
-    queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+    SELECT (SELECT max(standby) FROM (SELECT * FROM (SELECT * FROM (SELECT standby FROM mqlite_messages AS this WHERE
+    queue_id = (SELECT $1::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
            AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
          ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
     AND (expires_at = 0 OR expires_at > $2)
     ORDER BY priority DESC, sort_at, seq
- LIMIT nullif($3::bigint, -1)) AS candidates),
+ LIMIT (SELECT $3::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $3::bigint)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
 
 -- claim_sql.SELECT_OBSTACLES, from floors
-    SELECT (SELECT max(standby) FROM (
-                SELECT standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+    SELECT (SELECT max(standby) FROM (SELECT * FROM (SELECT * FROM (SELECT standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
-             WHERE queue_id = $1 AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+             WHERE queue_id = (SELECT $1::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
          WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
            AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
@@ -752,7 +845,8 @@ SELECT coalesce(sum(size), 0) FROM (
     AND (expires_at = 0 OR expires_at > $2)
      AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
-             ORDER BY priority DESC, sort_at, seq LIMIT nullif($3::bigint, -1)) AS this LIMIT nullif($3::bigint, -1)) AS candidates),
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $3::bigint)) AS this LIMIT (SELECT $3::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $3::bigint)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
@@ -2854,7 +2948,7 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
                             THEN coalesce((
     SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
       FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq), arguments) END,
-           result = coalesce(convert_to(((SELECT $1::text::jsonb) -> seq::text ->> 1), 'UTF8'), result), last_attempt = ((SELECT $1::text::jsonb) -> seq::text ->> 2)
+           result = coalesce(substr($5::bytea, ((SELECT $1::text::jsonb) -> seq::text ->> 2)::int, ((SELECT $1::text::jsonb) -> seq::text ->> 3)::int), result), last_attempt = ((SELECT $1::text::jsonb) -> seq::text ->> 1)
          WHERE seq = ANY (ARRAY(
             SELECT seq FROM mqlite_jobs WHERE
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0 AND call_id + 0 < 0
@@ -2864,7 +2958,7 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
                 SELECT seq FROM mqlite_messages AS m
                  WHERE m.lock_token = ((SELECT $1::text::jsonb) -> seq::text ->> 0) AND
     m.queue_id = $2 AND m.state || '' = 'locked' AND (m.locked_until > $3 OR substr(m.lock_token, 24, 1) = 'w')
-    AND m.line IS NULL AND m.payload_id IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
+    AND m.line IS NULL AND m.failure_count = 0 AND m.dead_lettered_at = 0
  AND seq = ANY (ARRAY(
                     SELECT seq FROM mqlite_jobs WHERE
     forget_at + 0 = 0 AND limit_key || '' = '' AND followed + awaited + parked_in = 0 AND call_id + 0 < 0
@@ -2879,11 +2973,16 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
         RETURNING seq, job_id),
     gone AS (
         DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT seq FROM ended))
-        RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
+        RETURNING seq, payload_id, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
+    freed AS (
+        DELETE FROM mqlite_payloads AS p
+         WHERE id = ANY (ARRAY(SELECT payload_id FROM gone WHERE payload_id IS NOT NULL)) AND
+    (SELECT count(*) FROM mqlite_messages AS m WHERE m.payload_id = p.id) = 1
+    AND (SELECT count(*) FROM mqlite_finished AS f WHERE f.payload_id = p.id) = 0),
     noted AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
         SELECT seq, digest, $3 + 1800000 FROM gone ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at)
-    SELECT seq, job_id FROM ended;
+    SELECT seq, job_id, NULL FROM ended;
 
 -- publish_payloads.COUNT_CONFLICT (write, may_wait_for_row_lock)
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = $1;

@@ -231,6 +231,7 @@ class MessageClaimer:
             on_claimed=on_claimed,
             for_worker=request.worker,
             max_last_deliveries=max_last_deliveries,
+            prefetch_tasks=request.prefetch_tasks,
             served_queues=request.served_queues,
             strict_order=request.strict_order,
         )

@@ -104,6 +104,8 @@ class PoolSettings(msgspec.Struct, frozen=True):
     the pool by `weight`."""
     until_empty: bool = False
     """Whether the worker stops when nothing is running or due."""
+    may_retry_by_task: dict[str, bool] = {}
+    """Whether each of an app's tasks, by name or alias, has more than one attempt."""
 
 
 def validate_pool_settings(max_running: int | None, strict_order: bool) -> PoolSettings:

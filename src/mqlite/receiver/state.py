@@ -441,6 +441,11 @@ class QueueLane:
         self.last_response_had_redelivery = False
         """Whether the last receive request returned a message that had been delivered before. That
         message may have crashed a process, and may do so again, so the lane does not prefetch."""
+        self.may_retry_by_task = pool.may_retry_by_task
+        self.prefetch_tasks: set[str] = set()
+        """The tasks with retries that the lane has received. An app may declare hundreds more."""
+        self.next_job_needs_idle_handler = False
+        """Whether the last response suggests that the next job may not be prefetched."""
         self.rank = 0.0
         """Decides which lane receives next. Among the lanes that have messages and free slots, the
         lowest rank wins.

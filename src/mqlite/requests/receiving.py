@@ -46,6 +46,9 @@ class Receive(Request[Received]):
     limit, mqlite uses this list and `strict_order` to decide which job runs next."""
     strict_order: bool = False
     """Whether the worker always tries the `served_queues` in their order."""
+    prefetch_tasks: list[str] | None = None
+    """Tasks that have more than one attempt, which only their workers know. If this is given, a
+    batch exceeds `max_last_deliveries` only as far as it consists of their first attempts."""
 
 
 class Readiness(msgspec.Struct, omit_defaults=True):

@@ -215,7 +215,13 @@ class Hello(_Frame):
     has_tracing_hooks: bool = True
 
     def has_same_queues_and_pool(self, other: Hello) -> bool:
-        return (self.queues, self.pool) == (other.queues, other.pool)
+        """Tasks may come and go, but none may lose the retries for which it is prefetched."""
+        known = other.pool.may_retry_by_task
+        single_attempt = [task for task, retry in self.pool.may_retry_by_task.items() if not retry]
+        if single_attempt and (all(known.values()) or any(map(known.get, single_attempt))):
+            return False
+        pool = msgspec.structs.replace(self.pool, may_retry_by_task=known)
+        return (self.queues, pool) == (other.queues, other.pool)
 
 
 class Failed(_Frame):

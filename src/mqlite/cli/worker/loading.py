@@ -81,11 +81,16 @@ def _apply_options(workers: Workers, arguments: WorkerArguments, *, is_app: bool
     overrides |= cast(RunOptions, arguments.timeouts)
     # Keep only the handlers of the selected queues, and override their declared options.
     workers.limit(arguments.queues, **overrides)
-    workers.pool = validate_pool_settings(
+    pool = validate_pool_settings(
         max_running or workers.pool.max_running or None,
         arguments.strict_order or workers.pool.strict_order,
     )
-    workers.pool = replace(workers.pool, until_empty=arguments.until_empty)
+    workers.pool = replace(
+        workers.pool,
+        max_running=pool.max_running,
+        strict_order=pool.strict_order,
+        until_empty=arguments.until_empty,
+    )
 
 
 def _apply_weights(workers: Workers, arguments: WorkerArguments) -> None:

@@ -7,6 +7,7 @@ deletes the messages immediately.
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Sequence
 from typing import Final
 
@@ -64,6 +65,7 @@ def claim(
     on_claimed: ClaimCallback | None = None,
     for_worker: bool = False,
     max_last_deliveries: int | None = None,
+    prefetch_tasks: Sequence[str] | None = None,
     served_queues: Sequence[str] = (),
     strict_order: bool = False,
 ) -> OperationSteps[ClaimedMessages]:
@@ -80,6 +82,7 @@ def claim(
       final one that the queue's `max_delivery_count` allows. If the receiver crashes, these
       messages get no further chance. None means any number. Workers pass the number of handlers
       that can start immediately.
+    - `prefetch_tasks`: if given, only first attempts of these tasks are claimed beyond that number.
     - `served_queues`: all the queues that the receiver reads, if it reads several. When jobs in
       different queues share a concurrency or rate limit, the claim uses this list to choose a job.
     - `strict_order`: the receiver always tries `served_queues` in the given order.
@@ -108,6 +111,7 @@ def claim(
             return claimed
 
     idle_handlers = limit if max_last_deliveries is None else max_last_deliveries
+    prefetch_rule = () if prefetch_tasks is None else (idle_handlers, json.dumps(prefetch_tasks))
     # `max_last_deliveries` is normally enforced after leasing, by giving messages back. That needs
     # a transaction, which costs two extra round trips. Two kinds of queue can do without it.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
@@ -143,7 +147,7 @@ def claim(
             yield from delete_ready_messages(
                 queue, claimed, limit, MAX_RESPONSE_BYTES, now, reserve_memory
             )
-        elif limit == 1:
+        elif limit == 1 and not prefetch_rule:
             yield from lease_one(queue, claimed, now, deadline, token, reserve_memory, may_commit)
         else:
             yield from lease_batch(
@@ -156,6 +160,7 @@ def claim(
                 token,
                 reserve_memory,
                 may_commit,
+                prefetch_rule,
             )
         if claimed:
             break
@@ -173,6 +178,8 @@ def claim(
             # The claim counts as the start, so the job must not wait in the worker.
             limit, may_commit = min(limit, idle_handlers), False
         if not (should_retry and limit):
+            # A job that this busy worker may not prefetch is for another worker.
+            claimed.has_more = bool(prefetch_rule and not idle_handlers and try_number)
             break
     else:
         # The tries are used up, but ready messages might remain.

@@ -17,7 +17,10 @@ from typing import Final, NamedTuple
 
 from mqlite.clock import Clock
 from mqlite.receiver.backoff import NEVER
-from mqlite.receiver.dispatcher.last_deliveries import choose_batch_to_start_first
+from mqlite.receiver.dispatcher.last_deliveries import (
+    choose_batch_to_start_first,
+    note_received_tasks,
+)
 from mqlite.receiver.dispatcher.slots import (
     PREFETCH_WINDOW_MS,
     count_idle_handlers,
@@ -170,6 +173,8 @@ class InFlight:
             self._add_slots_in_use(lane, -unused_slots)
             lane.queue_seems_empty = not _found_backlog(reservation, batches)
             lane.last_response_had_redelivery = _includes_redelivery(batches)
+            if lane.may_retry_by_task:
+                note_received_tasks(lane, batches, reservation.idle_handlers)
             # If this returns a batch, the lane receives nothing more until that batch has started.
             lane.batch_to_start_first = choose_batch_to_start_first(lane, batches)
 

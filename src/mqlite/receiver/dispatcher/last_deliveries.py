@@ -2,12 +2,14 @@
 
 A queue delivers each message only a limited number of times. Suppose that a message is on its *last
 delivery*, and waits in the worker while another message's handler crashes the process. The waiting
-message then fails for good, without having run. The worker takes two precautions:
+message then fails for good, without having run. The worker takes three precautions:
 
 1. A receive request accepts only as many last deliveries as can start immediately.
 2. If a handler could crash the receiving process, the worker receives nothing more from the queue
    until the last delivery has started. A newer message could otherwise start first. This applies
    only to handlers that take single messages.
+3. A task has its own limit on attempts, which the database does not know. So a worker prefetches
+   only first attempts, and only of tasks that it knows to have a retry.
 """
 
 from __future__ import annotations
@@ -38,3 +40,11 @@ def choose_batch_to_start_first(lane: QueueLane, received: Sequence[Batch]) -> B
     # A first delivery is the last only if the limit is 1. Every message is then a last delivery,
     # and the request accepted at most one of those. So several messages rule that limit out.
     return received[0] if len(received) == 1 else None
+
+
+def note_received_tasks(lane: QueueLane, received: Sequence[Batch], idle_handlers: int) -> None:
+    """Learns which tasks to prefetch, and pauses prefetching while the queue offers others."""
+    tasks = {batch.claims[0].message.subject for batch in received}
+    lane.prefetch_tasks.update(filter(lane.may_retry_by_task.get, tasks))
+    was_refused = not (received or idle_handlers)
+    lane.next_job_needs_idle_handler = was_refused or not tasks <= lane.prefetch_tasks

@@ -94,6 +94,8 @@ class ReceiveSender:
         several queues share a concurrency limit, the database uses the list to choose a job."""
         self._is_old_broker = False
         """Whether the broker runs an older version, which rejects some fields of `Receive`."""
+        self._knows_prefetch_tasks = True
+        """False for a broker before version 0.5."""
         self._in_outage = False
         """Whether a failed request was reported, and no request has succeeded since."""
         self.stopped = False
@@ -149,6 +151,16 @@ class ReceiveSender:
     def _send_request(self, pending: PendingReceive) -> list[Message]:
         """Sends the receive request. If an older broker rejects the newer fields, this method sends
         the request again without those fields."""
+        lane, idle_handlers = pending.lane, pending.reservation.idle_handlers
+        prefetch_tasks = None
+        if lane.may_retry_by_task and pending.max_messages > idle_handlers:
+            if self._knows_prefetch_tasks:
+                prefetch_tasks = [*lane.prefetch_tasks]
+            elif not all(lane.may_retry_by_task.values()):
+                # This broker cannot leave out the jobs that have one attempt.
+                if not idle_handlers:
+                    return []
+                pending.max_messages = idle_handlers
         # After a failure, ask for an immediate response. The worker logs that it is receiving again
         # when a response arrives, and a long poll would delay that log line.
         should_wait = self._uses_long_polls and not self._in_outage
@@ -157,6 +169,7 @@ class ReceiveSender:
             max_messages=pending.max_messages,
             wait_time_ms=pending.wait_ms if should_wait else 0,
             receive_attempt_id=pending.attempt_id,
+            prefetch_tasks=prefetch_tasks,
         )
         if not self._is_old_broker:
             request.report_due = True  # include when each message became due
@@ -171,7 +184,8 @@ class ReceiveSender:
         except Unsupported:
             if self._is_old_broker:
                 raise
-            self._is_old_broker = True
+            self._is_old_broker = prefetch_tasks is None
+            self._knows_prefetch_tasks = False
             return self._send_request(pending)
 
     def _schedule_retry_or_raise(self, pending: PendingReceive, error: MqliteError) -> None:
