@@ -497,7 +497,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, subject, failure_count
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END AS needs_handler
           FROM mqlite_messages AS this WHERE
     queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
@@ -516,8 +516,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $7::bigint)),
     batch AS MATERIALIZED (
         SELECT batch_seq FROM (
-            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before, (count(*) OVER (ORDER BY priority DESC, sort_at, seq) <= $3 OR 0 = sum(
-        CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END) OVER (ORDER BY priority DESC, sort_at, seq)) AS may_lease
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before, (count(*) OVER (ORDER BY priority DESC, sort_at, seq) <= $3 OR sum(needs_handler) OVER (ORDER BY priority DESC, sort_at, seq) = 0) AS may_lease
               FROM candidates) AS with_totals
          WHERE bytes_before < $8 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1) AND may_lease)
         UPDATE mqlite_messages
@@ -540,7 +539,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
-         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, subject, failure_count
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END AS needs_handler
           FROM unnest($9::bigint[], $10::bigint[], $11::bigint[], $12::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
              WHERE queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
@@ -561,8 +560,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $7::bigint)),
     batch AS MATERIALIZED (
         SELECT batch_seq FROM (
-            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before, (count(*) OVER (ORDER BY priority DESC, sort_at, seq) <= $3 OR 0 = sum(
-        CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END) OVER (ORDER BY priority DESC, sort_at, seq)) AS may_lease
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before, (count(*) OVER (ORDER BY priority DESC, sort_at, seq) <= $3 OR sum(needs_handler) OVER (ORDER BY priority DESC, sort_at, seq) = 0) AS may_lease
               FROM candidates) AS with_totals
          WHERE bytes_before < $8 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1) AND may_lease)
         UPDATE mqlite_messages
