@@ -111,7 +111,11 @@ def claim(
             return claimed
 
     idle_handlers = limit if max_last_deliveries is None else max_last_deliveries
-    prefetch_rule = () if prefetch_tasks is None else (idle_handlers, json.dumps(prefetch_tasks))
+    prefetch_rule = (
+        ()
+        if prefetch_tasks is None
+        else (idle_handlers, json.dumps(prefetch_tasks, ensure_ascii=False))
+    )
     # `max_last_deliveries` is normally enforced after leasing, by giving messages back. That needs
     # a transaction, which costs two extra round trips. Two kinds of queue can do without it.
     if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
