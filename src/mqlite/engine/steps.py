@@ -114,6 +114,8 @@ class InsertSingleMessage(_Step, frozen=True):
     """Identifies the enqueue request, so that a retry of it can be recognized."""
     job_properties: str = ""
     """The result of `job_properties.text_by_digest` as JSON, or "" if it is empty."""
+    job_expire_running: int = 1
+    job_keep_arguments: int = 1
 
 
 def key_column(into: str) -> str:
