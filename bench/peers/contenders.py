@@ -9,8 +9,6 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from bench.peers.apps import SLOTS
-
 MEASURES = ("enqueue", "drain", "paced")
 
 
@@ -73,18 +71,20 @@ CONTENDERS = {
     ),
 }
 _REALISTIC_FLAGS = {
-    POSTGRES: f"--concurrency {SLOTS}",
+    POSTGRES: "--concurrency {}",
     PGQUEUER: "",
-    "oban": f"--queues default:{SLOTS}",
-    "procrastinate": f"-c {SLOTS}",
+    "oban": "--queues default:{}",
+    "procrastinate": "-c {}",
 }
 REALISTIC = {
-    f"{name}, realistic{suffix}": CONTENDERS[name]._replace(
-        workers=[f"{command} {flags}" for command in CONTENDERS[name].workers],
-        environment=(("BENCH_REALISTIC", "1"),),
+    f"{name}, realistic, {2 * slots} at a time, +{delay_ms} ms": CONTENDERS[name]._replace(
+        workers=[f"{command} {flags.format(slots)}" for command in CONTENDERS[name].workers],
+        environment=(("BENCH_SLOTS", str(slots)),),
+        measures=MEASURES if slots == 16 else _DRAIN,
         delay_ms=delay_ms,
     )
-    for suffix, delay_ms in (("", 0), (", +2 ms", 2))
+    for slots in (16, 100)
+    for delay_ms in (0, 2)
     for name, flags in _REALISTIC_FLAGS.items()
 }
 CONTENDERS |= REALISTIC

@@ -4,7 +4,7 @@
 - `send(stamp)` enqueues one task, and `send_many(count)` many, in the fastest documented way;
 - `unfinished()` counts the tasks that are not acknowledged yet.
 
-The task returns a number, which each queue keeps if it can. With BENCH_REALISTIC, the queues on
+The task returns a number, which each queue keeps if it can. With BENCH_SLOTS, the queues on
 PostgreSQL run a task that has 2 KB of arguments and a tenant, waits for 20 ms, and returns 1 KB.
 """
 
@@ -16,12 +16,12 @@ import random
 from bench.peers.probe import record
 
 URL = os.environ.get("BENCH_URL", "")
-REALISTIC = bool(os.environ.get("BENCH_REALISTIC"))
+SLOTS = int(os.environ.get("BENCH_SLOTS", "0"))
+"""How many realistic tasks each process may run at a time."""
+REALISTIC = SLOTS > 0
 _TEXT = base64.b64encode(random.Random(0).randbytes(3000)).decode()  # hard to compress
 PAD = _TEXT[:2048] if REALISTIC else "x" * 100
 TENANT = {"tenant": "acme"} if REALISTIC else {}
-SLOTS = 100
-"""How many realistic tasks each process of any queue may run at a time."""
 
 
 async def run_task(stamp):
