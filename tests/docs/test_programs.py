@@ -1,29 +1,71 @@
-"""Runs the blocks that each page fences as `python run`, in order, as one program."""
+"""Runs the examples of each page; `runner.py` says how they are marked."""
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Any
+import re
+from contextlib import ExitStack
 
 import pytest
 
-from mqlite import App, Embedded
-
 from . import pages
+from .runner import Guide, Program, WorkerGuide
 
 DOCS = sorted(path.relative_to(pages.ROOT).as_posix() for path in pages.ROOT.glob("docs/**/*.md"))
+GUIDES = {
+    "docs/jobs.md": Guide,
+    "docs/rate-limits.md": Guide,
+    "docs/retries.md": Guide,
+    "docs/schedules.md": Guide,
+    "docs/step-errors.md": Guide,
+    "docs/step-reference.md": Guide,
+    "docs/steps.md": Guide,
+    "docs/task-reference.md": Guide,
+    "docs/tasks.md": Guide,
+    "docs/transactions.md": Guide,
+    "docs/unique-jobs.md": Guide,
+    "docs/workers.md": WorkerGuide,
+    "docs/workflows.md": Guide,
+}
 
 
-@pytest.mark.parametrize("page", ["README.md", *(p for p in DOCS if any(pages.programs(p)))])
-def test_snippets_run(page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def run(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    programs = list(pages.programs(page))
-    assert programs, f"{page} has no snippet to run"
-    names: dict[str, Any] = {"__name__": "__main__"}
-    try:
-        for program in programs:
-            exec(compile(program, str(pages.ROOT / page), "exec"), names)
-    finally:
-        for value in names.values():
-            if isinstance(value, App | Embedded):
-                value.close()
+
+    def run(kind, text, path="page.md"):
+        with ExitStack() as stack:
+            kind(stack, lambda: capsys.readouterr().out).run(text, path)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, marks=[pytest.mark.slow] if "```console run" in pages.text(page) else [])
+        for page in ["README.md", *(p for p in DOCS if any(pages.programs(p)))]
+    ],
+)
+def test_snippets_run(page, run):
+    assert any(pages.programs(page)), f"{page} has no snippet to run"
+    run(GUIDES.get(page, Program), pages.text(page), str(pages.ROOT / page))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "```pycon run\n>>> 1 + 1\n'wrong'\n```",
+        "```text run\nwrong\n```",
+        "<!-- run: assert False, 'wrong' -->",
+        pytest.param("```console run\n$ mqlite version\nwrong\n```", marks=pytest.mark.slow),
+    ],
+    ids=["pycon", "text", "hidden", "console"],
+)
+def test_a_wrong_example_fails(text, run):
+    with pytest.raises(AssertionError, match="wrong"):
+        run(Guide, text)
+
+
+def test_the_guides_show_no_scaffolding():
+    shown = {page: "".join(pages.programs(page)) for page in GUIDES}
+    assert [page for page in shown if re.search(r"\bassert\b|\btesting\b", shown[page])] == []

@@ -1,0 +1,100 @@
+"""The reader's own code, which the guides call without showing it: mail, payments and tables."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
+
+from sqlalchemy import create_engine
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
+
+import mqlite
+
+DATABASE = "app.db"
+
+_RESULTS = {
+    "book_fee": "",
+    "charge_card": "payment-{}",
+    "read_book": "to be or not to be",
+    "refund": "",
+    "render_page": "",
+    "send_invoice": "invoice-{}",
+    "send_mail": "",
+    "ship": "parcel-{}",
+}
+"""What each service returns, as a template of its first argument."""
+
+
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    cents: Mapped[int] = mapped_column(server_default="0")
+    approved: Mapped[bool | None]
+
+
+class Http:
+    """Responds with each of `statuses`, and then with 200."""
+
+    def __init__(self) -> None:
+        self.statuses: list[int] = []
+
+    def get(self, url: str) -> SimpleNamespace:
+        status = self.statuses.pop(0) if self.statuses else 200
+        return SimpleNamespace(status_code=status, headers={"Retry-After": "30"}, text="a body")
+
+
+async def ask_model(prompt: str) -> str:
+    return "an answer"
+
+
+async def with_async_session(function: Callable[..., Any], *args: Any) -> None:
+    engine = create_async_engine(f"sqlite+aiosqlite:///{DATABASE}")
+    mqlite.configure(engine)
+    try:
+        async with AsyncSession(engine) as session:
+            await function(session, *args)
+    finally:
+        await engine.dispose()
+
+
+@contextmanager
+def application() -> Iterator[dict[str, Any]]:
+    """Yields the names for one page. `calls(name)` lists the first argument of each call of a
+    service, and `broken[name] = error` makes the service raise."""
+    calls: dict[str, list[Any]] = defaultdict(list)
+    broken: dict[str, Exception] = {}
+
+    def service(name: str) -> Callable[..., str]:
+        def call(first: Any, *args: Any, **kwargs: Any) -> str:
+            calls[name].append(first)
+            if name in broken:
+                raise broken[name]
+            return _RESULTS[name].format(first)
+
+        return call
+
+    engine = create_engine(f"sqlite:///{DATABASE}")
+    mqlite.configure(engine)
+    Base.metadata.create_all(engine)
+    try:
+        yield {name: service(name) for name in _RESULTS} | {
+            "Order": Order,
+            "Session": sessionmaker(engine),
+            "ask_model": ask_model,
+            "broken": broken,
+            "calls": calls.__getitem__,
+            "http": Http(),
+            "run_async": asyncio.run,
+            "with_async_session": with_async_session,
+        }
+    finally:
+        engine.dispose()
