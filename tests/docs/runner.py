@@ -96,6 +96,9 @@ class Program:
     def command(self, typed: str) -> str:
         """Returns what a command prints. For a worker, that is its log until it is idle."""
         words = shlex.split(typed)
+        if words[0] == "export":
+            self.environment.update(word.split("=", 1) for word in words[1:])
+            return ""
         is_worker = words[1] == "worker"
         done = subprocess.run(
             [sys.executable, "-m", *words, *(["--until-empty"] if is_worker else [])],
@@ -141,7 +144,6 @@ class WorkerGuide(TasksModule):
 
     def __init__(self, stack: ExitStack, read_output: Callable[[], str]) -> None:
         super().__init__(stack, read_output)
-        self.environment["MQLITE_DB"] = "jobs.db"
         self.names["write_task"] = self._write_task
 
     def declare(self, source: str) -> None:
@@ -171,8 +173,9 @@ class Guide(TasksModule):
             self.stack.enter_context(testing.open_app(opened, self._mq))
 
     def command(self, typed: str) -> str:
-        if "--app" in typed:
+        if "--app" in typed or typed.startswith("export "):
             return super().command(typed)
+        assert self.environment.get("MQLITE_DB") == "jobs.db", f"{typed} uses the wrong database"
         # No other process can open a file that has a test clock, so commands go through a broker.
         if not self._broker_url:
             self._broker_url = self.stack.enter_context(self._mq.serving(tokens="off"))

@@ -57,7 +57,10 @@ def test_snippets_run(page, run):
         "```pycon run\n>>> 1 + 1\n'wrong'\n```",
         "```text run\nwrong\n```",
         "<!-- run: assert False, 'wrong' -->",
-        pytest.param("```console run\n$ mqlite version\nwrong\n```", marks=pytest.mark.slow),
+        pytest.param(
+            "```console run\n$ export MQLITE_DB=jobs.db\n$ mqlite version\nwrong\n```",
+            marks=pytest.mark.slow,
+        ),
     ],
     ids=["pycon", "text", "hidden", "console"],
 )
