@@ -38,6 +38,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= flows(mq)
     if hasattr(mq, "pause_task"):
         notes |= controls(mq)
+    if "on_cancel" in getattr(getattr(mqlite, "OutJob", None), "__struct_fields__", ()):
+        notes |= tenants(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -294,6 +296,18 @@ def controls(mq: Any) -> dict[str, Any]:
         mq.pause_task("fallback")
         job.signal("paid", "by transfer")
     return {"controls": job.id}
+
+
+def tenants(mq: Any) -> dict[str, Any]:
+    """Two tenants' jobs behind one limit, and a chain with a cleanup."""
+    for queue in ("tenants", "cleanups"):
+        mq.create_queue(queue)
+    for body in ("a1", "a2", "a3", "a4", "b1"):
+        limit = mqlite.limit("shared", concurrency=1, rate=100, share=body[0], count="starts")
+        mq.enqueue("tenants", body, limit=limit)
+    steps = mqlite.job("cleanups", id="to cancel"), mqlite.job("cleanups")
+    mq.enqueue_batch(mqlite.chain(*steps, on_cancel=mqlite.job("cleanups", "refund")))
+    return {"tenants": "to cancel"}
 
 
 def schedules(mq: Any) -> None:

@@ -33,7 +33,7 @@ _COMMANDS = f"""
     send q x; receive q --delete; pause q; resume q
     key create --name n --permissions send --id {_KEY}; key list
     key revoke --id {_KEY}; jobs enqueue q x --id j; jobs list; jobs show j; attempts j
-    tasks pause p; tasks paused; tasks resume p; limits set l --concurrency 1; limits list
+    tasks pause p; tasks paused; tasks list; tasks resume p; limits set l --concurrency 1; limits list
     limits reset l; jobs update j --priority 0; bulk update --queue q --priority 0
     jobs signal j go 1; task-stats; jobs cancel j; workers list; send q x; receive q --no-ack; reject q LEASE
     failure-groups; bulk retry --queue q; bulk cancel --queue q; bulk delete --queue q

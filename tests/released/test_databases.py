@@ -227,6 +227,15 @@ def test_a_paused_and_updated_job_continues_with_its_stored_error(mq, notes) -> 
         assert (app.get_job(job_id).result(), calls) == ([2, "declined", "by transfer"], [])
 
 
+def test_tenants_take_turns_and_a_canceled_chain_is_cleaned_up(mq, notes) -> None:
+    mq.cancel_job((notes if "tenants" in notes else filling.tenants(mq))["tenants"])
+    mq.maintain()
+    assert drained(mq, "cleanups") == ["refund"]
+    order = drained(mq, "tenants")
+    assert len(order) == 5
+    assert order.index("b1") <= 2
+
+
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
     def execute(sql: str):
         if database.startswith("postgresql"):

@@ -1,10 +1,16 @@
 """A worker prefetches tasks, but never a job that its death would leave without an attempt."""
 
+import os
+import subprocess
+import sys
+
+import psutil
 import pytest
 
 import mqlite
 from mqlite.types.queues import TASK_QUEUE_SETTINGS
 from patience import eventually
+from released.test_rollback import free_port, is_listening, source_of
 from supervisor.conftest import everywhere
 
 SHOP = """
@@ -21,26 +27,63 @@ slots.PREFETCH_WINDOW_MS = watchdog.PREFETCH_WAIT_MS = 3_600_000
 """
 
 
+def job(subject, **kwargs):
+    return mqlite.job("default", json={"kwargs": kwargs}, subject=subject)
+
+
+def prepare(site, source=SHOP):
+    (site.folder / "shop.py").write_text(source)
+    (site.folder / "sitecustomize.py").write_text(PATIENT)
+    site.environment["PYTHONPATH"] = str(site.folder)
+    site.mq.create_queue("default", **TASK_QUEUE_SETTINGS)
+    site.open("open")
+
+
+def check_that_the_job_stays_queued(site, subject, *, prefetches=True):
+    warm_up = [job("slow", name="open"), *(job("quick") for _ in range(40))]
+    jobs = [*warm_up, job("slow", name="shut"), job("quick"), job(subject), job("quick")]
+    *_, before, single, after = site.mq.enqueue_batch(jobs)
+    site.until("began", "shut")
+    eventually(lambda: site.mq.get_job(before.id).state == ("running" if prefetches else "queued"))
+    assert [site.mq.get_job(each.id).state for each in (single, after)] == ["queued"] * 2
+    site.open("shut")
+    assert site.finished(after.id).state == "completed"
+
+
 @everywhere
 @pytest.mark.parametrize(
     ("subject", "flags"), [("once", []), ("former", ["--in-process"]), ("undeclared", [])]
 )
 def test_prefetching_stops_before_a_job_that_may_have_one_attempt(site, subject, flags):
-    def job(subject, **kwargs):
-        return mqlite.job("default", json={"kwargs": kwargs}, subject=subject)
-
-    (site.folder / "shop.py").write_text(SHOP)
-    (site.folder / "sitecustomize.py").write_text(PATIENT)
-    site.environment["PYTHONPATH"] = str(site.folder)
-    site.mq.create_queue("default", **TASK_QUEUE_SETTINGS)
-    warm_up = [job("slow", name="open"), *(job("quick") for _ in range(40))]
-    jobs = [*warm_up, job("slow", name="shut"), job("quick"), job(subject), job("quick")]
-    *_, before, single, after = site.mq.enqueue_batch(jobs)
-    site.open("open")
+    prepare(site)
     site.start(*flags, app="shop:app")
-    site.until("began", "shut")
-    eventually(lambda: site.mq.get_job(before.id).state == "running")
-    assert [site.mq.get_job(each.id).state for each in (single, after)] == ["queued"] * 2
-    site.open("shut")
-    assert site.finished(after.id).state == "completed"
+    check_that_the_job_stays_queued(site, subject)
     assert site.names("began").count("once") == (subject != "undeclared")
+
+
+def test_a_task_that_loses_its_retries_in_a_deploy_is_no_longer_prefetched(site):
+    prepare(site, SHOP.replace(", retries=0", ""))
+    site.start(app="shop:app")
+    site.finished(site.mq.enqueue_batch([job("once")])[0].id)
+    prepare(site)
+    psutil.Process(site.until("began", "once")).kill()
+    eventually(lambda: "declares other queues or options" in site.log)
+    check_that_the_job_stays_queued(site, "once")
+
+
+@pytest.mark.parametrize("retries", [0, 1])
+def test_an_older_broker_prefetches_only_if_every_task_has_retries(site, retries):
+    prepare(site, SHOP.replace("retries=0", f"retries={retries}"))
+    address = f"127.0.0.1:{(port := free_port())}"
+    old = site.environment | {"PYTHONPATH": str(source_of("0.4.0")), "MQLITE_TOKENS": "off"}
+    command = [sys.executable, "-m", "mqlite", "serve", "--addr", address]
+    site.workers.append(subprocess.Popen(command, env=os.environ | old))
+    eventually(lambda: is_listening(port))
+    site.environment |= {"MQLITE_DB": "", "MQLITE_ENDPOINT": f"http://{address}"}
+    site.start(app="shop:app")
+    if retries:
+        quick = [job("quick") for _ in range(41)]
+        last = site.mq.enqueue_batch([*quick[1:], job("slow", name="shut"), quick[0]])[-1]
+        eventually(lambda: site.mq.get_job(last.id).state == "running")
+    else:
+        check_that_the_job_stays_queued(site, "once", prefetches=False)
