@@ -113,6 +113,7 @@ Operation = Callable[[Scene], Any]
 
 OPERATIONS: Final[dict[str, Operation]] = {
     "send": lambda scene: scene.mq.send("counted", b"x"),
+    "enqueue": lambda scene: scene.mq.enqueue("counted", b"x", properties={"tenant": "a"}),
     "send a batch": lambda scene: scene.mq.send_batch("q", [b"x"] * 3),
     "publish": lambda scene: scene.mq.publish("topic", b"x"),
     "publish unwaited": lambda scene: scene.mq.publish("topic", b"x", wait=False),

@@ -112,7 +112,8 @@ def dispatch(
     context: LocalContext,
     deliver: Callable[[Any], T],
 ) -> T:
-    """Runs a request, passes its result to `deliver`, and returns what `deliver` returns.
+    """Runs a request, passes its result to `deliver`, and returns what `deliver` returns. The
+    result of an enqueue is returned directly.
 
     Why a callback? Suppose that a receive has claimed messages, and KeyboardInterrupt arrives while
     the caller is still preparing them for the application. The application would never get those
@@ -127,7 +128,7 @@ def dispatch(
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
         enqueue = job_enqueueing.enqueue(request.jobs, database.max_message_bytes, request.call_id)
-        return deliver(store.run(enqueue))
+        return store.run(enqueue)  # type: ignore[return-value]  # Jobs need no preparation.
     if isinstance(request, receiving.Receive):
         return database.claimer.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):  # A long poll for something else, such as a job's result.

@@ -13,14 +13,9 @@ _random_suffix: Final = RandomPool(
     20, lambda text: f"-7{text[:3]}-{_VARIANT_DIGITS[text[3]]}{text[4:7]}-{text[7:19]}"
 )
 """Returns the part of a UUID after its time: the version (7), the variant and random digits."""
+_time_prefix: Final = lru_cache(maxsize=16)("{:08x}-{:04x}".format)
 
 
 def new_uuid(now: int) -> str:
     """Returns a version 7 UUID for this time in epoch milliseconds."""
-    return _time_prefix(now) + _random_suffix()
-
-
-@lru_cache(maxsize=16)
-def _time_prefix(now: int) -> str:
-    digits = f"{now:012x}"
-    return f"{digits[:8]}-{digits[8:12]}"
+    return _time_prefix(now >> 16, now & 0xFFFF) + _random_suffix()

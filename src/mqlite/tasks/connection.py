@@ -185,8 +185,11 @@ class AppConnection:
         `queue_names` names the app's queues. If a job's queue does not exist, this method creates
         all of the app's missing queues, and tries again.
         """
-        refuse_async_connection(transaction)
-        handle = self.mq if transaction is None else self._handle_in_transaction(transaction)
+        if transaction is None:
+            handle = self._mq or self.mq
+        else:
+            refuse_async_connection(transaction)
+            handle = self._handle_in_transaction(transaction)
         if not hooks.installed_hooks:
             return self._enqueue_creating_queues(handle, new_jobs, queue_names, transaction)
         # Both tries share one span, because a missing queue is no failure of the enqueue.
@@ -211,7 +214,7 @@ class AppConnection:
     async def enqueue_async(
         self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
-        queues = frozenset(job.queue for job in new_jobs)
+        queues = frozenset([job.queue for job in new_jobs])
         if transaction is not None or queues <= self._used_queues:
             return await self._enqueue_async(new_jobs, queue_names, transaction)
         # One call goes first, or each call of a burst would fail and then create the queue.

@@ -48,12 +48,16 @@ class JobTemplate(NamedTuple):
     """Whether the user has set `job.unique`, the job's unique key."""
     has_limit: bool
     """Whether the user has set `job.limit`, a concurrency or rate limit that several jobs share."""
+    has_no_keys: bool
+    """Whether no call can have a unique key or a limit."""
 
     def build_job(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
         """Returns the job for one call. `body` is the encoded form of `args` and `kwargs`."""
         job = replace(self.job, message=replace(self.job.message, body=body))
         if not self.has_id:
             job.id = new_uuid(time_ns() // 1_000_000)
+        if self.has_no_keys:
+            return job
         if not self.has_unique:
             job.unique = self.keys.unique_key_of_call(
                 args, kwargs, default_to_all_arguments=job.debounce_ms > 0
@@ -96,6 +100,9 @@ class TaskRules:
         self.keep_logs = checks.validate_bool(options.get("keep_logs", False), "keep_logs")
         self.strict_steps = checks.validate_bool(options.get("strict_steps", False), "strict_steps")
         self.keys = TaskKeys(name, function, options)
+        self._declares_keys = any(
+            options.get(name) not in (None, False) for name in ("unique", "debounce", "limit")
+        )
         self._job_defaults: dict[str, Any] = {
             key: value for key, value in options.items() if key in _OPTIONS_STORED_IN_JOB
         }
@@ -140,6 +147,7 @@ class TaskRules:
             has_id=bool(options.get("id")),
             has_unique="unique" in options,
             has_limit="limit" in options,
+            has_no_keys=not (self._declares_keys or job.unique or job.limit or job.debounce_ms),
         )
 
     def build_schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:

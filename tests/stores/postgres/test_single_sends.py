@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from threading import get_ident
 
 import psycopg
 import pytest
@@ -48,6 +49,23 @@ def test_a_single_send_or_enqueue_takes_one_round_trip(mq, url, monkeypatch, met
     assert (message.body, message.properties, message.subject) == (body, {"a": "b"}, "s")
     assert bool(message.job_id) == (method == "enqueue")
     assert mq.core.store.find_problems() == []
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"ttl": "1h"}, {"delay": "1h"}, {"properties": {"tenant": "é"}}], ids=str
+)
+def test_a_task_without_keys_is_enqueued_in_one_round_trip(mq, monkeypatch, options):
+    app = mqlite.App(mq)
+    task = app.task(name="t", queue="q", keep_arguments=bool(options))(lambda text: None)
+    enqueue = task.using(**options).enqueue
+    for _ in range(10):  # psycopg prepares the statement meanwhile.
+        enqueue("x" * 2048)
+    threads, wait = [], psycopg.Connection.wait
+    monkeypatch.setattr(
+        psycopg.Connection, "wait", lambda *a, **k: threads.append(get_ident()) or wait(*a, **k)
+    )
+    enqueue("x" * 2048)
+    assert threads.count(get_ident()) == 1
 
 
 def test_an_enqueue_waits_for_a_transaction_that_has_its_id(mq, monkeypatch):

@@ -5,7 +5,7 @@ text that identifies the work to do). The caller then gets the stored job instea
 
 There are two ways to enqueue:
 
-- The *fast path* is for a single job without special options. It writes the job in one statement,
+- The *fast path* is for a single job without keys or predecessors. It writes one statement,
   so the store need not take the database's write lock in advance.
 - The *general path* is for all other requests. It skips the duplicates, and inserts the other jobs.
 """
@@ -22,11 +22,14 @@ from msgspec.structs import replace
 
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs import cancel_call_storing, job_tracking, old_workers, unique_jobs
-from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS, insert_jobs, job_send_times
-from mqlite.engine.jobs.job_validation import check_jobs
-from mqlite.engine.messages import insertion, send
+from mqlite.engine.jobs.job_insertion import insert_jobs
+from mqlite.engine.jobs.job_validation import check_jobs, is_clearly_valid
+from mqlite.engine.jobs.single_job import prepare_insert
+from mqlite.engine.messages import send
+from mqlite.engine.messages.insertion import PreparedEnqueue
+from mqlite.engine.sizes import metadata_length
 from mqlite.engine.state import superseded
-from mqlite.engine.state.jobs import held_jobs, job_properties
+from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -40,7 +43,6 @@ from mqlite.errors import GroupRequired, NotFound, Unavailable
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import (
-    DEFAULT_RETAIN_MS,
     Job,
     OutJob,
     new_call_id,
@@ -63,26 +65,22 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
 
     The operation raises InvalidArgument, MessageTooLarge, NotFound or GroupRequired.
     """
-    estimated_bytes = send.estimate_bytes([job.message for job in jobs])
-    try_fast_path = len(jobs) == 1 and _fits_fast_path(jobs[0])
     # The negative sign records that the job's properties are indexed; see `job_properties`.
-    create_steps = partial(
-        _enqueue, jobs, max_bytes, -min(abs(call_id or new_call_id()), MAX_INT64)
-    )
-    return Operation(
+    call_id = -min(abs(call_id), MAX_INT64) if call_id else -new_call_id()
+    create_steps = partial(_enqueue, jobs, max_bytes, call_id)
+    if len(jobs) != 1 or (job := jobs[0]).unique or job.limit or job.after or job.on_cancel:
+        return Operation("enqueue", create_steps, send.estimate_bytes([j.message for j in jobs]))
+    metadata_chars = metadata_length(job.message)
+    size = send.ESTIMATED_ROW_BYTES + len(job.message.body) + metadata_chars
+    if not is_clearly_valid(job, metadata_chars, max_bytes):
+        return Operation("enqueue", create_steps, size, try_without_write_lock=True)
+    return PreparedEnqueue(
         "enqueue",
         create_steps,
-        estimated_bytes=estimated_bytes,
-        try_without_write_lock=try_fast_path,
-    )
-
-
-def _fits_fast_path(job: OutJob) -> bool:
-    """Whether the job uses only the options that `_insert_in_one_statement` can write."""
-    return (
-        job.expire_running
-        and job.keep_arguments
-        and not (job.unique or job.limit or job.after or job.on_cancel)
+        size,
+        try_without_write_lock=True,
+        queue_name=job.queue,
+        prepare_insert=partial(prepare_insert, job, call_id),
     )
 
 
@@ -100,12 +98,17 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     # lock, the store takes the lock and restarts this generator, which then takes the general path.
     if (yield RUNS_WITHOUT_WRITE_LOCK):
         try:
-            return [(yield from _insert_in_one_statement(jobs[0], now, call_id))]
+            queue = yield from require_queue(jobs[0].queue)
+            effects, insert, new_job = prepare_insert(jobs[0], call_id, queue, now)
         except (NotFound, GroupRequired):
             # The queue is missing, or requires a group id that the job lacks. Neither matters if a
             # job with this id already exists. The general path below returns that job, or else
             # raises the error again.
             pass
+        else:
+            yield from effects
+            new_job.seq_number = yield insert
+            return [new_job]
 
     # The general path: skip the jobs whose id or unique key is taken, and insert the other jobs.
     existing_rows = yield Statement(SELECT_CALL_IDS, (json.dumps([job.id for job in jobs]),))
@@ -150,28 +153,3 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
         replace(stored_jobs[id_], duplicate=True) if job.id in duplicate_ids else stored_jobs[id_]
         for job, id_ in zip(jobs, result_ids, strict=True)
     ]
-
-
-def _insert_in_one_statement(job: OutJob, now: int, call_id: int) -> OperationSteps[Job]:
-    """Implements the fast path: writes a job together with its message, and returns the new job.
-    Duplicates are left to the general path."""
-    queue = yield from require_queue(job.queue)
-    send.check_group_ids(queue, [job.message])
-    send_times = job_send_times(job, now)
-    subject = job.message.subject[:MAX_SUBJECT_CHARS]
-    property_rows = job.message.properties and job_properties.text_by_digest(job)
-    properties_json = json.dumps(property_rows, ensure_ascii=False) if property_rows else ""
-    job_columns = (job.id, subject, job.retain_ms or DEFAULT_RETAIN_MS, call_id, properties_json)
-    seq = yield from insertion.insert_without_write_lock(
-        queue, job.message, send_times, job_columns
-    )
-    is_scheduled = send_times.visible_at > now
-    return Job(
-        id=job.id,
-        queue=job.queue,
-        seq_number=seq,
-        state="scheduled" if is_scheduled else "queued",
-        subject=subject,
-        enqueued_at_ms=now,
-        due_at_ms=send_times.visible_at if is_scheduled else 0,
-    )

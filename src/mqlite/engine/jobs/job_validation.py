@@ -16,11 +16,40 @@ from mqlite.types.jobs import (
     CancelCall,
     OutJob,
 )
+from mqlite.types.limits import (
+    DEFAULT_MAX_MESSAGE_BYTES,
+    MAX_NAME_BYTES,
+    MAX_PRIORITY,
+    MAX_PROPERTIES,
+    MAX_TEXT_BYTES,
+)
 
 _MAX_TIME_MS: Final = 2**60
 """The limit on a job's times and durations. A sum of several of them still fits into 64 bits."""
 _TIME_FIELDS: Final = [name for name in OutJob.__struct_fields__ if name.endswith("_ms")]
 _get_time_fields: Final = attrgetter(*_TIME_FIELDS)
+
+
+def is_clearly_valid(job: OutJob, metadata_chars: int, max_bytes: int) -> bool:
+    """Quickly accepts a usual job that has no keys, `after` or `on_cancel`. It must accept nothing
+    that `check_jobs` refuses. `metadata_chars` is the `metadata_length` of the job's message."""
+    message, id_ = job.message, job.id
+    return (
+        type(id_) is type(job.queue) is str
+        and id_.isascii()
+        and id_.isprintable()
+        and 0 < len(id_) <= MAX_NAME_BYTES
+        and max_bytes >= len(message.body) <= DEFAULT_MAX_MESSAGE_BYTES
+        and metadata_chars <= MAX_TEXT_BYTES // 4  # A character takes up to four bytes.
+        and len(message.properties) <= MAX_PROPERTIES
+        and abs(message.priority) <= MAX_PRIORITY
+        and not (job.if_failed or job.debounce_ms or job.max_debounce_ms)
+        and not (job.scheduled_at_ms and job.delay_ms)
+        and type(job.scheduled_at_ms) is type(job.delay_ms) is int
+        and type(job.ttl_ms) is type(job.retain_ms) is int
+        # The union of the bits is negative or too large if any of the times is.
+        and 0 <= job.scheduled_at_ms | job.delay_ms | job.ttl_ms | job.retain_ms <= _MAX_TIME_MS
+    )
 
 
 def check_jobs(jobs: Sequence[OutJob], max_bytes: int) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import msgspec
 
@@ -22,14 +22,24 @@ from mqlite.engine.effects import (
 )
 from mqlite.engine.state import fifo
 from mqlite.engine.statements import Sql
-from mqlite.engine.steps import FinalStatement, Insert, InsertSingleMessage, OperationSteps, Row
+from mqlite.engine.steps import (
+    FinalStatement,
+    Insert,
+    InsertSingleMessage,
+    Operation,
+    OperationSteps,
+    Row,
+)
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import OutMessage
+
+if TYPE_CHECKING:
+    from mqlite.types.jobs import Job
 
 STATE_AND_TIME_COLUMN_LIST: Final = (
     "queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at"
 )
-_EXPIRES_AT_INDEX: Final = -1
+EXPIRES_AT_INDEX: Final = -1
 
 INSERT_MESSAGES_PREFIX: Final = Sql.write(
     f"INSERT INTO mqlite_messages ({STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}, line, head, job_id) VALUES "
@@ -58,6 +68,18 @@ class JobMessage(NamedTuple):
     job_id: str
 
 
+class PreparedEnqueue(Operation["list[Job]"], kw_only=True):
+    """Enqueues a validated job that needs only one statement.
+
+    Outside a transaction, its steps look up the queue and the time, and run what `prepare_insert`
+    returns for them. A store that has cached the queue may do that itself, which saves the cost of
+    the generator.
+    """
+
+    queue_name: str
+    prepare_insert: Callable[[Queue, int], tuple[list[Effect], InsertSingleMessage, Job]]
+
+
 class _JobBatch(msgspec.Struct):
     """The job messages of one call that have the same queue and times. Their state, times and
     effects are computed once for the whole batch."""
@@ -84,7 +106,7 @@ def insert_messages(
     """
     if not messages:
         return []
-    state_and_times = _state_and_times(queue, times, for_job=False)
+    state_and_times = state_and_time_values(queue, times, for_job=False)
     rows: list[Row] = []
     has_fifo_groups = queue.is_strict_fifo
     for index, message in enumerate(messages):
@@ -100,8 +122,8 @@ def insert_messages(
         rows = [
             row + group_and_head for row, group_and_head in zip(rows, fifo_columns, strict=True)
         ]
-    expires_at = state_and_times[_EXPIRES_AT_INDEX]
-    yield from _effects_of_insert(queue, times, expires_at, len(rows), head_count)
+    expires_at = state_and_times[EXPIRES_AT_INDEX]
+    yield from effects_of_insert(queue, times, expires_at, len(rows), head_count)
     placeholders = GROUPED_PLACEHOLDERS if has_fifo_groups else UNGROUPED_PLACEHOLDERS
     statement = Insert(INSERT_MESSAGES_PREFIX, placeholders, rows)
     seqs: list[int] = yield (FinalStatement(statement) if is_last_statement else statement)
@@ -129,7 +151,7 @@ def insert_job_messages(
     for (queue, message, times, job_id), stored_content in zip(jobs, contents, strict=True):
         batch_key = (queue.id, times)
         if batch_key not in batches:
-            state_and_times = _state_and_times(queue, times, for_job=True)
+            state_and_times = state_and_time_values(queue, times, for_job=True)
             batches[batch_key] = _JobBatch(queue, state_and_times, head_flags=[])
         batch = batches[batch_key]
         group, head_flag = next(fifo_columns_by_queue[queue.id])
@@ -138,10 +160,10 @@ def insert_job_messages(
         rows.append((*batch.state_and_times, *sender_columns, group, head_flag, job_id))
 
     for (_, times), batch in batches.items():
-        yield from _effects_of_insert(
+        yield from effects_of_insert(
             batch.queue,
             times,
-            expires_at=batch.state_and_times[_EXPIRES_AT_INDEX],
+            expires_at=batch.state_and_times[EXPIRES_AT_INDEX],
             message_count=len(batch.head_flags),
             head_count=sum(batch.head_flags),
         )
@@ -150,20 +172,15 @@ def insert_job_messages(
 
 
 def insert_without_write_lock(
-    queue: Queue,
-    message: OutMessage,
-    times: SendTimes,
-    job: tuple[str, str, int, int, str] | None = None,
+    queue: Queue, message: OutMessage, times: SendTimes
 ) -> OperationSteps[int]:
-    """Inserts one message in a single statement, even if it has a large body, a FIFO group or a
-    job. Returns its sequence number.
+    """Inserts one message in a single statement, even if it has a large body or a FIFO group.
+    Returns its sequence number.
 
     Call this only if yielding `RUNS_WITHOUT_WRITE_LOCK` gave True. The store has then skipped the
     database's write lock for speed, so the operation may write only once.
-
-    For a job's message, `job` has the `job_` fields of `InsertSingleMessage`.
     """
-    state_and_times = _state_and_times(queue, times, for_job=bool(job))
+    state_and_times = state_and_time_values(queue, times, for_job=False)
     properties = content.encode_properties(message.properties)
     # Put the content in the message's row. If it is too large for that, the store moves it to a row
     # of `mqlite_payloads`, and fills in `payload_id`.
@@ -171,17 +188,16 @@ def insert_without_write_lock(
     needs_payload = len(message.body) + len(properties) > content.MAX_INLINE_BYTES
     inline_content = (payload_id, properties, message.body)
     row = state_and_times + columns.sender_column_values(message, inline_content)
-    expires_at = state_and_times[_EXPIRES_AT_INDEX]
+    expires_at = state_and_times[EXPIRES_AT_INDEX]
     # Only the insert itself finds out whether an earlier message blocks this message. So ask to
     # wake a receiver in any case. The store skips the wake-up if the message is blocked.
-    yield from _effects_of_insert(queue, times, expires_at, message_count=1, head_count=1)
+    yield from effects_of_insert(queue, times, expires_at, message_count=1, head_count=1)
     fifo_group = queue.fifo_group_of(message.group_id)
-    job_fields = job or ()
-    seq: int = yield InsertSingleMessage(row, needs_payload, fifo_group, *job_fields)
+    seq: int = yield InsertSingleMessage(row, needs_payload, fifo_group)
     return seq
 
 
-def _state_and_times(queue: Queue, times: SendTimes, *, for_job: bool) -> Row:
+def state_and_time_values(queue: Queue, times: SendTimes, *, for_job: bool) -> Row:
     """Returns the values of `STATE_AND_TIME_COLUMN_LIST`."""
     # Messages of equal priority are delivered in order of `sort_at`, then of sequence number. A
     # queue that ignores due times uses a `sort_at` of 0. But a job always gets a real time, so that
@@ -208,7 +224,7 @@ def _ttl_and_expiry(queue: Queue, times: SendTimes) -> tuple[int, int]:
     return ttl_ms, expires_at
 
 
-def _effects_of_insert(
+def effects_of_insert(
     queue: Queue, times: SendTimes, expires_at: int, message_count: int, head_count: int
 ) -> list[Effect]:
     """Returns what the store must do after the commit: update metrics, set timers and wake

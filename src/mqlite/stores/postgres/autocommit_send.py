@@ -28,6 +28,8 @@ _LEADING_PARAMETERS: Final = [
     "job_subject",
     "job_retain_ms",
     "job_call_id",
+    "job_expire_running",
+    "job_keep_arguments",
     "queue_name",
 ]
 """The parameters that precede those of `_MESSAGE_COLUMNS`."""
@@ -59,7 +61,8 @@ def build_parameters(
     """Returns the parameters for the statement of `build_sql`. `catalog_version` is the version at
     which the queue was cached."""
     job_values = step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id
-    parameters = catalog_version, *job_values, queue_name, *step.row
+    job_flags = step.job_expire_running, step.job_keep_arguments
+    parameters = catalog_version, *job_values, *job_flags, queue_name, *step.row
     return (*parameters, step.job_properties) if step.job_properties else parameters
 
 
@@ -76,9 +79,10 @@ _PLACEHOLDERS: Final = {
 """The placeholder of each parameter, such as `$2::text` for "job_id"."""
 
 _INSERT_JOB: Final = f"""
-            INSERT INTO mqlite_jobs ({columns.NEW_JOB_COLUMN_LIST})
+            INSERT INTO mqlite_jobs ({columns.NEW_JOB_COLUMN_LIST}, expire_running, keep_arguments)
             SELECT seq, job_id, queue_id, {_PLACEHOLDERS["queue_name"]}, {_PLACEHOLDERS["job_subject"]}, priority, '',
-                   '', 0, 0, 0, seq, 0, 0, enqueued_at, {_PLACEHOLDERS["job_retain_ms"]}, {_PLACEHOLDERS["job_call_id"]}
+                   '', 0, 0, 0, seq, 0, 0, enqueued_at, {_PLACEHOLDERS["job_retain_ms"]}, {_PLACEHOLDERS["job_call_id"]},
+                   {_PLACEHOLDERS["job_expire_running"]}, {_PLACEHOLDERS["job_keep_arguments"]}
               FROM message WHERE job_id <> ''"""
 """Inserts the job of the new `message`, if it has one. The empty strings and zeros mean that the
 job has no unique key, no concurrency or rate limit, and no job to wait for.

@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
+from json.encoder import encode_basestring_ascii as quote
 from typing import Final
 
 from mqlite.engine import content
@@ -96,7 +97,11 @@ def decode(stored: str | None) -> dict[str, str]:
 
 
 def digests(properties: Mapping[str, str]) -> list[str]:
-    return [sha256(json.dumps(pair).encode()).hexdigest()[:32] for pair in properties.items()]
+    # The hashed text equals `json.dumps([name, value])`, which takes several times as long.
+    return [
+        sha256(f"[{quote(name)}, {quote(value)}]".encode()).hexdigest()[:32]
+        for name, value in properties.items()
+    ]
 
 
 def text_by_digest(job: OutJob) -> dict[str, str]:

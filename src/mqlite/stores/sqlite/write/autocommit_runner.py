@@ -19,7 +19,9 @@ from typing import Any, Final, NoReturn
 from mqlite.clock import Clock
 from mqlite.engine import catalog
 from mqlite.engine.effects import Effect, MessagesReady
+from mqlite.engine.messages.insertion import PreparedEnqueue
 from mqlite.engine.steps import FinalStatement, Insert, InsertSingleMessage, Row, Statement
+from mqlite.errors import MqliteError
 from mqlite.stores.sqlite.name_cache import SqliteNameCache
 from mqlite.stores.sqlite.runner import MAX_INSERT_ROWS, SqliteRunner
 from mqlite.stores.sqlite.write import autocommit_send
@@ -74,7 +76,19 @@ class AutocommitRunner(SqliteRunner):
         self.before_write = _refuse_autocommit
         self._handlers[InsertSingleMessage] = self._insert_single_message
         self._sqlite_name_cache = name_cache
-        self._has_trigger = self._has_properties_trigger = False
+        self._trigger_inserts: dict[tuple[bool, ...], str] = {}
+        """The INSERT for each kind of message whose trigger this connection has created."""
+
+    def run_prepared(self, enqueue: PreparedEnqueue, queue: catalog.Queue) -> Any:
+        """Like `run`, for an enqueue whose queue is cached."""
+        try:
+            effects, insert, job = enqueue.prepare_insert(queue, self._clock.now())
+        except MqliteError:
+            # The cached settings may be out of date, or the job may be a harmless duplicate.
+            raise CannotAutocommit from None
+        self.effects += effects
+        job.seq_number = self._insert_single_message(insert)
+        return [job]
 
     def _call_before_write_once(self) -> NoReturn:
         """Refuses the write. The inherited method would also clear `before_write`, and so let the
@@ -107,25 +121,23 @@ class AutocommitRunner(SqliteRunner):
         job. An INSERT can write to only one table, so a temporary trigger writes the rows. SQLite
         runs the trigger as part of the INSERT, which keeps the write atomic.
         """
-        if not self._has_trigger:
-            for sql in autocommit_send.CREATE_SEND_TRIGGER_STATEMENTS:
+        checks_pause = step.job_subject != "" and not self.may_lack_tables
+        kind = step.has_separate_payload, step.job_id != "", step.job_properties != "", checks_pause
+        if (insert := self._trigger_inserts.get(kind)) is None:
+            definitions, insert = autocommit_send.insert_through_trigger(*kind)
+            for sql in definitions:
                 self.execute(sql)
-            self._has_trigger = True
-        # `sqlite3` binds integers faster than None and bools. So pass the bool as an integer, and
-        # pass 0 if the message is in no FIFO group. The SQL turns that 0 back into NULL.
+            self._trigger_inserts[kind] = insert
+        # `sqlite3` binds 0 faster than None. The SQL turns that 0 back into NULL.
         fifo_group = 0 if step.fifo_group is None else step.fifo_group
-        job_values = (step.job_id, step.job_subject, step.job_retain_ms, step.job_call_id)
-        extra_values = (int(step.has_separate_payload), fifo_group, *job_values)
-        insert = autocommit_send.INSERT_THROUGH_TRIGGER
-        values = (*step.row, *extra_values, self._sqlite_name_cache.catalog_version)
-        if step.job_properties:
-            if not self._has_properties_trigger:
-                for sql in autocommit_send.CREATE_PROPERTIES_TRIGGER_STATEMENTS:
-                    self.execute(sql)
-                self._has_properties_trigger = True
-            insert, values = autocommit_send.INSERT_WITH_PROPERTIES, (*values, step.job_properties)
-        if checks_pause := step.job_subject and not self.may_lack_tables:
-            insert = autocommit_send.unless_task_is_paused(insert)
+        values = [*step.row]
+        if not step.has_separate_payload:
+            values[-1] = bytearray(values[-1])  # For a body of `bytes`, it would seek an adapter.
+        values += fifo_group, self._sqlite_name_cache.catalog_version
+        if step.job_id:
+            values += autocommit_send.job_values(step)
+            if step.job_properties:
+                values.append(step.job_properties)
         changes_before = self._connection.total_changes
         try:
             self.execute(insert, values)

@@ -8,7 +8,7 @@ running any Python code.
 There are two such statements:
 
 - `insert_if_catalog_current` builds a plain INSERT, for a send that writes only `mqlite_messages`.
-- `INSERT_THROUGH_TRIGGER` can also write to two other tables. If the message carries a job, the job
+- `insert_through_trigger` can also write to other tables. If the message carries a job, the job
   gets a row in `mqlite_jobs`. If the message is large, its body and properties get a row in
   `mqlite_payloads`, which is called a *payload*.
 
@@ -20,6 +20,7 @@ the statement writes nothing.
 from __future__ import annotations
 
 from functools import cache
+from operator import attrgetter
 from typing import Final
 
 from mqlite.engine import columns
@@ -51,18 +52,16 @@ _MESSAGE_COLUMN_LIST: Final = (
     f"{insertion.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST}"
 )
 _MESSAGE_COLUMNS: Final = _MESSAGE_COLUMN_LIST.split(", ")
-_VIEW_COLUMNS: Final = [
-    *_MESSAGE_COLUMNS,
-    "apart",  # whether the body and properties go into a separate row of `mqlite_payloads`
-    "line",  # the id of the message's FIFO group (messages delivered in order), or NULL
-    "job_id",  # '' unless the message is a job
+_JOB_COLUMNS: Final = (
+    "job_id",
     "job_subject",
     "job_retain_ms",
     "job_call_id",
-    "catalog",  # the catalog version that the sender has cached
-]
-_CREATE_VIEW: Final = f"""CREATE TEMP VIEW IF NOT EXISTS mqlite_append ({", ".join(_VIEW_COLUMNS)})
-        AS SELECT {", ".join(["NULL"] * len(_VIEW_COLUMNS))}"""
+    "job_expire_running",
+    "job_keep_arguments",
+)
+job_values: Final = attrgetter(*_JOB_COLUMNS)
+"""Takes an `InsertSingleMessage`, and returns the parameters for its job."""
 
 _CREATE_RESULT_TABLE: Final = (
     "CREATE TEMP TABLE IF NOT EXISTS mqlite_appended AS SELECT 0 AS seq, 0 AS head"
@@ -71,37 +70,29 @@ _CREATE_RESULT_TABLE: Final = (
 new message's sequence number. `head` is true unless the message must wait for an earlier message of
 its FIFO group."""
 
-_PAYLOAD_VALUES: Final = {
-    "payload_id": "CASE WHEN NEW.apart THEN last_insert_rowid() END",
-    "properties": "CASE WHEN NEW.apart THEN '' ELSE NEW.properties END",
-    "body": "CASE WHEN NEW.apart THEN x'' ELSE NEW.body END",
-}
-"""The SQL values of three columns of the message's row. If the message has a payload, the row
-refers to the payload, and its own body and properties are empty. `NEW` is the row that the sender
-inserts into the view."""
+SELECT_TRIGGER_RESULT: Final = "SELECT seq, head FROM mqlite_appended"
 
-# The trigger runs the following four statements, in order. `last_insert_rowid()` is the id of the
-# payload in the second statement, and the message's sequence number in the third and fourth.
-_INSERT_PAYLOAD_IF_SEPARATE: Final = """
-        INSERT INTO mqlite_payloads (body, properties) SELECT NEW.body, NEW.properties WHERE NEW.apart;"""
+# In a trigger's statements, `NEW` is the row that the sender inserts into the view.
+# `last_insert_rowid()` is first the id of the payload, and then the message's sequence number.
+_INSERT_PAYLOAD: Final = """
+        INSERT INTO mqlite_payloads (body, properties) VALUES (NEW.body, NEW.properties);"""
+_PAYLOAD_VALUES: Final = {"payload_id": "last_insert_rowid()", "properties": "''", "body": "x''"}
+"""A message with a payload refers to it, and its own body and properties are empty."""
 
-_INSERT_MESSAGE: Final = f"""
-        INSERT INTO mqlite_messages ({", ".join(_MESSAGE_COLUMNS)}, job_id, line, head)
-        VALUES ({", ".join(_PAYLOAD_VALUES.get(name, f"NEW.{name}") for name in _MESSAGE_COLUMNS)},
-                NEW.job_id, NEW.line, NEW.line IS NULL OR NOT EXISTS (
-            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line));"""
-"""The last value is `head`: true if the message has no FIFO group, or if that group is empty."""
+_IS_HEAD: Final = """NEW.line IS NULL OR NOT EXISTS (
+            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line)"""
 
 _STORE_RESULT: Final = """
         UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.line IS NULL OR (
             SELECT m.head FROM mqlite_messages AS m WHERE m.seq = last_insert_rowid());"""
 
-_INSERT_JOB_IF_ANY: Final = f"""
-        INSERT INTO mqlite_jobs ({columns.NEW_JOB_COLUMN_LIST})
-        SELECT last_insert_rowid(), NEW.job_id, id, name, NEW.job_subject, NEW.priority, '', '', 0,
-               0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at, NEW.job_retain_ms, NEW.job_call_id
-          FROM mqlite_queues WHERE NEW.job_id <> '' AND id = NEW.queue_id;"""
-"""Writes the job's row if the message carries a job.
+_INSERT_JOB: Final = f"""
+        INSERT INTO mqlite_jobs ({columns.NEW_JOB_COLUMN_LIST}, expire_running, keep_arguments)
+        VALUES (last_insert_rowid(), NEW.job_id, NEW.queue_id,
+                (SELECT name FROM mqlite_queues WHERE id = NEW.queue_id), NEW.job_subject,
+                NEW.priority, '', '', 0, 0, 0, last_insert_rowid(), 0, 0, NEW.enqueued_at,
+                NEW.job_retain_ms, NEW.job_call_id, NEW.job_expire_running, NEW.job_keep_arguments);"""
+"""Writes the job's row.
 
 Only simple jobs are sent this way. They have no unique key and no concurrency or rate limit, and
 they wait for no other jobs. So the columns for these features are empty or 0.
@@ -109,43 +100,44 @@ they wait for no other jobs. So the columns for these features are empty or 0.
 `workflow` identifies a set of jobs that depend on each other. A simple job is alone in its set, so
 the column gets the job's own `seq`."""
 
-_TRIGGER_BODY: Final = (
-    _INSERT_PAYLOAD_IF_SEPARATE + _INSERT_MESSAGE + _STORE_RESULT + _INSERT_JOB_IF_ANY
-)
-_CREATE_TRIGGER: Final = f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending INSTEAD OF INSERT ON mqlite_append
-        WHEN NEW.catalog = {CATALOG_VERSION_SQL}
-    BEGIN{_TRIGGER_BODY}
-    END"""
-
-CREATE_SEND_TRIGGER_STATEMENTS: Final = (_CREATE_RESULT_TABLE, _CREATE_VIEW, _CREATE_TRIGGER)
-"""A connection must run these once before `INSERT_THROUGH_TRIGGER`."""
-_PLACEHOLDERS: Final = (
-    f"?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, ?, nullif(?, 0), ?, ?, ?, ?, ?"
-)
-INSERT_THROUGH_TRIGGER: Final = f"INSERT INTO mqlite_append VALUES ({_PLACEHOLDERS})"
-"""Sends one message. The parameters are the values of `_VIEW_COLUMNS`. Pass 0 for `line` if the
-message has no FIFO group."""
-
-# A job with properties goes through a second view, so that other sends do not pay for them.
-CREATE_PROPERTIES_TRIGGER_STATEMENTS: Final = (
-    """CREATE TEMP VIEW IF NOT EXISTS mqlite_append_properties
-        AS SELECT *, NULL AS job_properties FROM mqlite_append""",
-    f"""CREATE TEMP TRIGGER IF NOT EXISTS mqlite_appending_properties
-        INSTEAD OF INSERT ON mqlite_append_properties WHEN NEW.catalog = {CATALOG_VERSION_SQL}
-    BEGIN{_TRIGGER_BODY}
+_INSERT_JOB_PROPERTIES: Final = """
         INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
-        SELECT last_insert_rowid(), key, NEW.job_id, value FROM json_each(NEW.job_properties);
-    END""",
-)
-INSERT_WITH_PROPERTIES: Final = f"INSERT INTO mqlite_append_properties VALUES ({_PLACEHOLDERS}, ?)"
-SELECT_TRIGGER_RESULT: Final = "SELECT seq, head FROM mqlite_appended"
-"""Reads the trigger's result; see `_CREATE_RESULT_TABLE`."""
+        SELECT last_insert_rowid(), key, NEW.job_id, value FROM json_each(NEW.job_properties);"""
 
 
-@cache
-def unless_task_is_paused(insert: str) -> str:
-    """Makes an insert into a view write nothing for a paused task, by withholding the version."""
-    is_paused = control_sql.task_is_paused(f"?{_VIEW_COLUMNS.index('job_subject') + 1}")
-    return insert.replace(
-        _PLACEHOLDERS, f"{_PLACEHOLDERS[:-1]}CASE WHEN {is_paused} THEN NULL ELSE ? END"
-    )
+def insert_through_trigger(
+    has_payload: bool, has_job: bool, has_job_properties: bool, unless_paused: bool
+) -> tuple[list[str], str]:
+    """Returns the statements that a connection must run once, and the INSERT that then sends one
+    message. Each kind of message has its own trigger, so that it pays only for what it writes.
+
+    The parameters are `InsertSingleMessage.row`, the FIFO group or 0, and the catalog version.
+    `job_values` and the job's properties follow, if there are any. With `unless_paused`, the INSERT
+    writes nothing if the job's task is paused.
+    """
+    view = f"mqlite_append_{has_payload:d}{has_job:d}{has_job_properties:d}{unless_paused:d}"
+    job_columns = [*_JOB_COLUMNS] if has_job else []
+    if has_job_properties:
+        job_columns.append("job_properties")
+    view_columns = [*_MESSAGE_COLUMNS, "line", "catalog", *job_columns]
+    values = {name: f"NEW.{name}" for name in _MESSAGE_COLUMNS}
+    values |= {"job_id": "NEW.job_id" if has_job else "''", "line": "NEW.line", "head": _IS_HEAD}
+    if has_payload:
+        values |= _PAYLOAD_VALUES
+    condition = f"NEW.catalog = {CATALOG_VERSION_SQL}"
+    if unless_paused:
+        condition += f" AND NOT ({control_sql.task_is_paused('NEW.job_subject')})"
+    create_view = f"""CREATE TEMP VIEW IF NOT EXISTS {view} ({", ".join(view_columns)})
+        AS SELECT {", ".join(["NULL"] * len(view_columns))}"""
+    create_trigger = f"""CREATE TEMP TRIGGER IF NOT EXISTS {view}_trigger INSTEAD OF INSERT ON {view}
+        WHEN {condition}
+    BEGIN
+        {_INSERT_PAYLOAD if has_payload else ""}
+        INSERT INTO mqlite_messages ({", ".join(values)}) VALUES ({", ".join(values.values())});
+        {_STORE_RESULT}
+        {_INSERT_JOB if has_job else ""}
+        {_INSERT_JOB_PROPERTIES if has_job_properties else ""}
+    END"""
+    placeholders = f"?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, nullif(?, 0), ?"
+    insert = f"INSERT INTO {view} VALUES ({placeholders}{', ?' * len(job_columns)})"
+    return [_CREATE_RESULT_TABLE, create_view, create_trigger], insert
