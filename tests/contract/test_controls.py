@@ -167,3 +167,18 @@ def test_an_old_worker_is_named(mq):
     with pytest.raises(mqlite.InvalidArgument, match="positional arguments: 'old';"):
         mq.update_job(job, kwargs={"number": 2})
     assert mq.receive("q")[0].text == '{"args": [1]}'
+
+
+@pytest.mark.parametrize("field", ["concurrency", "rate"])
+def test_a_released_job_does_not_restart_above_a_limit_that_was_reset(world, mq, field):
+    add(mq, "abc", limit=mqlite.limit("api", **{field: 1}))
+    mq.set_limit("api", **{field: 3})
+    first, *others = mq.receive("q", max_messages=3)
+    mq.set_limit("api", **{field: 4})
+    mq.reset_limit("api")
+    for message in others:
+        message.release()
+    assert taken(mq) == ""
+    first.complete()
+    world.later(HOUR)
+    assert taken(mq) == "b"

@@ -44,7 +44,10 @@ class Statement(_Step, frozen=True):
 
 
 class ExecuteMany(_Step, frozen=True):
-    """Runs one SQL statement once for each row of parameters. The result is None."""
+    """Runs one SQL statement once for each row of parameters. The result is None.
+
+    A store may send it later, together with the next statement. So its rows must not change.
+    """
 
     sql: Sql
     rows: Sequence[Sequence[Any]]
@@ -166,7 +169,7 @@ class SupportsCombinedWrites(_Step, frozen=True):
 
     An `Sql` object can have a PostgreSQL variant that combines several writes. If the result is
     false, the store does not use that variant, and the operation must yield the other writes
-    itself.
+    itself. A store with this feature also prefers reading ahead to a further round trip.
     """
 
 
@@ -264,7 +267,7 @@ Step = (
     | FinalStatement
 )
 """Anything that an operation can yield. For a tuple of statements, the result is a list with the
-rows of each."""
+rows of each. They run in order, and a store that talks to a server sends them together."""
 OperationSteps = Generator[Step, Any, T]
 """The generator of an operation, or of a part of one, which returns a `T`."""
 

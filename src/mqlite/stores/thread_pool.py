@@ -11,8 +11,8 @@ from one lane, and runs the batch as one transaction. There are three kinds of l
   if it needs a database lock that is held. Its ticket ends up in this lane, where it may wait for
   the lock. Only some of the threads can serve this lane at a time, so other work can continue.
 
-The pool never runs an operation on a caller's thread. There, an exception such as KeyboardInterrupt
-could stop a merged batch halfway, which would also affect the other callers in that batch.
+The pool never runs a merged batch on a caller's thread. There, an exception such as
+KeyboardInterrupt could stop the batch halfway, which would also affect its other callers.
 """
 
 from __future__ import annotations
@@ -114,6 +114,8 @@ class OperationPool:
         self._queued: dict[Ticket, _Lane] = {}
         """Every ticket that has not started, with its lane."""
         self._queued_bytes = 0
+        self._inline: set[Ticket] = set()
+        """The tickets that run on their callers' threads. Each takes the place of a base thread."""
         # An operation occupies a thread and a connection while it waits for a database lock. So
         # limit each lock-wait lane to half of the base threads.
         max_lock_waits = max(base_threads // 2, 1)
@@ -138,6 +140,30 @@ class OperationPool:
                 raise Closed
             self._limits.check(ticket, len(self._queued), self._queued_bytes)
             self._append(ticket, self._lane_of(ticket))
+
+    def run_or_enqueue(self, ticket: Ticket) -> None:
+        """Like `enqueue`, but if the ticket could start now, it runs unmerged on the calling
+        thread. That saves two thread switches."""
+        try:
+            with self._lock:
+                has_capacity = self._running_count() < self._max_normal_batches
+                if has_capacity and not (self._closed or self._queued):
+                    self._inline.add(ticket)
+            if ticket not in self._inline:
+                self.enqueue(ticket)
+                return
+            priority = self._high_priority if ticket.is_urgent else self._normal_priority
+            for _, lock_wait_lane in self._run_batch(priority.unmerged_lane, [ticket]):
+                with self._lock:
+                    self._append(ticket, lock_wait_lane)
+        finally:
+            if ticket in self._inline:
+                self._inline.remove(ticket)
+                with self._lock:
+                    if self._queued:
+                        self._wake_idle_thread()
+                    elif self._closed:
+                        self._wake_if_drained()
 
     def enqueue_ignoring_limits(self, ticket: Ticket) -> None:
         """Queues a ticket that cleans up after earlier work, for example by undoing a receive. The
@@ -173,11 +199,19 @@ class OperationPool:
     @property
     def is_busy(self) -> bool:
         """Whether any operation is running or waiting."""
-        return bool(
-            self._queued
-            or self._high_priority.running_batch_count
-            or self._normal_priority.running_batch_count
+        return bool(self._queued or self._running_count())
+
+    def _running_count(self) -> int:
+        return (
+            len(self._inline)
+            + self._high_priority.running_batch_count
+            + self._normal_priority.running_batch_count
         )
+
+    def _wake_idle_thread(self) -> None:
+        if self._idle_thread_count:
+            self._wakeup.put(None)
+            self._idle_thread_count -= 1
 
     def _wake_if_drained(self) -> None:
         """Called while the pool closes. If no work is left, wakes all threads so that they exit."""
@@ -220,9 +254,7 @@ class OperationPool:
         already there, or already runs its maximum number of batches."""
         if lane.startable_batch_count and not lane.is_ready:
             lane.priority.ready_lanes.append(lane)
-            if self._idle_thread_count:
-                self._wakeup.put(None)
-                self._idle_thread_count -= 1
+            self._wake_idle_thread()
             lane.is_ready = True
 
     def _start_thread(self) -> None:
@@ -253,10 +285,13 @@ class OperationPool:
     def _take_next_batch(self) -> tuple[_Lane, list[Ticket]] | None:
         """Returns a lane and its next batch, which now counts as running, or None if no batch can
         start. The caller holds the lock."""
+        if self._running_count() >= self._max_threads:
+            return None
         for priority in (self._high_priority, self._normal_priority):
             may_use_all_threads = priority is self._high_priority
             while priority.ready_lanes and (
-                may_use_all_threads or priority.running_batch_count < self._max_normal_batches
+                may_use_all_threads
+                or priority.running_batch_count + len(self._inline) < self._max_normal_batches
             ):
                 lane = priority.ready_lanes.popleft()
                 lane.is_ready = False

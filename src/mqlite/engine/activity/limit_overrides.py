@@ -54,6 +54,10 @@ UNMARK_SLOTS: Final = Sql.write(
     f"UPDATE mqlite_slots SET kept_until = abs(kept_until) WHERE {_ID_IN_LIST}"
 )
 """Makes a claim check these slots against the new override, if their running jobs are released."""
+MARK_SLOTS: Final = Sql.write(
+    f"UPDATE mqlite_slots SET kept_until = -max(kept_until, 1) WHERE {_ID_IN_LIST} AND kept_until >= 0"
+)
+"""Records that these slots date from an override, so that their jobs lose them if they are released."""
 SET_PERIOD: Final = Sql.write(
     f"UPDATE mqlite_slots SET free_at = free_at - per_ms + ?, per_ms = ? WHERE {_ID_IN_LIST}"
 )
@@ -184,7 +188,10 @@ def _replace_override(
     if max(now, old.paused_until) < new.paused_until < _FOREVER:
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key], due_at_ms=new.paused_until)
     slots = yield Statement(LOCK_SLOTS, (key,))
-    yield ExecuteMany(UNMARK_SLOTS, [(json.dumps([id_ for id_, seq in slots if seq]),)])
+    yield ExecuteMany(
+        UNMARK_SLOTS if any(new) else MARK_SLOTS,
+        [(json.dumps([id_ for id_, seq in slots if seq]),)],
+    )
     if (new.per_ms, bool(new.rate)) != (old.per_ms, bool(old.rate)):
         # Recent attempts count for the new period. Without a job, the key's own one is unknown.
         own = yield Statement(SELECT_OWN_NUMBERS, (key,))

@@ -38,6 +38,8 @@ from mqlite.engine.jobs.unique_keys import (
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import (
+    IN_APP_TRANSACTION,
+    SUPPORTS_COMBINED_WRITES,
     OperationSteps,
     Statement,
 )
@@ -77,6 +79,14 @@ LOCK_UNSTARTED: Final = Sql.for_update(f"""
 
 A job that has saved its progress in a checkpoint has started, even if its delivery count is 0.
 """
+
+
+def _select_ready_dependent(key: UniqueKey) -> Statement:
+    queue_id, text = key
+    # This range covers "report<newline><digest>" with any digest.
+    return Statement(
+        SELECT_READY_DEPENDENT, (queue_id, text + DIGEST_SEPARATOR, text + CHAR_AFTER_SEPARATORS)
+    )
 
 
 class KeyHolderLookup:
@@ -176,8 +186,7 @@ class KeyHolderLookup:
             return
         # The remaining jobs will be inserted, or will postpone a holder, so lock their keys. Read
         # again under the lock, because another transaction may have inserted a holder meanwhile.
-        yield lock_keys_statement(keys_to_write)
-        yield from self._read_holders(keys_to_write)
+        yield from self._read_holders(keys_to_write, lock_keys_statement(keys_to_write))
         # Lock the messages of the holders to postpone, so that no worker starts them meanwhile.
         to_postpone = [
             self._holder_to_postpone(job, key) for job, key in jobs_with_keys if job.debounce_ms
@@ -186,18 +195,22 @@ class KeyHolderLookup:
             unstarted_rows = yield Statement(LOCK_UNSTARTED, (json.dumps(seqs),))
             self.payload_id_by_unstarted_seq |= dict(unstarted_rows)
 
-    def _read_holders(self, keys: Sequence[UniqueKey]) -> OperationSteps[None]:
-        """Fills `_holders`, `taken_keys` and `_ready_dependents` for these keys."""
+    def _read_holders(self, keys: Sequence[UniqueKey], *locks: Statement) -> OperationSteps[None]:
+        """Fills `_holders`, `taken_keys` and `_ready_dependents` for these keys, after `locks`."""
         distinct_keys = [*dict.fromkeys(keys)]
         if not distinct_keys:
             return
         # This range covers "report" and "report<tab><job id>": a tab sorts before a newline.
-        rows_per_key = yield tuple(
+        selects = [
             Statement(SELECT_HOLDERS, (queue_id, key_text, key_text + DIGEST_SEPARATOR))
             for queue_id, key_text in distinct_keys
-        )
+        ]
+        if (yield SUPPORTS_COMBINED_WRITES) and not (yield IN_APP_TRANSACTION):
+            selects += map(_select_ready_dependent, distinct_keys)  # This saves a round trip.
+        rows_per_key = (yield (*locks, *selects))[len(locks) :]
+        dependents = dict(zip(distinct_keys, rows_per_key[len(distinct_keys) :], strict=False))
         unheld_keys = []
-        for key, rows in zip(distinct_keys, rows_per_key, strict=True):
+        for key, rows in zip(distinct_keys, rows_per_key, strict=False):
             _, key_text = key
             holders = [KeyHolder(*row) for row in rows]
             if any(holder.unique_key == key_text for holder in holders):
@@ -211,20 +224,11 @@ class KeyHolderLookup:
             self._holders[key] = [holder for holder in holders if holder.is_ready_and_current]
             if not self._holders[key]:
                 unheld_keys.append(key)
-        if unheld_keys:
-            yield from self._read_ready_dependents(unheld_keys)
-
-    def _read_ready_dependents(self, keys: Sequence[UniqueKey]) -> OperationSteps[None]:
-        # This range covers "report<newline><digest>" with any digest.
-        rows_per_key = yield tuple(
-            Statement(
-                SELECT_READY_DEPENDENT,
-                (queue_id, key_text + DIGEST_SEPARATOR, key_text + CHAR_AFTER_SEPARATORS),
-            )
-            for queue_id, key_text in keys
-        )
-        for key, rows in zip(keys, rows_per_key, strict=True):
-            if rows:
+        if unheld_keys and not dependents:
+            rows_per_key = yield tuple(map(_select_ready_dependent, unheld_keys))
+            dependents = dict(zip(unheld_keys, rows_per_key, strict=True))
+        for key in unheld_keys:
+            if rows := dependents[key]:
                 self._ready_dependents[key] = KeyHolder(*rows[0])
 
     def find_supersedable_ids(self, keys: Sequence[UniqueKey]) -> OperationSteps[set[str]]:

@@ -13,7 +13,7 @@ from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, MessagesReady, WorkDue
 from mqlite.engine.state import fifo, first_due, superseded
-from mqlite.engine.state.jobs import job_phases
+from mqlite.engine.state.jobs import held_jobs, job_phases
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql
@@ -64,7 +64,8 @@ def release(
     if released:
         yield CountMessageEvent("released", queue.id, len(released))
     if job_seqs := [seq for _, seq, job_id in released if job_id]:
-        yield from job_phases.reset_after_release(job_seqs)
+        if outdated := (yield from job_phases.reset_after_release(job_seqs)):
+            yield from held_jobs.apply_controls(outdated)
         # A newer job with the same debounce key may have replaced a job while that job was leased.
         # The replaced job must not run again.
         yield from superseded.cancel_if_superseded(job_seqs)

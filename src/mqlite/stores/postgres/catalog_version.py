@@ -47,7 +47,7 @@ def build_begin_sql(
     block_catalog_changes: bool,
     for_application: bool,
     is_client_slow: bool,
-) -> str:
+) -> list[str]:
     """Returns the statements that begin a transaction. The last one selects the version.
 
     - A writer normally takes a shared lock on `mqlite_catalogue`, and a `read_only` transaction
@@ -63,19 +63,19 @@ def build_begin_sql(
         # Waiting for the exclusive lock blocks all new writers, so keep this one wait short.
         exclusive_timeout_ms = min(lock_timeout_ms, catalog_lock.EXCLUSIVE_WAIT_MS)
         commands.append(f"SET LOCAL lock_timeout = {exclusive_timeout_ms}")
-        commands.append(qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE))
+        commands += qualify_tables(schema, catalog_lock.LOCK_EXCLUSIVE).split("; ")
     if lock_timeout_ms:
         commands.append(f"SET LOCAL lock_timeout = {lock_timeout_ms}")
     if not (exclude_other_writers or read_only):
         commands.append(qualify_tables(schema, catalog_lock.LOCK_SHARED))
     columns = "version"
     if for_application:
-        commands.append(silent_clients.LIFT_TCP_LIMITS)
+        commands += silent_clients.LIFT_TCP_LIMITS.split("; ")
     else:
         columns += f", {silent_clients.limit_idle_time_sql(is_client_slow=is_client_slow)}"
     row_lock = " FOR NO KEY UPDATE" if block_catalog_changes else ""
     select_version = f"SELECT {columns} FROM mqlite_catalogue{row_lock}"
-    return "; ".join([*commands, qualify_tables(schema, select_version)])
+    return [*commands, qualify_tables(schema, select_version)]
 
 
 def only_row(rows: Sequence[Row]) -> Row:

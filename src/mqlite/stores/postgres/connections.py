@@ -20,7 +20,6 @@ import psycopg
 import psycopg.waiting
 from psycopg import IsolationLevel, RawCursor
 from psycopg.adapt import AdaptersMap, Dumper, Loader
-from psycopg.pq import TransactionStatus
 from psycopg.types.numeric import Int8Dumper
 
 from mqlite.runtime import forks
@@ -73,27 +72,12 @@ def _build_adapters() -> AdaptersMap:
 ADAPTERS: Final = _build_adapters()
 
 
-class _AsyncCommitConnection(WatchedConnection):
-    """A connection whose commits do not wait for the server's disk."""
-
-    def commit(self) -> None:
-        if self.info.transaction_status == TransactionStatus.INTRANS:
-            # `SET LOCAL` lasts only for this transaction. Sending it together with the COMMIT saves
-            # a round trip.
-            self.execute("SET LOCAL synchronous_commit TO off; COMMIT", prepare=False)
-        else:
-            super().commit()
-
-
-def connect(
-    location: PostgresLocation, timeout: float | None = None, *, synchronous_commit: bool = True
-) -> Connection:
+def connect(location: PostgresLocation, timeout: float | None = None) -> Connection:
     """Opens an autocommit connection. Raises the driver's OperationalError.
 
-    `timeout` applies unless the URL or the environment sets one. With `synchronous_commit=False`,
-    commits do not wait for the server's disk.
+    `timeout` applies unless the URL or the environment sets one.
     """
-    connection = _open(location, timeout, synchronous_commit=synchronous_commit)
+    connection = _open(location, timeout)
     # When a response is overdue, the statement may only be slow, or the connection may be dead. To
     # find out, `WatchedConnection` opens a second connection with this function, and queries the
     # state of the first.
@@ -116,15 +100,13 @@ def _open_same_server(
     fail_fast = {"connect_timeout": ceil(timeout), "target_session_attrs": "any"}
     parameters = location.parameters | same_server | fail_fast
     server_location = replace(location, parameters=parameters, supports_prepared_statements=False)
-    checker = _open(server_location, timeout, synchronous_commit=True)
+    checker = _open(server_location, timeout)
     checker.check_timeout_s = timeout
     return checker
 
 
 @hides_locals
-def _open(
-    location: PostgresLocation, timeout: float | None, *, synchronous_commit: bool
-) -> WatchedConnection:
+def _open(location: PostgresLocation, timeout: float | None) -> WatchedConnection:
     application_name = f"{location.application_name_prefix}{os.getpid()}@{gethostname()}"
     parameters: dict[str, Any] = {
         **_TCP_TIMEOUTS,
@@ -138,8 +120,7 @@ def _open(
     if forks.is_gevent_patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
-    connection_class = WatchedConnection if synchronous_commit else _AsyncCommitConnection
-    opened = connection_class.connect(
+    opened = WatchedConnection.connect(
         **location.history.in_order(parameters),
         autocommit=True,
         context=ADAPTERS,

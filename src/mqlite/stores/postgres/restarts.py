@@ -35,7 +35,7 @@ def run_with_restarts(
     *,
     is_client_slow: bool,
 ) -> T:
-    """Returns the operation's result. If a transaction is then open, the caller must commit it."""
+    """Runs and commits the operation, and returns its result."""
     exclude_other_writers = False
     initial_locks = NO_LOCKS
     catalog_conflict_count = 0
@@ -53,6 +53,8 @@ def run_with_restarts(
         try:
             result = runner.run(operation)
             runner.catalog.increment_version_if_changed()  # so that other caches notice the change
+            if runner.in_transaction:
+                runner.commit()  # The statements that are sent with it can cause a restart too.
             break
         except RestartOperation:  # usually because cached queues or topics were stale
             connection.rollback()

@@ -5,22 +5,25 @@ statement from SQLite's dialect and reports the locks that it needs.
 
 Normally the runner begins a transaction before the first statement, and the caller commits it. To
 save the round trips for BEGIN and COMMIT, the runner sends some statements without a transaction.
-Such a statement *autocommits*: the server commits it immediately.
+Such a statement *autocommits*: the server commits it immediately. Within a transaction, only a
+statement whose rows the operation needs costs a round trip; see `pipeline.py`.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import groupby
 from typing import Any, Final, TypeVar
 
 import psycopg
-from psycopg.errors import LockNotAvailable, SerializationFailure
+from psycopg.errors import SerializationFailure
 from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
-from mqlite.engine.effects import Effect
+from mqlite.engine.effects import CatalogChanged, Effect
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     DeleteWithReceipts,
@@ -49,13 +52,22 @@ from mqlite.stores.postgres.failures import CatalogLockBusy, classify_commit_err
 from mqlite.stores.postgres.locking.key_locks import NO_LOCKS, KeyLocks
 from mqlite.stores.postgres.locking.locker import TransactionLocker, open_transaction_error
 from mqlite.stores.postgres.name_cache import SharedNameCache
-from mqlite.stores.postgres.scan_floors import FloorScanner, ScanFloorsByQueue
+from mqlite.stores.postgres.pipeline import PipelinedQuery, sender_for
+from mqlite.stores.postgres.scan_floors import (
+    QUEUE_ID_INDEX_BY_STATEMENT,
+    FloorScanner,
+    ScanFloorsByQueue,
+)
 from mqlite.stores.postgres.statements import qualify_tables, render, render_insert
 from mqlite.stores.retries import NeedsExclusiveLock
 
 T = TypeVar("T")
 
 _MAX_INSERT_ROWS: Final = 4096
+_CATALOG_IS_BUSY: Final = partial(
+    CatalogLockBusy, "a transaction that writes to the queues is still open"
+)
+_MESSAGE_IS_HELD: Final = partial(open_transaction_error, "message")
 
 
 class NeedsTransaction(Exception):
@@ -91,7 +103,7 @@ class PostgresRunner(Driver):
         """Publishes effects before the operation has ended; see `begin_transaction`."""
         self.catalog = CatalogView(shared_cache, self.execute)
         self._connection = connection
-        self._cursor = connection.cursor()
+        self._sender = sender_for(connection)
         self._schema = schema
         self._encoding = encoding
         if floors_by_queue is None:
@@ -100,7 +112,7 @@ class PostgresRunner(Driver):
         """Runs statements. It speeds up those that search for messages to receive, by starting them
         at the queue's floor; see `scan_floors.py`.
         """
-        self._locker = TransactionLocker(self.execute)
+        self._locker = TransactionLocker(self.execute, self._execute_later)
         self._may_autocommit = True
         """Whether statements may autocommit. mqlite's SQL needs the isolation level READ COMMITTED,
         but an autocommitted statement gets the session's default level. So this becomes False if
@@ -110,6 +122,7 @@ class PostgresRunner(Driver):
         changed or the isolation level is too strict, and the INSERT then writes nothing."""
         if synchronous == "OFF":
             self._insert_guard_query += f" AND {statements.ASYNC_COMMIT_CONDITION}"
+        self._commits_wait_for_disk = synchronous != "OFF"
         self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, self.catalog, get_due_time)
         self._handlers[InsertSingleMessage] = self._insert_single_message
@@ -141,6 +154,8 @@ class PostgresRunner(Driver):
         transaction. `is_client_slow` relaxes the limits in `silent_clients.py`.
         """
         self.effects.clear()
+        self._sender.unsent.clear()
+        self._is_begin_unsent = False
         # `Driver` passes this flag to the operation. If it is set, a send may yield the step
         # `InsertSingleMessage`, which autocommits. The flag stays set if a transaction begins.
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
@@ -173,30 +188,41 @@ class PostgresRunner(Driver):
             result = super().run(operation)
         except MqliteError:
             # If a stale cache caused the error, this raises RestartOperation instead.
+            self._sender.flush()
             self._check_version_if_result_is_suspect()
             raise
+        except BaseException:
+            self._sender.unsent.clear()
+            raise
+        # The last writes can wait for the commit, once BEGIN has checked the cache. But a lost
+        # connection then leaves the outcome unknown, so the operation must be safe to retry.
+        if self._is_begin_unsent or self.in_application_transaction or not self.retry_period_s:
+            self._sender.flush()
         self._check_version_if_result_is_suspect()
         return result
 
+    def commit(self) -> None:
+        if not self._commits_wait_for_disk:
+            self._execute_later("SET LOCAL synchronous_commit TO off")
+        retry_period_s = 0 if self.in_application_transaction else self.retry_period_s
+        with classify_commit_errors(self._connection, retry_period_s):
+            self._sender.add(PipelinedQuery("COMMIT", may_prepare=False))
+            self._sender.flush()
+
     @property
     def in_transaction(self) -> bool:
-        return self._connection.pgconn.transaction_status != TransactionStatus.IDLE
+        status = self._connection.pgconn.transaction_status
+        return self._is_begin_unsent or status != TransactionStatus.IDLE
 
     def begin_transaction(self) -> None:
-        """Begins the transaction. Raises RestartOperation if the operation has already used the
-        cache, and the cache turns out to be stale."""
+        """Begins the transaction. The round trip that carries the BEGIN raises RestartOperation if
+        the operation has already used the cache, and the cache turns out to be stale."""
         if self._has_unpublished_autocommit:
             # An earlier write of this operation is already committed. Publish its effects now,
             # because a rollback of the new transaction would discard them.
             self._has_unpublished_autocommit = False
             self.publish_autocommitted_effects(self.take_effects())
-        version = self._send_begin()
-        self._autocommit_found_no_rows = False  # `run` need not repeat the version check below
-        self.catalog.on_begin(version)
-
-    def _send_begin(self) -> int:
-        """Sends BEGIN, and returns the catalog version, which the same request reads."""
-        begin_sql = catalog_version.build_begin_sql(
+        *commands, select_version = catalog_version.build_begin_sql(
             self._schema,
             lock_timeout_ms=self._lock_timeout_ms,
             read_only=self._read_only,
@@ -205,19 +231,19 @@ class PostgresRunner(Driver):
             for_application=self.in_application_transaction,
             is_client_slow=self._is_client_slow,
         )
-        try:
-            self._cursor.execute(begin_sql, prepare=False)
-        except LockNotAvailable as error:
-            if self._exclude_other_writers:
-                raise CatalogLockBusy(
-                    "a transaction that writes to the queues is still open"
-                ) from error
-            raise
-        while self._cursor.nextset():  # the last statement of `begin_sql` returns the version
-            pass
-        version, *_ = catalog_version.only_row(self._cursor.fetchall())
-        self._has_contacted_server = True
-        return int(version)
+        self._is_begin_unsent = self._has_contacted_server = True
+        self._autocommit_found_no_rows = False  # `run` need not repeat the version check
+        mark = self._statement_mark
+        error = _CATALOG_IS_BUSY if self._exclude_other_writers else None
+        for command in commands:
+            self._sender.add(PipelinedQuery(mark + command, (), error, may_prepare=False))
+        self._sender.add(PipelinedQuery(mark + select_version, (), error, self._on_begin))
+        if self.in_application_transaction or self._exclude_other_writers:
+            self._sender.flush()
+
+    def _on_begin(self, version_rows: list[Row]) -> None:
+        self._is_begin_unsent = False
+        self.catalog.on_begin(int(catalog_version.only_row(version_rows)[0]))
 
     # Detecting a stale cache without a transaction, whose BEGIN would have read the version.
 
@@ -245,10 +271,39 @@ class PostgresRunner(Driver):
         """Runs a statement in PostgreSQL's dialect, within the transaction."""
         return self._query_in_transaction(qualify_tables(self._schema, sql), parameters)
 
-    def _query_in_transaction(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
+    def _execute_later(
+        self,
+        sql: str,
+        parameters: Sequence[Any] = (),
+        lock_timeout_error: Callable[[], Exception] | None = None,
+    ) -> None:
+        """Like `execute`, but the statement may wait for the next round trip."""
+        self._add(qualify_tables(self._schema, sql), parameters, lock_timeout_error)
+
+    def _add(
+        self,
+        sql: str,
+        parameters: Sequence[Any],
+        lock_timeout_error: Callable[[], Exception] | None = None,
+        on_rows: Callable[[list[Row]], object] | None = None,
+    ) -> None:
         if not self.in_transaction:
             self.begin_transaction()
-        return self._query_raw(self._statement_mark + sql, parameters)
+        self._has_contacted_server = True
+        self._sender.add(
+            PipelinedQuery(self._statement_mark + sql, parameters, lock_timeout_error, on_rows)
+        )
+
+    def _query_in_transaction(
+        self,
+        sql: str,
+        parameters: Sequence[Any],
+        lock_timeout_error: Callable[[], Exception] | None = None,
+    ) -> list[Row]:
+        rows: list[Row] = []
+        self._add(sql, parameters, lock_timeout_error, rows.extend)
+        self._sender.flush()
+        return rows
 
     def _query_autocommit(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         if self.retry_period_s:  # Otherwise ending its session would leave the outcome unknown.
@@ -265,11 +320,7 @@ class PostgresRunner(Driver):
     def _query_raw(self, sql: str, parameters: Sequence[Any]) -> list[Row]:
         """Runs a statement, whether or not a transaction is open."""
         self._has_contacted_server = True
-        cursor = self._cursor
-        cursor.execute(sql, parameters)
-        # `rownumber` is None if the statement has no result set. Testing `description` would work
-        # too, but is slower, because it builds an object for each column.
-        return cursor.fetchall() if cursor.rownumber is not None else []
+        return self._sender.query_alone(sql, parameters)
 
     def _adapt_to_encoding(self, sql: Sql, parameters: Sequence[Any]) -> Sequence[Any]:
         if self._encoding == "UTF8":
@@ -291,7 +342,24 @@ class PostgresRunner(Driver):
         self.catalog.was_used = True
         return found
 
+    def _handle_catalog_change(self, step: CatalogChanged) -> None:
+        self._sender.flush()  # BEGIN must check the shared cache before a private one replaces it.
+        super()._handle_catalog_change(step)
+
     def _execute_statement(self, step: Statement) -> list[Row]:
+        rows = self._add_statement(step)
+        self._sender.flush()
+        return rows
+
+    def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
+        results = []
+        for sql, repeats in groupby(step, lambda each: each.sql):
+            results += self._add_repeats(sql, [*repeats])
+        self._sender.flush()
+        return results
+
+    def _add_statement(self, step: Statement) -> list[Row]:
+        """Returns a list that has the statement's rows after the next round trip."""
         rendered = render(self._schema, step.sql, self._lease_commit_skips_disk_wait)
         if rendered.is_exclusive and not self._exclude_other_writers:
             raise NeedsExclusiveLock  # the operation must run again, with other writers locked out
@@ -299,33 +367,37 @@ class PostgresRunner(Driver):
             self._locker.lock_keys(rendered.advisory_key, [step.params])
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
         parameters = self._adapt_to_encoding(step.sql, step.params)
-        try:
-            return self._scanner.run(step.sql, rendered.sql, parameters, self._query_in_transaction)
-        except LockNotAvailable as error:
-            if self._locker.gives_up_after_timeout:
-                raise open_transaction_error("message") from error
-            raise
+        error = _MESSAGE_IS_HELD if self._locker.gives_up_after_timeout else None
+        if step.sql in QUEUE_ID_INDEX_BY_STATEMENT:  # The scanner needs the rows immediately.
+            run_query = partial(self._query_in_transaction, lock_timeout_error=error)
+            return self._scanner.run(step.sql, rendered.sql, parameters, run_query)
+        rows: list[Row] = []
+        self._add(rendered.sql, parameters, error, rows.extend)
+        return rows
 
-    def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
-        """Runs the statements. If they are all the same SELECT with different parameters, and take
+    def _add_repeats(self, sql: Sql, step: Sequence[Statement]) -> list[list[Row]]:
+        """Like `_add_statement`, for statements that differ only in their parameters. If they take
         no locks, they are combined into a single query."""
-        sql = step[0].sql if step else None
-        if sql is None or sql.lock_mode != "no_lock" or any(each.sql is not sql for each in step):
-            return super()._execute_statements(step)
+        if len(step) == 1 or sql.lock_mode != "no_lock":
+            return [*map(self._add_statement, step)]
         parameter_rows = [self._adapt_to_encoding(sql, each.params) for each in step]
         column_types, parameters = Columns.from_rows(parameter_rows)
         # A parameter whose value differs between the statements has become an array. For example,
         # (1, "a") and (2, "a") become ([1, 2], "a"). The combined query loops over the arrays, so
         # it needs at least one.
         if not any(column_type.is_array for column_type in column_types):
-            return super()._execute_statements(step)
+            return [*map(self._add_statement, step)]
         rendered = render(self._schema, sql)
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
         combined_sql = columns.build_select_for_each_sql(rendered.sql, column_types)
         results: list[list[Row]] = [[] for _ in step]
-        for row in self._query_in_transaction(combined_sql, parameters):
-            statement_number = row[0]  # counted from 1
-            results[statement_number - 1].append(row[1:])
+
+        def distribute(rows: list[Row]) -> None:
+            for row in rows:
+                statement_number = row[0]  # counted from 1
+                results[statement_number - 1].append(row[1:])
+
+        self._add(combined_sql, parameters, on_rows=distribute)
         return results
 
     def _execute_final_statement(self, step: FinalStatement) -> list[Row] | list[int]:
@@ -409,15 +481,15 @@ class PostgresRunner(Driver):
         insert = columns.split_insert(step.sql.text)
         rows = [self._adapt_to_encoding(step.sql, row) for row in step.rows]
         if len(rows) == 1:
-            self._query_in_transaction(rendered.sql, rows[0])
+            self._add(rendered.sql, rows[0])
         elif insert is None:  # the statement is not an `INSERT ... VALUES`
             if not self.in_transaction:
                 self.begin_transaction()
-            self._cursor.executemany(self._statement_mark + rendered.sql, rows)
+            self._sender.add_many(self._statement_mark + rendered.sql, rows)
         else:
             column_types, parameters = Columns.from_rows(rows)
             sql = columns.build_insert_sql(insert.before_values, insert.placeholders, column_types)
-            self.execute(sql + insert.after_values, parameters)
+            self._execute_later(sql + insert.after_values, parameters)
 
     def _delete_with_receipts(self, step: DeleteWithReceipts) -> int:
         """Deletes messages that a receiver has finished with, and returns how many were deleted.

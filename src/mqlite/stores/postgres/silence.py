@@ -85,12 +85,19 @@ class WatchedConnection(psycopg.Connection[Row]):
     history: HostHistory
     address: Address
     opened_at: float
+    on_deallocate_all: Callable[[], None] | None = None
+    """Called when psycopg drops all prepared statements, as it does after a rollback."""
 
     @property
     def is_suspect(self) -> bool:
         """Whether another connection to this server has gone silent since this one was opened. This
         one is then probably dead too."""
         return self.history.went_silent_at(self.address) >= self.opened_at
+
+    def _deallocate(self, name: bytes | None) -> Any:  # psycopg has no public hook for this.
+        if name is None and self.on_deallocate_all:
+            self.on_deallocate_all()
+        return super()._deallocate(name)
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         return super().wait(self._watched(gen), *args, **kwargs)

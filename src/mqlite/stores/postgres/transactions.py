@@ -23,7 +23,6 @@ from mqlite.errors import MqliteError
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import (
-    classify_commit_errors,
     is_lost_insert_race,
     raise_translated,
 )
@@ -139,8 +138,7 @@ class PostgresTransaction(BackendTransaction):
         # Other processes cache queues and topics too. If this transaction has changed any, bump
         # a version number in the database, so that those processes drop their stale copies.
         self._runner.catalog.increment_version_if_changed()
-        with classify_commit_errors(self._connection):
-            self._connection.commit()
+        self._runner.commit()
         self._runner.catalog.invalidate_cache_after_commit()
         return self._runner.take_effects()
 

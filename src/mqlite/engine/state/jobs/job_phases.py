@@ -30,7 +30,7 @@ from typing import Final
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import follow_ups, job_transitions
+from mqlite.engine.state import control_sql, follow_ups, job_transitions
 from mqlite.engine.state.jobs import job_dependents, waits
 from mqlite.engine.state.limits import admission, job_limits, slot_changes
 from mqlite.engine.statements import SEQ_IN_LIST, Sql
@@ -54,9 +54,14 @@ RESET_AFTER_FAILURE: Final = Sql.write(
     stores_error_text=True,
 )
 """Clears the progress of jobs whose attempt has failed, and stores the error."""
-CLEAR_PROGRESS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {SEQ_IN_LIST} RETURNING limit_key"
-)
+CLEAR_PROGRESS: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {SEQ_IN_LIST}
+    RETURNING limit_key, CASE WHEN limit_key <> '' THEN (
+        SELECT slot.seq FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_jobs.seq + 0 AND slot.seq IS NOT NULL AND slot.kept_until < 0
+           AND {control_sql.override_column("rate", "slot.limit_key")} IS NULL) END
+""")
+"""The second column is the job's `seq` if its slot dates from an override that has been removed."""
 CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
 )
@@ -118,14 +123,17 @@ def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> Operat
     )
 
 
-def reset_after_release(seqs: Sequence[int]) -> OperationSteps[None]:
+def reset_after_release(seqs: Sequence[int]) -> OperationSteps[list[int]]:
     """Clears the progress of jobs that a worker has released (handed back to their queue).
 
     A released job keeps its slot, unless a waiting job of higher priority takes it. That is
     possible now that the job is not running, so this function assigns the slots again.
+
+    Returns the jobs that must compete for a slot again, because their limit has been reset.
     """
     rows = yield Statement(CLEAR_PROGRESS, (json.dumps(seqs),))
-    yield from admission.assign_slots(limit_key for (limit_key,) in rows if limit_key)
+    yield from admission.assign_slots(limit_key for limit_key, _ in rows if limit_key)
+    return [seq for _, seq in rows if seq]
 
 
 def reset_after_delayed_release(seq: int) -> OperationSteps[None]:

@@ -86,9 +86,14 @@ def _fill_free_slots(
     offers the slot to a later job.
     """
     while rows_to_read := _count_rows_to_read(keys):
-        row_lists = yield from slot_queries.select_each(
-            slot_queries.SELECT_WAITING, [(key.name, count) for key, count in rows_to_read.items()]
-        )
+        row_lists: list[list[Row]] = [
+            [job] for key in rows_to_read if (job := key.only_waiting_job)
+        ]
+        if len(row_lists) < len(rows_to_read):
+            row_lists = yield from slot_queries.select_each(
+                slot_queries.SELECT_WAITING,
+                [(key.name, count) for key, count in rows_to_read.items()],
+            )
         chosen: list[tuple[LimitKeyState, WaitingJob]] = []
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             in_order = (yield from shares.reorder(key.name, rows)) if key.has_shares else rows

@@ -74,7 +74,7 @@ INSERT_SLOT: Final = Sql.write("""
 - `per_ms` is the period of the job's rate limit, or 0 for none.
 - `attempts` is the message's delivery count now. Once that count rises, the job has started.
 - `kept_until` is the end of the slot's reservation, or 0 for none. It is negated, and at most -1, if
-  the slot was given under the key's current override.
+  the slot was given under the key's current override, or was held when its last one was removed.
 """
 DELETE_SLOTS: Final = Sql.write(f"DELETE FROM mqlite_slots WHERE {SEQ_IN_LIST} AND seq IS NOT NULL")
 

@@ -72,17 +72,30 @@ SELECT_USAGE: Final = Sql.no_lock(f"""
 - The lowest and the highest queue id among the holders. If they differ, there are several queues.
 - The fields of `Override`, which are NULL if the key has none.
 """
-SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(f"""
+_NEXT_WAITING_JOB: Final = f"""
     SELECT {WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id LIMIT 1),
            (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id DESC LIMIT 1),
            (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = ?1 AND o.counts_starts = 1 LIMIT 1),
            {control_sql.has_shares("?1")}
       FROM (SELECT 1 AS one) AS always LEFT JOIN mqlite_jobs AS next_job
         ON next_job.seq = (SELECT seq {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1)
-""")
+"""
+_NEXT_WAITING_WIDTH: Final = 11
+SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(
+    _NEXT_WAITING_JOB,
+    postgres=f"""
+    SELECT * FROM ({_NEXT_WAITING_JOB}) AS first_job LEFT JOIN LATERAL (
+        SELECT *, (SELECT seq {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1 OFFSET 1)
+          FROM ({SELECT_USAGE.text}) AS slots WHERE first_job.missed IS NOT NULL OFFSET 0) AS ahead ON true
+    """,
+)
 """Selects a key's first waiting job, or NULLs. Two more columns hold the lowest and the highest queue id
 among all the key's waiting jobs, to show whether these are in several queues. The last two show
-whether any job of the key counts starts, and whether any has a share."""
+whether any job of the key counts starts, and whether any has a share.
+
+To save round trips, the PostgreSQL version reads ahead if a job waits. It adds the columns of
+`SELECT_USAGE`, and the `seq` of the second waiting job.
+"""
 SELECT_STARTED: Final = Sql.no_lock("""
     SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = ?1 AND s.per_ms = 0
        AND s.id + 0 = (SELECT o.started_slot FROM mqlite_job_limits AS o WHERE o.seq = s.seq)
@@ -211,6 +224,8 @@ class LimitKeyState:
         """Whether the key's slot holders and waiting jobs are in more than one queue."""
         self.next_waiting_job: WaitingJob | None = WaitingJob(*job_columns)
         """The next job to get a slot, or None once all waiting jobs got one or were skipped."""
+        self.only_waiting_job: WaitingJob | None = None
+        """`next_waiting_job` as it was read, while it is known that no other job waits."""
         self.skipped_seqs: set[int] = set()
         """The jobs that this transaction skips. Either another transaction has locked the job's
         message, or the message's state has changed."""
@@ -244,6 +259,7 @@ class LimitKeyState:
 
     def remove_holder(self, seq: int) -> None:
         """Updates the counts after an unstarted job has lost its slot."""
+        self.only_waiting_job = None
         self.occupied_slots -= 1
         self.slots_in_rate_period -= seq not in self.started_seqs
 
@@ -264,18 +280,25 @@ def lock_limit_keys(names: Sequence[str]) -> OperationSteps[tuple[list[LimitKeyS
     yield ExecuteMany(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
     row_lists = yield tuple(Statement(SELECT_NEXT_WAITING_JOB, (name,)) for name in names)
     row_by_name = {name: row for name, [row] in zip(names, row_lists, strict=True)}
-    names_with_jobs = [name for name, row in row_by_name.items() if row[0] is not None]
-    usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in names_with_jobs])
-    keys = [
-        LimitKeyState(name, usage_row, row_by_name[name], now)
-        for name, [usage_row] in zip(names_with_jobs, usage_results, strict=True)
-    ]
+    keys, names_without_usage = [], []
+    for name, row in row_by_name.items():
+        if row[0] is None:
+            continue
+        if ahead := row[_NEXT_WAITING_WIDTH:]:
+            keys.append(key := LimitKeyState(name, ahead[:-1], row[:_NEXT_WAITING_WIDTH], now))
+            if ahead[-1] is None:
+                key.only_waiting_job = key.next_waiting_job
+        else:
+            names_without_usage.append(name)
+    usage_results = yield from select_each(SELECT_USAGE, [(name,) for name in names_without_usage])
+    for name, [usage_row] in zip(names_without_usage, usage_results, strict=True):
+        keys.append(LimitKeyState(name, usage_row, row_by_name[name], now))
     for key in keys:
         if key.counts_starts:
             rows = yield Statement(SELECT_STARTED, (key.name,))
             key.started_seqs = {seq for (seq,) in rows}
             key.slots_in_rate_period -= len(rows)
-    return keys, {name for name, row in row_by_name.items() if row[-1]}
+    return keys, {name for name, row in row_by_name.items() if row[_NEXT_WAITING_WIDTH - 1]}
 
 
 def select_unstarted_jobs(
