@@ -391,7 +391,11 @@ HOT: Final[dict[str, list[str]]] = {
     "job_tracking.LOCK_UNFINISHED_MESSAGE": [ROWID, _JOB],
     "job_tracking.SELECT_INTERRUPTED": ["mqlite_jobs_interrupted (queue_id=? AND lease_until>?)"],
     "job_tracking.SET_PROGRESS": [ROWID],
-    "job_phases.CLEAR_PROGRESS": [ROWID],
+    "job_phases.CLEAR_PROGRESS": [
+        "rowid (rowid=?)",
+        "mqlite_slots_holder (seq=?)",
+        "key (limit_key=?)",
+    ],
     "job_phases.CLEAR_PROGRESS_OF_ONE": [ROWID],
     "job_dependents.SELECT_UNNEEDED_HANDLERS": [ROWID, "key (job_id=?)", _JOB],
     "job_phases.RESET_AFTER_FAILURE": [ROWID],
@@ -819,6 +823,7 @@ HOT: Final[dict[str, list[str]]] = {
     "limit_overrides.DELETE_ENDED_PAUSE": ["key (limit_key=?)"],
     "limit_overrides.LOCK_SLOTS": ["mqlite_slots_key (limit_key=?)"],
     "limit_overrides.UNMARK_SLOTS": [ROWID],
+    "limit_overrides.MARK_SLOTS": [ROWID],
     "limit_overrides.SET_PERIOD": [ROWID],
     "limit_overrides.SELECT_OWN_NUMBERS": [
         ROWID,

@@ -106,7 +106,7 @@ def test_requests_and_responses_may_both_exceed_the_sockets_buffers(mq) -> None:
 def test_a_job_with_a_key_reaches_a_queue_that_was_created_again(mq, url) -> None:
     mq.enqueue("q", unique="a")
     with mqlite.open(url, clock=mq.clock) as other:
-        other.delete_queue("q")
+        other.delete_queue("q", discard_messages=True)
         other.create_queue("q")
         job = mq.enqueue("q", unique="a")
         assert [message.job_id for message in other.receive("q")] == [job.id]

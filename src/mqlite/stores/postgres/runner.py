@@ -206,7 +206,7 @@ class PostgresRunner(Driver):
             self._execute_later("SET LOCAL synchronous_commit TO off")
         retry_period_s = 0 if self.in_application_transaction else self.retry_period_s
         with classify_commit_errors(self._connection, retry_period_s):
-            self._sender.add(PipelinedQuery("COMMIT", may_prepare=False))
+            self._sender.add(PipelinedQuery(self._statement_mark + "COMMIT", may_prepare=False))
             self._sender.flush()
 
     @property
