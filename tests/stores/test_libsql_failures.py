@@ -93,10 +93,21 @@ def test_a_transaction_ended_for_a_waiting_process_is_rolled_back_entirely(
 
     with (
         mqlite.open(server.url, clock=ManualClock()) as other,
-        pytest.raises(mqlite.Unavailable),
+        pytest.raises(mqlite.Unavailable, match="time limit"),
     ):
         write()
     assert [each.text for each in mq.peek("q")] == ["kept"]
+
+
+def test_a_batch_that_outlasts_the_transaction_limit_says_so(server, mq, monkeypatch):
+    # A real timeout also uses up the time for retries.
+    monkeypatch.setattr("mqlite.stores.libsql.store.retry_delay_s", lambda _: None)
+    server.transaction_s = 0
+    server.interfere = lambda _: server.time_out_transactions()
+    with pytest.raises(mqlite.Unavailable, match=r"time limit .* split a large batch") as raised:
+        mq.enqueue_batch([mqlite.job("q", "x", unique=key) for key in "abc"])
+    assert raised.value.reason == "database_locked"
+    assert mq.stats("q").total == 0
 
 
 def test_values_that_the_protocol_lacks_leave_the_transaction_usable(mq: mqlite.Embedded):

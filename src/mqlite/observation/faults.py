@@ -123,6 +123,7 @@ _CONNECTION_SQLSTATES: Final = ("08", "57P")
 
 _BY_SQLITE_NAME: Final = {
     "BUSY": _BUSY,
+    "TRANSACTION_TIMEOUT": _BUSY,  # Only a libSQL server reports this.
     "LOCKED": _BUSY,
     "FULL": _FULL,
     "CORRUPT": _CORRUPT,

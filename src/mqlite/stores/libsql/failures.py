@@ -163,6 +163,13 @@ def translate_error(error: BaseException) -> MqliteError | None:
                 f"the response exceeds the database server's size limit ({error})",
                 reason="storage",
             )
+        if getattr(error, "sqlite_errorname", None) == "TRANSACTION_TIMEOUT":
+            return Unavailable(
+                "the transaction outlasted the libSQL server's time limit (5 s on sqld) and was"
+                " rolled back; split a large batch, or shorten the transaction",
+                reason="database_locked",
+                retry_after=1,
+            )
         return as_unavailable_error(error, "the database")
     if isinstance(error, Unreachable | ResponseLost):
         return Unavailable(
