@@ -134,8 +134,8 @@ class Authenticator:
                 authorization = value.rstrip(b" \t") or b" "
         if not authorization.startswith(_BEARER_PREFIX):
             raise CredentialRefused(
-                "an 'Authorization: Bearer <token>' header is required; pass token= or set "
-                "MQLITE_TOKEN",
+                "an 'Authorization: Bearer <token>' header is required; pass token= or --token. "
+                "An App or command also uses MQLITE_TOKEN, if MQLITE_ENDPOINT names this broker",
                 "invalid" if authorization else "missing",
             )
         token = authorization[len(_BEARER_PREFIX) :]
