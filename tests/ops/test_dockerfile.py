@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+import postgres
 from mqlite import __version__
 from ops.test_deployment import ROOT, instructions
 
@@ -54,15 +55,13 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return target
 
 
-def test_the_build_starts_passes_its_health_check_and_has_no_pip(
-    installed: Path, tmp_path: Path
-) -> None:
+def check_broker(installed: Path, database: str) -> None:
     last = dict(instructions())
     [program], arguments = json.loads(last["ENTRYPOINT"]), json.loads(last["CMD"])
     [check] = re.findall(r"CMD (\[.*\])", last["HEALTHCHECK"])
     environment = {
         "PATH": f"{installed}/bin",
-        "MQLITE_DB": f"file:{tmp_path}/mq.db",
+        "MQLITE_DB": database,
         "MQLITE_ADDR": "127.0.0.1:0",
     }
     with subprocess.Popen(
@@ -91,5 +90,12 @@ def test_the_build_starts_passes_its_health_check_and_has_no_pip(
             broker.communicate(timeout=60)
     assert broker.returncode == 0
     assert any(line.startswith(f"mqlite {__version__}") for line in said)
+
+
+def test_the_build_starts_passes_its_health_check_and_has_no_pip(
+    installed: Path, tmp_path: Path
+) -> None:
+    check_broker(installed, f"file:{tmp_path}/mq.db")
+    check_broker(installed, postgres.fresh_schema())
     pip = subprocess.run([installed / "bin/python", "-m", "pip"], capture_output=True, text=True)
     assert "No module named pip" in pip.stderr
