@@ -1,25 +1,21 @@
 """The guide to a service runs as written, from an empty folder to a worker on either database."""
 
 import json
-import os
 import re
 import shlex
-import signal
 import sqlite3
-import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import closing
 from importlib.metadata import distribution
 from pathlib import Path
 
 import psycopg
 import pytest
 
-import postgres
 from external import free_port
-from patience import PATIENCE_S
 
 from . import pages
+from .projects import new_database, run_blocks
 
 pytestmark = [
     pytest.mark.slow,
@@ -32,11 +28,8 @@ def url(request):
     if request.param == "sqlite":
         yield re.search(r"`(sqlite\+.*?)`", pages.text("docs/service.md"))[1]
         return
-    name = f"shop_{os.getpid()}"
-    with psycopg.connect(postgres.server(), autocommit=True) as server:
-        server.execute(f"CREATE DATABASE {name}")
-        yield postgres.server().replace("/postgres?", f"/{name}?")
-        server.execute(f"DROP DATABASE {name} WITH (FORCE)")
+    with new_database() as url:
+        yield url
 
 
 def test_every_block_runs(url, tmp_path):
@@ -45,36 +38,9 @@ def test_every_block_runs(url, tmp_path):
     # This environment stands in for the one that the first block installs.
     for package in shlex.split(re.search(r"pip install (.*)", setup)[1]):
         assert distribution(Path(package.partition("[")[0]).name)
-    script = [
-        block if language == "bash" else f"cat > {block.split()[1]} <<'END'\n{block}END\n"
-        for language, block in blocks
-    ]
-    environment = {
-        name: value for name, value in os.environ.items() if not re.match("MQLITE_|PYTEST_", name)
-    }
-    environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{environment['PATH']}"
-    environment["DATABASE_URL"] = url.replace("postgresql:", "postgresql+asyncpg:")
-    folder, output = tmp_path / "empty", tmp_path / "output"
-    folder.mkdir()
-    with (
-        output.open("w") as file,
-        subprocess.Popen(
-            ["bash", "-euc", "".join(script)],
-            cwd=folder,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=file,
-            stderr=file,
-            start_new_session=True,
-        ) as shell,
-    ):
-        try:
-            code = shell.wait(8 * PATIENCE_S)
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(shell.pid, signal.SIGKILL)
-    assert code == 0, output.read_text()
-    assert "2 passed" in output.read_text()
+    folder = tmp_path / "empty"
+    setting = url.replace("postgresql:", "postgresql+asyncpg:")
+    assert "2 passed" in run_blocks(blocks, folder, DATABASE_URL=setting)
 
     [migration] = folder.glob("migrations/versions/*.py")
     assert "mqlite_" not in migration.read_text()
