@@ -24,8 +24,7 @@ PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
 IN_TWO_PHASES = { $(PYTEST) -m '$(1) and not realtime' $(SLOW) || [ $$? = 5 ]; } && \
 	{ $(PYTEST) -n 2 -m '$(1) and realtime' $(SLOW) || [ $$? = 5 ]; }
 # A working environment keeps its Python, because a second version would not see its packages.
-MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || \
-	{ python=$$(sh tools/find_python.sh) && "$$python" -m venv $(VENV); }
+MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || sh tools/make_venv.sh $(VENV)
 
 # Without byte code, every process that a test starts would compile mqlite again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -148,7 +147,7 @@ $(READY): pyproject.toml tools/find_python.sh
 
 # Only uv can resolve to the lowest versions, and some of those know no newer Python.
 $(LOWEST)/ready: pyproject.toml tools/find_python.sh
-	python=$$(PYTHON=python3.11 sh tools/find_python.sh) && "$$python" -m venv --clear $(LOWEST)
+	rm -rf $(LOWEST) && PYTHON=python3.11 sh tools/make_venv.sh $(LOWEST)
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check uv
 	$(LOWEST)/bin/uv pip install --quiet --python $(LOWEST)/bin/python \
 		--resolution lowest-direct --editable '.[broker,mcp,postgres]'

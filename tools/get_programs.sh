@@ -1,6 +1,6 @@
 #!/usr/bin/env sh
 # Unpacks the programs that some tests run into .cache/, out of Debian's packages and npm's. Installs
-# nothing, needs no root, and leaves alone what is there or on the PATH.
+# nothing, needs no root, and leaves alone what is there or on the PATH. Given a name, it gets only that.
 set -u
 
 scratch=$(mktemp -d) || exit
@@ -82,10 +82,15 @@ get() { # NAME. One that fails leaves nothing behind, and does not keep the othe
     )
     # shellcheck disable=SC2181 # as a condition, the block would ignore its `set -e`
     if [ $? -ne 0 ]; then
-        echo "could not get $1: the tests that need it will say so" >&2
+        echo "could not get $1" >&2
         status=1
     fi
 }
+
+if [ $# -gt 0 ]; then
+    get "$1"
+    exit $status
+fi
 
 has_postgresql || get postgresql
 has promtool || get prometheus

@@ -43,7 +43,7 @@ def python(request, tmp_path):
     if request.param == "wheel":
         source = build_wheel(tmp_path)
     else:
-        source = f"git+{pages.ROOT.as_uri()}"
+        source = pages.ROOT.as_uri().replace("file://", "git+file://localhost")
         if not shutil.which("git") or subprocess.call(["git", "ls-remote", source[4:], "HEAD"]):
             pytest.skip("not a git checkout")
     return install(f"mqlite[broker] @ {source}", tmp_path / "clean")
@@ -55,8 +55,11 @@ def test_every_block_runs(python, tmp_path):
     folder = tmp_path / "empty"
     folder.mkdir()
     text = pages.text("README.md").replace("6754", str(free_port()))
-    setup, *blocks = re.findall(r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    assert setup[1].startswith("pip install")
+    make, setup, *blocks = re.findall(
+        r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
+    )
+    assert make[1].startswith("make serve")
+    assert "pip install '.[broker]'" in setup[1]
     printed = []
     for language, block in blocks:
         if name := re.match(r"# (\w+\.py)\n", block):
@@ -64,8 +67,8 @@ def test_every_block_runs(python, tmp_path):
         else:
             program = {"python": [python, "-c"], "bash": ["bash", "-euc"]}[language]
             printed.append(run([*program, block], folder, python))
-    result, resumed, _, message, listed = printed
+    message, result, resumed, listed = printed
     assert "payment 7, approved by Ada" in resumed
-    assert message == "hello\n"
+    assert message == '{"total":500}\n'
     assert result.startswith("5\n")
-    assert re.search(r'^queued .* arguments=.*"x":40,"y":2', listed, re.MULTILINE)
+    assert re.search(r'^completed .* arguments=.*"x":2,"y":3', listed, re.MULTILINE)
