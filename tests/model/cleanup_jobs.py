@@ -1,4 +1,4 @@
-"""The job model, with what docs/jobs.md says of a chain's `on_cancel` call."""
+"""The job model, with what docs/workflows.md says of a chain's `on_cancel` call."""
 
 from msgspec.structs import replace
 

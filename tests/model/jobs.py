@@ -1,4 +1,4 @@
-"""What docs/jobs.md says, as naively as can be, next to a queue to which the same is done at random.
+"""What the guides say, as naively as can be, next to a queue to which the same is done at random.
 
 The model has no slots. A job is `ready` or not, and a claim must return the ready jobs of the highest
 priority whose limits allow another attempt.
