@@ -2115,7 +2115,11 @@ DELETE FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_
     RETURNING queue_id, head;
 
 -- job_phases.CLEAR_PROGRESS (write, may_wait_for_row_lock, uses_jobs_table)
-UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING limit_key;
+    UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
+    RETURNING limit_key, CASE WHEN limit_key <> '' THEN (
+        SELECT slot.seq FROM mqlite_slots AS slot
+         WHERE slot.seq = mqlite_jobs.seq + 0 AND slot.seq IS NOT NULL AND slot.kept_until < 0
+           AND (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) IS NULL) END;
 
 -- job_phases.CLEAR_PROGRESS_OF_ONE (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, limit_key;
@@ -2667,6 +2671,9 @@ INSERT INTO mqlite_limit_overrides (limit_key, concurrency, rate, per_ms, paused
 
 -- limit_overrides.LOCK_SLOTS (skip_locked)
 SELECT id, seq FROM mqlite_slots WHERE limit_key = $1 FOR UPDATE SKIP LOCKED;
+
+-- limit_overrides.MARK_SLOTS (write, may_wait_for_row_lock)
+UPDATE mqlite_slots SET kept_until = -greatest(kept_until, 1) WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND kept_until >= 0;
 
 -- limit_overrides.SELECT_ENDED_PAUSES (no_lock)
 SELECT limit_key FROM mqlite_limit_overrides WHERE concurrency + rate = 0 AND paused_until > 0 AND paused_until <= $1 LIMIT 1000;
@@ -3559,6 +3566,7 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
     SELECT * FROM first_jobs;
 
 -- slot_queries.SELECT_NEXT_WAITING_JOB (no_lock, uses_jobs_table)
+    SELECT * FROM (
     SELECT seq, queue_id, priority, concurrency, rate, per_ms, missed, (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id LIMIT 1),
            (SELECT queue_id FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY queue_id DESC LIMIT 1),
            (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = $1 AND o.counts_starts = 1 LIMIT 1),
@@ -3566,7 +3574,14 @@ UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
         (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = $1 ORDER BY t.queue_id LIMIT 1),
         (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = $1 AND o.share <> '' LIMIT 1)) IS NOT NULL
       FROM (SELECT 1 AS one) AS always LEFT JOIN mqlite_jobs AS next_job
-        ON next_job.seq = (SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1);
+        ON next_job.seq = (SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1)
+) AS first_job LEFT JOIN LATERAL (
+        SELECT *, (SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT 1 OFFSET 1)
+          FROM (
+    SELECT count(seq), count(*), min(CASE WHEN seq IS NOT NULL THEN priority END),
+           min(CASE WHEN seq IS NOT NULL THEN queue_id END), max(CASE WHEN seq IS NOT NULL THEN queue_id END), (SELECT o.concurrency FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1), (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1), (SELECT o.per_ms FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1), (SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = $1)
+      FROM mqlite_slots WHERE limit_key = $1
+) AS slots WHERE first_job.missed IS NOT NULL OFFSET 0) AS ahead ON true;
 
 -- slot_queries.SELECT_STARTED (no_lock)
     SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = $1 AND s.per_ms = 0
@@ -4252,30 +4267,32 @@ UPDATE mqlite_jobs SET workflow = $1 WHERE workflow = ANY (ARRAY(SELECT jsonb_ar
 -- autocommit_send, apart=False
         WITH  message AS (
             INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body, job_id, head)
-            SELECT $7::bigint, $8::text, $9::bigint, $10::bigint, $11::bigint, $12::bigint, $13::bigint, nullif($14::text, ''), $15::bigint, $16::text, $17::text, $18::text, $19::text, $20::text, $21::bigint, NULL, $23::text, $24::bytea, $2::text, 1
+            SELECT $9::bigint, $10::text, $11::bigint, $12::bigint, $13::bigint, $14::bigint, $15::bigint, nullif($16::text, ''), $17::bigint, $18::text, $19::text, $20::text, $21::text, $22::text, $23::bigint, NULL, $25::text, $26::bytea, $2::text, 1
         FROM (SELECT version FROM mqlite_catalogue WHERE version = $1 AND NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE) AND current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') LIMIT 1) AS same
        WHERE set_config('lock_timeout', '50', true) = '50ms' AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = $2::text)
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
         job AS (
-            INSERT INTO mqlite_jobs (seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
-            SELECT seq, job_id, queue_id, $6::text, $3::text, priority, '',
-                   '', 0, 0, 0, seq, 0, 0, enqueued_at, $4::bigint, $5::bigint
+            INSERT INTO mqlite_jobs (seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id, expire_running, keep_arguments)
+            SELECT seq, job_id, queue_id, $8::text, $3::text, priority, '',
+                   '', 0, 0, 0, seq, 0, 0, enqueued_at, $4::bigint, $5::bigint,
+                   $6::bigint, $7::bigint
               FROM message WHERE job_id <> '')
         SELECT seq FROM message;
 
 -- autocommit_send, apart=True
         WITH payload AS (
             INSERT INTO mqlite_payloads (body, properties)
-            SELECT $24::bytea, $23::text
+            SELECT $26::bytea, $25::text
         FROM (SELECT version FROM mqlite_catalogue WHERE version = $1 AND NOT EXISTS (SELECT FROM mqlite_catalogue WHERE false FOR KEY SHARE) AND current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') LIMIT 1) AS same
        WHERE set_config('lock_timeout', '50', true) = '50ms' AND NOT EXISTS (SELECT FROM mqlite_jobs WHERE job_id = $2::text)
      RETURNING id), message AS (
             INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body, job_id, head)
-            SELECT $7::bigint, $8::text, $9::bigint, $10::bigint, $11::bigint, $12::bigint, $13::bigint, nullif($14::text, ''), $15::bigint, $16::text, $17::text, $18::text, $19::text, $20::text, $21::bigint, id, '', '', $2::text, 1 FROM payload
+            SELECT $9::bigint, $10::text, $11::bigint, $12::bigint, $13::bigint, $14::bigint, $15::bigint, nullif($16::text, ''), $17::bigint, $18::text, $19::text, $20::text, $21::text, $22::text, $23::bigint, id, '', '', $2::text, 1 FROM payload
             RETURNING seq, queue_id, priority, enqueued_at, job_id),
         job AS (
-            INSERT INTO mqlite_jobs (seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id)
-            SELECT seq, job_id, queue_id, $6::text, $3::text, priority, '',
-                   '', 0, 0, 0, seq, 0, 0, enqueued_at, $4::bigint, $5::bigint
+            INSERT INTO mqlite_jobs (seq, job_id, queue_id, queue_name, subject, priority, unique_key, limit_key, concurrency, rate, per_ms, workflow, step, waiting_for, enqueued_at, retain_ms, call_id, expire_running, keep_arguments)
+            SELECT seq, job_id, queue_id, $8::text, $3::text, priority, '',
+                   '', 0, 0, 0, seq, 0, 0, enqueued_at, $4::bigint, $5::bigint,
+                   $6::bigint, $7::bigint
               FROM message WHERE job_id <> '')
         SELECT seq FROM message;
