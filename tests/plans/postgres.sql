@@ -381,8 +381,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
  LIMIT 1;
 
 -- claim_sql.DELETE_BATCH (write)
-    WITH
-    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+    WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq,
     CASE WHEN line IS NOT NULL AND (
             SELECT later.seq FROM mqlite_messages AS later
@@ -431,8 +430,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $3 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.DELETE_BATCH, from floors
-    WITH
-    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+    WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq,
     CASE WHEN line IS NOT NULL AND (
             SELECT later.seq FROM mqlite_messages AS later
@@ -487,8 +485,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $3 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_AHEAD (write)
-        WITH
-    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -529,8 +526,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $7 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_AHEAD, from floors
-        WITH
-    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -577,8 +573,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $7 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BATCH (write)
-        WITH
-    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
@@ -619,8 +614,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         LIMIT 1001) AS bounded LIMIT (SELECT $5 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LEASE_BATCH, from floors
-        WITH
-    candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
         SELECT seq, (
     body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
     + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(

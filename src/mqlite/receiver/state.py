@@ -444,8 +444,8 @@ class QueueLane:
         self.may_retry_by_task = pool.may_retry_by_task
         self.prefetch_tasks: set[str] = set()
         """The tasks with retries that the lane has received. An app may declare hundreds more."""
-        self.next_job_needs_idle_handler = False
-        """Whether the last response suggests that the next job may not be prefetched."""
+        self.jobs_until_prefetch = 0
+        """How many jobs of those tasks must arrive in a row before the lane prefetches again."""
         self.rank = 0.0
         """Decides which lane receives next. Among the lanes that have messages and free slots, the
         lowest rank wins.

@@ -109,7 +109,7 @@ def test_a_client_that_stops_reading_a_large_claim_loses_it(url, short_limit):
         stack.enter_context(relay)
         victim.create_queue("q")
         victim.send_batch("q", [bytes(1_000_000)] * 8)
-        relay.go_silent_at(lambda request: b"candidates AS" in request, "response", for_good=True)
+        relay.go_silent_at(lambda request: b"WITH candidates" in request, "response", for_good=True)
         start(victim.receive, "q", max_messages=8)
         assert relay.went_silent.wait(PATIENCE_S)
         stalled = "SELECT pid FROM pg_stat_activity WHERE wait_event = 'ClientWrite'"

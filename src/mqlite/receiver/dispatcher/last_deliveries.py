@@ -15,8 +15,12 @@ message then fails for good, without having run. The worker takes three precauti
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Final
 
 from mqlite.receiver.state import Batch, QueueLane
+
+_MIN_JOBS_IN_A_ROW: Final = 4
+"""If jobs with one attempt come more often, trying to prefetch costs more than it saves."""
 
 
 def choose_max_last_deliveries(lane: QueueLane, max_messages: int, idle_handlers: int) -> int:
@@ -46,5 +50,9 @@ def note_received_tasks(lane: QueueLane, received: Sequence[Batch], idle_handler
     """Learns which tasks to prefetch, and pauses prefetching while the queue offers others."""
     tasks = {batch.claims[0].message.subject for batch in received}
     lane.prefetch_tasks.update(filter(lane.may_retry_by_task.get, tasks))
-    was_refused = not (received or idle_handlers)
-    lane.next_job_needs_idle_handler = was_refused or not tasks <= lane.prefetch_tasks
+    if not tasks <= lane.prefetch_tasks:
+        lane.jobs_until_prefetch = _MIN_JOBS_IN_A_ROW
+    elif received or idle_handlers:
+        lane.jobs_until_prefetch = max(lane.jobs_until_prefetch - len(received), 0)
+    else:
+        lane.jobs_until_prefetch = 1  # The next job may need an idle handler.

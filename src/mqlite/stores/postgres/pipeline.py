@@ -123,7 +123,7 @@ class PipelineSender(QuerySender):
                     self._send(commands, *each)
                 self._connection.wait(self._exchange(results))
             except BaseException as error:
-                self._pgconn.finish()  # Nobody can use a connection with half a pipeline.
+                self._pgconn.finish()  # A connection with an unfinished pipeline is unusable.
                 if isinstance(error, psycopg.Error):
                     self._raise_reason_for_disconnect(results)
                 raise
