@@ -352,6 +352,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_notes.INSERT": ["mqlite_failures_message (seq=?)"],
     "job_notes.KEEP_NEWEST": ["mqlite_job_notes_job (seq=? AND kind=?)"],
     "cancel_call_enqueueing.SELECT_READY": ["mqlite_cancel_calls_status (status=?)"],
+    "cancel_call_enqueueing.LOCK_ALL": ["sqlite_autoindex_mqlite_cancel_calls_1 (call_key>?)"],
     "cancel_call_enqueueing.SELECT_JOB": ["sqlite_autoindex_mqlite_cancel_calls_1 (call_key=?)"],
     "cancel_call_storing.INSERT_CALL": [],
     "cancel_call_storing.INSERT_STEPS": ["mqlite_jobs_id (job_id=?)"],

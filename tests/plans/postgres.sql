@@ -49,6 +49,9 @@ SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elemen
 -- bulk_selection.SELECT_LIMITED (no_lock, uses_jobs_table)
 SELECT seq FROM mqlite_jobs WHERE limit_key = $1 AND phase = 'limited';
 
+-- cancel_call_enqueueing.LOCK_ALL (for_update, may_wait_for_row_lock)
+SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key FOR UPDATE;
+
 -- cancel_call_enqueueing.SELECT_JOB (no_lock)
 SELECT job FROM mqlite_cancel_calls WHERE call_key = $1;
 

@@ -4,9 +4,11 @@ import asyncio
 import subprocess
 import sys
 
+import psycopg
 import pytest
 
 import mqlite
+import postgres
 from mqlite import testing
 from mqlite.requests.activity import HasWork
 from patience import eventually
@@ -44,6 +46,37 @@ def test_a_task_under_test_sees_its_cancel(kind, in_loop):
         [counts] = (asyncio.run(testing.work_async(app)) if in_loop else testing.work(app)).values()
     assert seen == [False, True, "cleaned"]
     assert (counts.canceled, counts.completed, counts.lost) == (1, 1, 0)
+
+
+@pytest.mark.slow
+def test_work_does_not_race_with_background_maintenance():
+    with mqlite.open(postgres.fresh_schema()) as mq:
+        mq.create_queue("q")
+        seen = []
+        mq.worker("q")(lambda message: seen.append(message.subject))
+        for number in range(60):
+            cleanup = mqlite.job("q", subject=str(number))
+            [step] = mq.enqueue_batch(mqlite.chain(mqlite.job("q"), on_cancel=cleanup))
+            mq.cancel_job(step)
+            testing.work(mq)
+            assert seen[number:] == [str(number)]
+
+
+@pytest.mark.slow
+def test_work_runs_the_dependents_that_a_transaction_has_just_committed():
+    url = postgres.fresh_schema()
+    schema = url.rpartition("=")[2]
+    with mqlite.open(url) as mq, psycopg.connect(postgres.server()) as connection:
+        mq.create_queue("q")
+        mq.worker("q")(lambda message: None)
+        for _ in range(20):
+            with connection.transaction():
+                steps = mqlite.chain(mqlite.job("q"), mqlite.job("q"))
+                [_, last] = mqlite.outbox(connection, schema=schema).enqueue_batch(steps)
+            testing.work(mq)
+            with connection.transaction():
+                mqlite.outbox(connection, schema=schema).enqueue("q", after=[last.id])
+            assert testing.work(mq)["q"].completed == 1
 
 
 TASKS = """

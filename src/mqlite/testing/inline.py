@@ -91,15 +91,12 @@ class InlineRunner:
         lane = self._handler.lane
         batch_size = min(lane.settings.batch or 1, MAX_RECEIVE_BATCH)
         messages = self._mq.receive(self.queue, max_messages=batch_size)
-        if not messages and self._enqueue_cancel_calls():
+        if not messages and isinstance(self._mq, Embedded):
+            # A test must not depend on whether or when background maintenance runs.
+            self._mq.core.run_plan(cancel_call_enqueueing.catch_up())
             messages = self._mq.receive(self.queue, max_messages=batch_size)
         claims = self._handler.make_claims(messages, self._mq, self._async_mq)
         return Batch(lane, claims, claimed_at=_UNTIMED) if claims else None
-
-    def _enqueue_cancel_calls(self) -> bool:
-        """Stands in for background maintenance, which a test lacks. Returns whether any were due."""
-        mq = self._mq
-        return isinstance(mq, Embedded) and mq.core.run_plan(cancel_call_enqueueing.catch_up())
 
     def _settle_batch(self, batch: Batch, results: list[HandlerResult]) -> None:
         """Settles the batch, given the handler's result for each message."""

@@ -31,6 +31,9 @@ from mqlite.types.jobs import OutJob
 _RETRY_MS: Final = 1000
 
 SELECT_READY: Final = Sql.no_lock("SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready'")
+LOCK_ALL: Final = Sql.for_update(
+    "SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key"
+)
 SELECT_JOB: Final = Sql.no_lock("SELECT job FROM mqlite_cancel_calls WHERE call_key = ?")
 
 
@@ -45,13 +48,23 @@ def review_all() -> TransactionPlan[None]:
     yield from enqueue_ready()
 
 
-def catch_up() -> TransactionPlan[bool]:
-    """Does the due work of maintenance for cancel calls. Returns whether any was ready."""
-    if not (yield has_cancel_calls()):
-        return False
-    while (yield follow_up_runner.run_due()):
+def catch_up() -> TransactionPlan[None]:
+    """Runs the due follow-ups, and enqueues the calls that are ready. Where background maintenance
+    has begun that work, this waits for it. It locks all calls, so only the test helpers use it."""
+    while (yield follow_up_runner.has_due_follow_ups()):
+        yield follow_up_runner.run_due(wait_for_lock=True, wake_for_cancel_calls=False)
+    while (yield has_cancel_calls()) and (yield enqueue_next_ready_call()):
         pass
-    return (yield from enqueue_ready())
+
+
+@operation()
+def enqueue_next_ready_call() -> OperationSteps[bool]:
+    """Waits for the reviews of other transactions. Returns whether a call was ready."""
+    for key, status in (yield Statement(LOCK_ALL)):
+        if status == "ready":
+            yield from enqueue_cancel_call(key).create_steps()
+            return True
+    return False
 
 
 @operation(read_only=True)
@@ -59,9 +72,9 @@ def has_cancel_calls() -> OperationSteps[bool]:
     return bool((yield Statement(cancel_calls.SELECT_NEXT_KEYS, ("", 1))))
 
 
-def enqueue_ready() -> TransactionPlan[bool]:
+def enqueue_ready() -> TransactionPlan[None]:
     """Each call has its own transaction. One that meets a locked FIFO group or a full disk stays
-    ready for the next pass. Returns whether any was ready."""
+    ready for the next pass."""
     keys = yield find_ready_calls()
     is_delayed = False
     for key in keys:
@@ -72,7 +85,6 @@ def enqueue_ready() -> TransactionPlan[bool]:
     if is_delayed:
         with suppress(Unavailable):
             yield retry_ready_calls()
-    return bool(keys)
 
 
 @operation()

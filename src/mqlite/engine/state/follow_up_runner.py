@@ -62,16 +62,27 @@ class _PendingFollowUp(NamedTuple):
         return f"{self.queue_id}\n{self.name}" if self.queue_id else self.name
 
 
+@operation(read_only=True)
+def has_due_follow_ups() -> OperationSteps[bool]:
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_EARLIEST, (1,))
+    return any(_PendingFollowUp(*row).due_at <= now for row in rows)
+
+
 @operation()
 def run_due(
-    limit: int = MAX_FOLLOW_UPS_PER_TRANSACTION, *, wait_for_lock: bool = False
+    limit: int = MAX_FOLLOW_UPS_PER_TRANSACTION,
+    *,
+    wait_for_lock: bool = False,
+    wake_for_cancel_calls: bool = True,
 ) -> OperationSteps[int]:
     """Runs up to `limit` due follow-ups, and returns how many. It also sets the maintenance timer
     for the next one.
 
     Another process may be running follow-ups at the same time. By default, this function then asks
     the store to schedule a retry, and returns 0. With `wait_for_lock`, it waits for the other
-    process instead, so that the work is done when the function returns.
+    process instead, so that the work is done when the function returns. Maintenance is then woken
+    to enqueue the cancel calls that have become ready, unless `wake_for_cancel_calls` is false.
     """
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_EARLIEST, (limit,))
@@ -91,7 +102,7 @@ def run_due(
         name for kind, _, name in deleted_rows if kind == follow_ups.REVIEW_CANCEL_CALLS
     }:
         yield from cancel_calls.review_for_jobs(canceled_ids)
-        if wait_for_lock:  # Only maintenance enqueues the calls that are now ready, so wake it.
+        if wait_for_lock and wake_for_cancel_calls:
             yield from follow_ups.record_retry(follow_ups.REVIEW_CANCEL_CALLS, [min(canceled_ids)])
     return len(due)
 
