@@ -158,7 +158,9 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
 
     try:
         long_polls.add(waiter.event)
-        store.waiters.add_watcher(waiter, condition.channels)
+        # On PostgreSQL, a watcher makes this process listen and poll until it closes the database.
+        if request.wait_time_ms > 0:
+            store.waiters.add_watcher(waiter, condition.channels)
         while True:
             result = store.run(condition.query)
             if condition.check_result(result):
@@ -187,7 +189,8 @@ async def watch_async(store: Store, request: WatchRequest[Any], long_polls: Long
     deadline = store.clock.elapsed() + min(request.wait_time_ms, MAX_WAIT_MS)
     waiter = TaskWaiter(store.waiters, store.clock, queue_id=_NO_QUEUE)
     with waiter, long_polls.waiting(waiter.event):
-        store.waiters.add_watcher(waiter, condition.channels)
+        if request.wait_time_ms > 0:
+            store.waiters.add_watcher(waiter, condition.channels)
         while True:
             result = await store.run_async(condition.query)
             if condition.check_result(result):

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import closing
 from statistics import median
 
 import psycopg
@@ -80,3 +81,21 @@ def test_a_task_takes_six_statements_and_an_idle_worker_four_a_second(server, tm
         finally:
             app.close()
             worker.terminate()
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("keyword", ["def", "async def"])
+def test_only_the_supervisor_of_a_worker_listens(server, tmp_path, keyword):
+    url, value = server
+    (tmp_path / "tasks.py").write_text(APPLICATION.replace("def add", f"{keyword} add"))
+    command = [sys.executable, "-m", "mqlite", "worker", "tasks:app", "--processes=2"]
+    # Each listener subscribes to a channel of its own.
+    listeners = "SELECT count(*) FROM pg_stat_statements WHERE query LIKE 'LISTEN %_own_%'"
+    with closing(mqlite.App(url)) as app:
+        job = app.task(name="add")(lambda x: x + 1).enqueue(1)
+        with subprocess.Popen(command, cwd=tmp_path, env=os.environ | {"MQLITE_DB": url}) as worker:
+            try:
+                eventually(lambda: job.status().state == "completed" and value(listeners))
+            finally:
+                worker.terminate()
+    assert value(listeners) == 1
