@@ -40,7 +40,7 @@ def pytest_collection_modifyitems(items):
             item.nodeid, "corrected"
         ):
             item.add_marker(pytest.mark.xfail(reason=wrong_result, strict=True))
-        if not reason_for(function, "internal"):
+        if not (reason_for(function, "internal") or reason_for(item.nodeid, "internal")):
             items.append(item)
 
 
