@@ -16,6 +16,8 @@ from supervisor.conftest import everywhere
 SHOP = """
 import mqlite
 from application import gate, note
+from mqlite.receiver.dispatcher import slots
+assert slots.PREFETCH_WINDOW_MS == 3_600_000, "the start-up code has not run"
 app = mqlite.App(concurrency=1)
 app.task(name="quick")(lambda: None)
 app.task(name="slow")(lambda name: note("began", name) or gate(name))
@@ -23,7 +25,8 @@ app.task(name="once", aliases=["former"], retries=0)(lambda: note("began", "once
 """
 PATIENT = """
 from mqlite.receiver.dispatcher import slots, watchdog
-slots.PREFETCH_WINDOW_MS = watchdog.PREFETCH_WAIT_MS = 3_600_000
+from mqlite.supervisor import children
+slots.PREFETCH_WINDOW_MS = watchdog.PREFETCH_WAIT_MS = children.START_TIMEOUT_MS = 3_600_000
 """
 
 
@@ -33,8 +36,7 @@ def job(subject, **kwargs):
 
 def prepare(site, source=SHOP):
     (site.folder / "shop.py").write_text(source)
-    (site.folder / "sitecustomize.py").write_text(PATIENT)
-    site.environment["PYTHONPATH"] = str(site.folder)
+    site.environment["TEST_STARTUP_CODE"] = PATIENT
     site.mq.create_queue("default", **TASK_QUEUE_SETTINGS)
     site.open("open")
 

@@ -20,6 +20,10 @@ class QueueWatcher(Protocol):
         """Whether this process is notified of other processes' commits, instead of polling."""
         ...
 
+    def is_woken(self, queue: str) -> bool:
+        """Whether the next `take_woken_queues` would return this queue."""
+        ...
+
     def take_woken_queues(self) -> list[str]:
         """Returns the queues for which the worker was woken since the last call."""
         ...

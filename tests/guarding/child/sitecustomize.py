@@ -12,3 +12,6 @@ if "GUARD_REPORTS" in os.environ:
         guarding.start()
     finally:
         sys.path.remove(_tests)
+
+# This file hides any other `sitecustomize`, so a test passes its start-up code in a variable.
+exec(os.environ.get("TEST_STARTUP_CODE", ""))

@@ -108,6 +108,10 @@ class QueueHints(ABC):
     def on_queue_emptied(self) -> None:
         """Called after a receive request has left its queue empty, or found it missing."""
 
+    def has_pending_hint(self, queue: str) -> bool:
+        """Whether a hint for the queue has arrived, but has not marked it as ready yet."""
+        return False
+
     def forward_unused_wakeups(self) -> None:  # noqa: B027
         """Passes the hints that this worker has not acted on to another worker.
 

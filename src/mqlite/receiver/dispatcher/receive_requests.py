@@ -138,8 +138,14 @@ class ReceiveSender:
         notification. (Reserving the slots has marked it as not ready.)"""
         # A full response suggests that the queue has more messages. The exception is a request for
         # one message from a local database, which notifies a worker anyway if messages remain.
+        # Use that notification now, because a lane starts to prefetch only if its queue is ready
+        # when a handler ends, and a quick handler can end before the next timer runs.
         got_full_response = received_count == pending.max_messages
-        more_are_likely = got_full_response and (self._remote or pending.max_messages > 1)
+        more_are_likely = got_full_response and (
+            self._remote
+            or pending.max_messages > 1
+            or self._queue_hints.has_pending_hint(pending.lane.queue)
+        )
         # With `max_last_deliveries` at 0, the database stops when it reaches a message on its last
         # delivery. The response can then be empty although the queue is not.
         may_have_skipped_messages = pending.max_last_deliveries == 0

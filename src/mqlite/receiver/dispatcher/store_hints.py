@@ -131,6 +131,9 @@ class StoreHints(QueueHints):
         if self._missing_queues:
             self._missing_queues_timer.schedule_within_seconds(RECHECK_MS / 1000)
 
+    def has_pending_hint(self, queue: str) -> bool:
+        return self._watcher.is_woken(queue)
+
     def forward_unused_wakeups(self) -> None:
         """Passes the notifications that this worker is too busy to act on to other workers.
 
