@@ -147,23 +147,29 @@ class TopicRouter:
         )
         budget = shared_budget or full.portion()
         for subscription in self._subscriptions:
-            if (began := monotonic()) > self._slice_began + _SLICE_SECONDS:
-                yield
-                began = monotonic()
-            queue_id, expr = subscription.queue_id, subscription.expr
-            if (compiled_filter := compiled.get(expr)) is None:
+            # A shared budget is small, so its filters need neither slices nor their own accounting.
+            if shared_budget is None:
+                if (began := monotonic()) > self._slice_began + _SLICE_SECONDS:
+                    yield
+                    began = monotonic()
+                queue_id = subscription.queue_id
+                if is_throttled := self._exhaustions.get(queue_id, 0) >= _MAX_EXHAUSTIONS:
+                    budget = full.portion(len(self._messages))
+            expr = subscription.expr
+            try:
+                compiled_filter = compiled[expr]
+            except KeyError:
                 compiled_filter = compiled[expr] = compile_or_placeholder(expr)
-            is_throttled = self._exhaustions.get(queue_id, 0) >= _MAX_EXHAUSTIONS
-            if is_throttled:
-                budget = full.portion(len(self._messages))
             try:
                 if compiled_filter.matches(sample, budget):
-                    self._matches.setdefault(queue_id, []).append(index)
+                    self._matches.setdefault(subscription.queue_id, []).append(index)
                     self._copy_count += 1
             except Exception as error:
                 self._count_error(subscription, error)
+            if shared_budget is not None:
+                continue
             used = full.remaining_work - budget.remaining_work
-            if shared_budget or not (used or budget.used_memory or is_throttled):
+            if not (used or budget.used_memory or is_throttled):
                 continue  # Most filters use nothing, so the next one can have the same budget.
             if is_throttled or budget.is_exhausted:
                 # One subscriber's runaway filter must not get the sender refused.
