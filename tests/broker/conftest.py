@@ -81,11 +81,11 @@ def broker(mq: Embedded, limits: Limits, monkeypatch: pytest.MonkeyPatch) -> Bro
 def made(monkeypatch: pytest.MonkeyPatch) -> list[HttpConnection]:
     """The broker's ends of the connections of this test, in order."""
     made: list[HttpConnection] = []
-    begin = HttpConnection.__init__
+    begin = HttpConnection.connection_made
 
-    def keep(self: HttpConnection, **arguments: Any) -> None:
-        begin(self, **arguments)
+    def keep(self: HttpConnection, transport: Any) -> None:
+        begin(self, transport)
         made.append(self)
 
-    monkeypatch.setattr(HttpConnection, "__init__", keep)
+    monkeypatch.setattr(HttpConnection, "connection_made", keep)
     return made

@@ -216,7 +216,7 @@ def test_pipelined_sends_stay_in_order_while_the_client_reads_no_responses(
     peek = post_bytes("Peek", b'{"queue":"q"}')
     with connect(queues.url) as connection:
         connection.sendall((peek + whole(GOOD)) * 40 + whole(GOOD, CLOSE))
-        eventually(lambda: made[-1].flow.write_paused)
+        eventually(lambda: made and made[-1].flow.write_paused)
         received = read_all(connection)
     numbers = re.findall(rb"\{\"seq_numbers\":\[(\d+)\]", received)
     assert len(numbers) == 41
