@@ -136,7 +136,7 @@ def on_file(folder: Path, options: argparse.Namespace) -> Iterator[tuple[str, li
 @contextmanager
 def on_postgres(folder: Path, options: argparse.Namespace) -> Iterator[tuple[str, list[int]]]:
     sys.path.append(str(Path(__file__).parents[1] / "tests"))
-    from cluster import Cluster
+    from support.cluster import Cluster
 
     with Cluster() as cluster:
         pid = int((cluster.folder / "postmaster.pid").read_text().split()[0])

@@ -21,7 +21,7 @@ import psycopg
 import mqlite
 from bench import usage
 from bench.scale import print_columns
-from cluster import Cluster
+from support.cluster import Cluster
 
 SECONDS = 10
 APP = """

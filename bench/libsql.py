@@ -14,11 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final
 
-import libsql
 import mqlite
 from bench.harness import Result, print_table
-from libsql import HranaServer
 from mqlite.clock import ManualClock
+from support import libsql
+from support.libsql import HranaServer
 
 DELAY_S: Final = 0.03
 CALLERS: Final = 64

@@ -35,7 +35,7 @@ from pgqueuer.types import QueueExecutionMode
 from procrastinate import App, PsycopgConnector
 
 import mqlite
-from cluster import Cluster
+from support.cluster import Cluster
 
 BODY: Final = b"x" * 200
 WORKERS: Final = (1, 8, 32)

@@ -13,7 +13,7 @@ import psycopg
 
 import mqlite
 from bench.harness import Result, print_table
-from cluster import Cluster
+from support.cluster import Cluster
 
 ROWS: Final = 1_000_000
 PASSED: Final = (10_000, 100_000)

@@ -25,7 +25,7 @@ import mqlite
 from bench import usage
 from bench.peers.contenders import ours
 from bench.peers.trial import Trial
-from cluster import Cluster
+from support.cluster import Cluster
 
 BODY = b"x" * 100
 OVERDUE = 2000

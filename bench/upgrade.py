@@ -17,7 +17,7 @@ from typing import Any, Final
 import psycopg
 
 from bench.revisions import source_of
-from cluster import Cluster
+from support.cluster import Cluster
 
 PREVIOUS_RELEASE: Final = "4b009b6c"
 PRODUCER: Final = """

@@ -1,4 +1,4 @@
-"""Over all tests: no secret may show up, and a part of those on libSQL is enough for every day."""
+"""Set-up for all tests. `support/` has the shared helpers and plugins."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-pytest_plugins = ["guard", "tiers"]
+pytest_plugins = ["support.guard", "support.tiers"]
 
 _ON_LIBSQL = 3
 _TEARDOWN_S = 120

@@ -23,11 +23,11 @@ from uuid import uuid4
 
 import pytest
 
-import external
 import mqlite
 from docs import pages
 from mqlite import testing
-from patience import PATIENCE_S, eventually
+from support import external
+from support.patience import PATIENCE_S, eventually
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 OUTBOX = "refused: nobody orders nothing\nordered book\nordered pen\norders: 2\n"

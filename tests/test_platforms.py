@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.stores.sqlite.companion_files import CompanionFile
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 WINDOWS = sys.platform == "win32"
 

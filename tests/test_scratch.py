@@ -9,18 +9,20 @@ from pathlib import Path
 import psutil
 import pytest
 
-import postgres
-from patience import eventually
+from support import postgres
+from support.patience import eventually
 
 _KILLED = """
-import os, signal, postgres
+import os, signal
+from support import postgres
 postgres.restart()
 with postgres.frozen():
     print((postgres.folder() / "postmaster.pid").read_text(), flush=True)
     os.kill(os.getpid(), signal.SIGKILL)
 """
 _INTERRUPTED = """
-import scratch, subprocess, sys
+import subprocess, sys
+from support import scratch
 command = [sys.executable, "-c", "import time; time.sleep(120)"]
 server = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 scratch.kill_at_exit(server)

@@ -12,7 +12,7 @@ has() {
     command -v "$1" > /dev/null || ls .cache/*/usr/*bin/"$1" > /dev/null 2>&1
 }
 
-has_postgresql() { # where tests/cluster.py looks
+has_postgresql() { # where tests/support/cluster.py looks
     has initdb || ls /usr/lib/postgresql/*/bin/initdb > /dev/null 2>&1 || [ -d .cache/postgresql ]
 }
 

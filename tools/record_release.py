@@ -34,7 +34,7 @@ def main() -> None:
     if folder.exists():
         parser.error(f"{folder} exists; what a release wrote is never replaced")
 
-    from cluster import Cluster
+    from support.cluster import Cluster
 
     with TemporaryDirectory() as work, chdir(work), Cluster() as server:
         script = TESTS.parent / "tools" / Path(__file__).name

@@ -59,7 +59,7 @@ def measure(library: str, what: str, options: argparse.Namespace) -> dict[str, f
 def in_new_process(library: str, store: str, what: str) -> dict[str, float]:
     with ExitStack() as stack:
         if store == "PostgreSQL":
-            from cluster import Cluster
+            from support.cluster import Cluster
 
             url = stack.enter_context(Cluster()).url
         else:

@@ -10,7 +10,7 @@ from contextlib import closing
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 TOKEN = "mqk_test"
 TOKENS = (TOKEN, "another")

@@ -22,7 +22,7 @@ from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.errors import InvalidArgument, Unavailable
 from mqlite.types.keys import generate_token
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 
 @pytest.fixture(params=["memory", "file"])

@@ -8,7 +8,6 @@ from contextlib import ExitStack
 
 import pytest
 
-import insight
 from broker.support import TOKEN, Api, address, connect, post_bytes
 from mqlite.broker import budget as budgets
 from mqlite.broker.app import Broker
@@ -17,7 +16,8 @@ from mqlite.broker.limits import Limits
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
 from mqlite.errors import Canceled, Unavailable
-from patience import eventually, start
+from support import insight
+from support.patience import eventually, start
 
 UNFINISHED = post_bytes("Send", b" " * 500)[:-1]
 

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-import insight
 from broker.keying import ADMIN, QUEUE, create, status
 from broker.support import TOKEN, TOKENS, Api
 from mqlite.broker.auth import ADMINISTRATOR_PERMISSIONS, AccessKeyVerifier, expand_key_permissions
@@ -22,7 +21,8 @@ from mqlite.embedded import Embedded
 from mqlite.engine.admin import keys
 from mqlite.errors import Unauthenticated, Unavailable
 from mqlite.types.keys import generate_token
-from patience import PATIENCE_S
+from support import insight
+from support.patience import PATIENCE_S
 
 
 def test_one_lookup_for_a_request_and_none_for_what_is_configured_or_no_key(

@@ -20,7 +20,7 @@ from broker.support import TOKEN, Api
 from mqlite.broker.asgi import Event, Receive, Scope, Send
 from mqlite.broker.serve import asgi
 from mqlite.embedded import Embedded
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 
 class Running(uvicorn.Server):

@@ -19,7 +19,7 @@ from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.effects import CountMessageEvent
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 BOTH_MODES = pytest.mark.parametrize("mode", [0, 1])
 POLL = b'{"queue":"q","wait_time_ms":20000}'

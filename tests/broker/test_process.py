@@ -15,8 +15,8 @@ import pytest
 
 from mqlite import Client
 from mqlite.errors import DedupConflict, LockLost, NotFound, Unauthenticated, Unavailable
-from patience import eventually
-from smalldisk import on_small_disk
+from support.patience import eventually
+from support.smalldisk import on_small_disk
 
 from .support import Api
 

@@ -26,7 +26,7 @@ from mqlite.broker.serve import asgi, serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.types.keys import generate_token
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 
 class Collector(logging.Handler):

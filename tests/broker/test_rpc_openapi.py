@@ -9,7 +9,7 @@ import pytest
 import requests
 
 import mqlite
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 TOKEN = "openapi-test-token"
 MESSAGE = {"body": "AP8=", "subject": "task", "properties": {"k": "v"}}

@@ -19,7 +19,7 @@ from mqlite.broker.app import Broker
 from mqlite.broker.limits import Limits
 from mqlite.broker.requestlog import RequestLog
 from mqlite.embedded import Embedded
-from patience import eventually
+from support.patience import eventually
 
 THREADS = 8
 CONNECTIONS = 25

@@ -7,16 +7,15 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-import libsql
 import mqlite
-import postgres
 from broker.keying import create
 from broker.support import TOKEN, TOKENS
 from mqlite import PermissionDenied
 from mqlite.receiver.dispatcher import heartbeats
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import TaskSample, WorkerReport
-from patience import eventually, start
+from support import libsql, postgres
+from support.patience import eventually, start
 
 
 class Site:

@@ -11,7 +11,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from patience import lines
+from support.patience import lines
 
 MAX_DELIVERIES: Final = 6
 _UNSEEN: Final = 3

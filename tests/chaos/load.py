@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import mqlite
-from patience import start
+from support.patience import start
 
 from .worker import Notes
 

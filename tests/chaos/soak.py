@@ -24,8 +24,8 @@ from typing import Final
 import psutil
 
 import mqlite
-from external import free_port
-from patience import PATIENCE_S, eventually
+from support.external import free_port
+from support.patience import PATIENCE_S, eventually
 
 from .load import QUEUES, TOKEN, prepare
 

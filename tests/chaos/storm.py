@@ -24,9 +24,9 @@ from typing import Any, Final, Literal
 import psycopg
 
 import mqlite
-import postgres
-from external import free_port
-from patience import eventually
+from support import postgres
+from support.external import free_port
+from support.patience import eventually
 
 from .judging import MAX_DELIVERIES, History
 from .worker import QUEUES, TOPIC, Notes, Worker

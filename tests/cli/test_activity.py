@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-import libsql
 import mqlite
 from broker.support import Api
 from cli.conftest import Run
@@ -19,6 +18,7 @@ from mqlite.cli.output import ProgressLine
 from mqlite.engine.jobs import job_arguments, job_search
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
+from support import libsql
 
 
 @pytest.fixture

@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-import libsql
 import mqlite
 from broker.support import Api
 from docs import pages
@@ -30,7 +29,8 @@ from mqlite.cli.config.settings import IGNORED_KEYS, LoadedConfiguration, load_c
 from mqlite.cli.streams import CommandError
 from mqlite.durations import to_ms
 from mqlite.stores.postgres.location import parse_location
-from postgres import server
+from support import libsql
+from support.postgres import server
 
 from .conftest import Run
 

@@ -14,7 +14,7 @@ from mqlite import testing
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 from .conftest import Run
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import mqlite
-import postgres
 from mqlite.cli import COMMANDS
+from support import postgres
 
 
 @pytest.fixture(autouse=True)

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 import mqlite
-import postgres
 from docs import pages
 from mqlite.cli.config.settings import load_configuration
 from mqlite.cli.serve import Auth, choose_metrics_setting
 from mqlite.cli.streams import CommandError
 from mqlite.stores import factory
 from stores.sqlite.test_upstream_import import Upstream
+from support import postgres
 
 from .conftest import Run
 

@@ -19,7 +19,7 @@ from mqlite import Client
 from mqlite.cli import serve
 from mqlite.cli.environment import dlq_limits_from_env
 from mqlite.cli.streams import CommandError
-from patience import PATIENCE_S, eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 from .conftest import Run
 

@@ -16,7 +16,7 @@ from mqlite.cli.config import reader
 from mqlite.cli.streams import CommandError
 from mqlite.stores import urls
 from mqlite.testing import open_memory
-from postgres import fresh_schema
+from support.postgres import fresh_schema
 
 PLACEHOLDERS = ["$TOKEN", "${TOKEN}", "${TOKEN:?}", "'$token'", "mqk_${KEY}", "%TOKEN%", "{{key}}"]
 

@@ -12,15 +12,15 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from client import stub
 from client.conftest import Connect
 from client.peer import STATS, Peer, scripted
-from forking import forks
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown
 from mqlite.transport.http import HttpClientConnection
-from patience import eventually, start
+from support import insight
+from support.forking import forks
+from support.patience import eventually, start
 
 
 class Stalled:

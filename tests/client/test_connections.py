@@ -13,7 +13,7 @@ from client.peer import NOTHING, OK, SENT, STATS, Peer, answer, reset, scripted
 from mqlite.client import retries
 from mqlite.errors import MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
-from patience import start
+from support.patience import start
 
 Calls = Callable[[MQ], object]
 

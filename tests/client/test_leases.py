@@ -14,7 +14,7 @@ from client.peer import Peer, answer, scripted
 from mqlite.broker import rpc
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
-from patience import eventually
+from support.patience import eventually
 
 HERE = 1_700_000_000_000
 THERE = HERE + 3_600_000

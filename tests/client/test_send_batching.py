@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from client import stub
 from client.peer import SENT, Peer, answer, scripted
@@ -30,7 +29,8 @@ from mqlite.errors import (
     OutcomeUnknown,
     Unavailable,
 )
-from patience import eventually
+from support import insight
+from support.patience import eventually
 
 Work = Callable[[mqlite.AsyncClient], Coroutine[Any, Any, Any]]
 LATER = datetime(2100, 1, 1, tzinfo=UTC)

@@ -9,9 +9,9 @@ from playwright.sync_api import Browser, sync_playwright
 
 import mqlite
 from console.tab import Tab
-from external import libraries, program
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
+from support.external import libraries, program
 
 ADMINISTRATOR = "the-administrators-token"
 MONITOR = "the-monitors-token"

@@ -11,8 +11,8 @@ from typing import Any, Self
 
 from playwright.sync_api import Browser, ConsoleMessage, Dialog, Locator, Page, expect
 
-from external import CACHE, missing
-from patience import PATIENCE_S
+from support.external import CACHE, missing
+from support.patience import PATIENCE_S
 
 expect.set_options(timeout=PATIENCE_S * 1000)
 LOOKS = tuple((theme, width) for theme in ("light", "dark") for width in (1280, 390))

@@ -9,7 +9,7 @@ import mqlite
 from console.tab import Tab
 from console.test_steps import held
 from mqlite.requests.resumable import Gather, Park
-from patience import PATIENCE_S, eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 
 def test_a_job_shows_its_stack_and_logs_and_who_canceled_it(tab, mq):

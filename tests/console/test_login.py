@@ -13,7 +13,7 @@ from playwright.sync_api import Browser
 import mqlite
 from console.tab import Tab
 from mqlite.embedded import Embedded
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 
 @pytest.fixture

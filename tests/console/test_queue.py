@@ -10,7 +10,7 @@ from console.conftest import MONITOR
 from console.tab import Tab
 from mqlite.embedded import Embedded
 from mqlite.types.messages import OutMessage
-from patience import eventually
+from support.patience import eventually
 
 HOSTILE = "\u202e<img src=x onerror=alert(1)>\u2066'\"&amp;${alert(2)}" + "W" * 300
 

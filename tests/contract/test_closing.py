@@ -13,7 +13,7 @@ from contract.looks import bodies, counts, one
 from contract.ways import Blocking, World
 from mqlite.clock import ManualClock
 from mqlite.queue import MQ, AsyncMQ
-from patience import eventually, start
+from support.patience import eventually, start
 
 IN_PROCESS = pytest.mark.parametrize("way", ["sync", "async"])
 SYNC = pytest.mark.parametrize("way", ["sync"])

@@ -8,7 +8,7 @@ import mqlite
 from contract.looks import DAY, HOUR, MINUTE, SECOND, bodies, counts, dead_letter, one, peeked, seqs
 from contract.ways import World
 from mqlite.queue import MQ
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 def test_a_redriven_message_can_be_received_again(mq: MQ) -> None:

@@ -15,13 +15,13 @@ import pytest
 
 import mqlite
 from contract.looks import counts
-from forking import forks
 from mqlite import OutMessage
 from mqlite.embedded import sending
 from mqlite.engine import filters
 from mqlite.engine.messages import routing
 from mqlite.queue import MQ, AsyncMQ
-from patience import PATIENCE_S
+from support.forking import forks
+from support.patience import PATIENCE_S
 
 EXPENSIVE = f"body_text matches 'a{'.' * 3000}z'"
 """Takes minutes where the body has many `a`."""

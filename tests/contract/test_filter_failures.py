@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from contract.filtering import FAILS, GOLD, HOSTILE, Records, queue_id, told
 from contract.looks import bodies, counts
@@ -29,6 +28,7 @@ from mqlite.expr import Budget
 from mqlite.expr.message_filter import Filter
 from mqlite.queue import MQ
 from mqlite.requests.sending import Send
+from support import insight
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from contract.ways import SERVERS, World, together
 from mqlite import OutMessage
 from mqlite.api.messages import Message
 from mqlite.queue import MQ
-from patience import start
+from support.patience import start
 
 MIB = 1024 * 1024
 

@@ -15,7 +15,7 @@ from contract.ways import World, together
 from mqlite.engine.state.jobs.job_ending import job_ended_signal
 from mqlite.queue import MQ
 from mqlite.requests.receiving import CancelReceive
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 class Size(msgspec.Struct):

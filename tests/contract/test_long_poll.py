@@ -13,7 +13,7 @@ from contract.ways import World
 from mqlite import OutMessage
 from mqlite.api.messages import Message
 from mqlite.queue import MQ
-from patience import eventually, start
+from support.patience import eventually, start
 
 Poll = Future[list[Message]]
 Act = Callable[[World, MQ], object]

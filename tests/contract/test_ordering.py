@@ -12,7 +12,7 @@ from mqlite import OutMessage
 from mqlite.api.messages import Message
 from mqlite.queue import MQ
 from mqlite.requests.resumable import Park
-from patience import start
+from support.patience import start
 
 MODES = ["standard", "group_fifo"]
 

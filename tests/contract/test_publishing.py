@@ -18,13 +18,13 @@ from uuid import UUID
 import pytest
 
 import mqlite
-import postgres
 from contract.looks import DAY, SECOND, bodies, counts, one
 from contract.ways import World
 from mqlite import publication
 from mqlite.embedded import publish_buffer
 from mqlite.queue import MQ
-from patience import eventually, start
+from support import postgres
+from support.patience import eventually, start
 
 
 @pytest.fixture

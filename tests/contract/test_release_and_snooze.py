@@ -9,7 +9,7 @@ import mqlite
 from contract.looks import SECOND, bodies, counts, one, peeked
 from contract.ways import World
 from mqlite.queue import MQ
-from patience import start
+from support.patience import start
 
 RETRIES = {"retry_initial_delay": "5s", "retry_multiplier": 2.0}
 

@@ -25,7 +25,7 @@ from mqlite.engine import filters, sizes
 from mqlite.engine.messages import routing
 from mqlite.expr import message_filter
 from mqlite.queue import MQ
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 COSTLY = "all(1..int(body_text), # > 0)"
 """Matches every message, and costs as many units as its body says."""

@@ -9,7 +9,7 @@ from contract.looks import HOUR, MINUTE
 from contract.ways import World
 from mqlite.engine.state.stored_values import change_signal_for_keys, delete_expired
 from mqlite.queue import MQ
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 def test_a_value_is_replaced_and_deleted(mq: MQ) -> None:

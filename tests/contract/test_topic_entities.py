@@ -9,7 +9,7 @@ import mqlite
 from contract.looks import bodies, counts, one
 from contract.ways import World
 from mqlite.queue import MQ
-from patience import start
+from support.patience import start
 
 
 def names(mq: MQ) -> list[str]:

@@ -14,7 +14,7 @@ from contract.ways import World
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import deferred_receives, receive as engine, undo_claims
 from mqlite.errors import Canceled
-from patience import eventually
+from support.patience import eventually
 
 pytestmark = pytest.mark.parametrize("way", ["async", "http_async"])
 MODES = pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"])

@@ -7,7 +7,7 @@ import pytest
 import mqlite
 from contract.ways import World
 from mqlite.requests.receiving import Receive, WaitForMessages
-from patience import PATIENCE_S, start
+from support.patience import PATIENCE_S, start
 
 
 def claim(world: World, most: int = 1, **fields: object) -> list[mqlite.MessageData]:

@@ -20,10 +20,7 @@ from typing import Any, TypeVar
 import msgspec
 import pytest
 
-import insight
-import libsql
 import mqlite
-import postgres
 from contract.elsewhere import spread
 from mqlite.api.messages import AsyncMessage, Message
 from mqlite.clock import ManualClock
@@ -33,7 +30,8 @@ from mqlite.queue import MQ
 from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import RenewResult
-from patience import PATIENCE_S, eventually, start
+from support import insight, libsql, postgres
+from support.patience import PATIENCE_S, eventually, start
 
 T = TypeVar("T")
 

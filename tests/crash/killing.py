@@ -11,7 +11,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 CHILD: Final = Path(__file__).with_name("child.py")
 

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 import mqlite
-import postgres
 from mqlite.clock import ManualClock
 from mqlite.engine import doctor
+from support import postgres
 
 from .conftest import ROUNDS
 from .killing import Child

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import psycopg
 
-import postgres
-from patience import PATIENCE_S
+from support import postgres
+from support.patience import PATIENCE_S
 
 
 @contextmanager

@@ -31,7 +31,7 @@ import pytest
 import mqlite
 from mqlite import testing
 from mqlite.clock import SystemClock
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 from . import stand_ins
 

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 import mqlite
-from external import free_port
+from support.external import free_port
 
 from . import pages
 from .projects import new_database, run_blocks

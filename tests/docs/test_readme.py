@@ -13,8 +13,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from external import free_port
-from patience import PATIENCE_S
+from support.external import free_port
+from support.patience import PATIENCE_S
 
 from . import pages
 from .installing import build_wheel, install

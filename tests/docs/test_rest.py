@@ -11,7 +11,7 @@ import pytest
 
 import mqlite
 from mqlite.broker.serve import serving
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 from . import pages
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from external import free_port
+from support.external import free_port
 
 from . import pages
 from .projects import new_database, run_blocks

@@ -17,7 +17,7 @@ from client.peer import PATIENCE
 from faults.brokers import TOKEN, BrokerProcess, proxy
 from mqlite.client import retries
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
-from patience import eventually, start
+from support.patience import eventually, start
 
 HOUR_MS = 3_600_000
 KILLS = 3

@@ -17,8 +17,8 @@ from faults.brokers import TOKEN, BrokerProcess, proxy
 from mqlite.errors import LockLost, OutcomeUnknown
 from mqlite.receiver.dispatcher import run_loop
 from mqlite.receiver.frontend import receivers
-from patience import PATIENCE_S, eventually
 from receiver.driving import Consumer, end_all
+from support.patience import PATIENCE_S, eventually
 
 HOUR_MS = 3_600_000
 KILLS = 3

@@ -10,7 +10,7 @@ from http.client import HTTPException
 
 from broker.support import Api
 from faults.brokers import TOKEN, BrokerProcess
-from patience import eventually, start
+from support.patience import eventually, start
 
 STOPS = 4
 POLL = {"queue": "q", "receive_mode": 1, "wait_time_ms": 20_000}

@@ -1,4 +1,4 @@
-"""Looks for secrets where none may be: see `guard.py`, the plugin, for what and where.
+"""Looks for secrets where none may be: see `support/guard.py`, the plugin, for what and where.
 
 Runs in the process of the tests, and in every Python process that they start
 (`child/sitecustomize.py`). Nothing is imported in order to be watched: a module is watched

@@ -20,7 +20,7 @@ from django.db.models import F, Sum
 from sqlalchemy import orm
 
 import mqlite
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 django.setup()
 

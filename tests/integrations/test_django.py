@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-import postgres
-from patience import PATIENCE_S
+from support import postgres
+from support.patience import PATIENCE_S
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
 SETTINGS = """

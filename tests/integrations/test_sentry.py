@@ -17,7 +17,7 @@ from mqlite import testing
 from mqlite.integrations.sentry import MqliteIntegration
 from mqlite.queue import MQ
 from mqlite.requests import hooks
-from patience import eventually
+from support.patience import eventually
 
 BODY = "a private body"
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-import postgres
+from support import postgres
 
 
 @pytest.mark.slow

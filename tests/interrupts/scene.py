@@ -8,9 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-import insight
 import mqlite
-from patience import PATIENCE_S, eventually, start
+from support import insight
+from support.patience import PATIENCE_S, eventually, start
 
 
 class Scene:

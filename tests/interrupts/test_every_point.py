@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-import insight
 import mqlite
-from patience import eventually, start
+from support import insight
+from support.patience import eventually, start
 
 from .points import Interrupt, Interrupts
 from .scene import OPERATIONS, RARE, WITHIN, Operation, Scene, enqueued

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.skipif(
     sys.platform == "win32", reason="Windows has neither SIGALRM nor a SIGINT for one process"

@@ -12,10 +12,9 @@ from pathlib import Path
 
 import pytest
 
-import libsql
 import mqlite
-import postgres
-from patience import eventually, start
+from support import libsql, postgres
+from support.patience import eventually, start
 
 from .points import Interrupt, Interrupts
 

@@ -7,7 +7,7 @@ from collections import Counter
 import mqlite
 from mqlite.api.messages import Message
 from mqlite.stores.sqlite import SqliteStore
-from patience import Running, eventually, start
+from support.patience import Running, eventually, start
 
 
 class Undo(Exception):

@@ -15,8 +15,8 @@ from sqlalchemy import orm
 from sqlalchemy.ext.asyncio import create_async_engine
 
 import mqlite
-import postgres
 from mqlite.stores.postgres.location import parse_location
+from support import postgres
 
 from .modes import Alchemy, AsyncAlchemy, Caller, Django, Mode, OnLoop, django_database
 

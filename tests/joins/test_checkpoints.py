@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import insight
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.stores.sqlite.connection import open_extra_writer
@@ -16,7 +15,8 @@ from mqlite.stores.sqlite.location import SqliteLocation, wal_path_of
 from mqlite.stores.sqlite.maintenance import checkpoints
 from mqlite.stores.sqlite.maintenance.checkpoints import checkpoint_without_write_lock
 from mqlite.stores.sqlite.transactions import wal_limit
-from patience import PATIENCE_S, eventually
+from support import insight
+from support.patience import PATIENCE_S, eventually
 
 from .helpers import noticed
 from .modes import alchemy_caller, django_caller

@@ -4,7 +4,7 @@ import pytest
 from psycopg.sql import SQL
 
 import mqlite
-import postgres
+from support import postgres
 
 ENDING = [
     "commit",

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import mqlite
 from mqlite.engine.state.jobs.job_ending import job_ended_signal
-from patience import eventually, start
+from support.patience import eventually, start
 
 from .helpers import Undo, waiting_receiver
 from .modes import Caller

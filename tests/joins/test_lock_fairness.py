@@ -13,7 +13,7 @@ from time import monotonic, sleep
 import pytest
 
 import mqlite
-from patience import start
+from support.patience import start
 
 from .modes import Caller, alchemy_caller, django_caller, session_caller, sqlite3_caller
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from forking import forks
 from mqlite.engine.migrations import SCHEMA_VERSION
+from support.forking import forks
 
 from .helpers import bodies
 

@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.engine import doctor
-from patience import eventually, start
+from support.patience import eventually, start
 
 from .helpers import bodies, patient_receiver
 

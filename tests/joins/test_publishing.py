@@ -12,7 +12,7 @@ import pytest
 
 import mqlite
 from mqlite.api.operations import TransactionOperations
-from patience import eventually
+from support.patience import eventually
 
 from .helpers import Undo, waiting_receiver
 from .modes import Caller, Mode

@@ -13,7 +13,7 @@ import pytest
 import mqlite
 from mqlite.stores import effects
 from mqlite.stores.postgres import joined as postgres_joined
-from patience import eventually, start
+from support.patience import eventually, start
 
 from .helpers import bodies, noticed, waiting_receiver
 from .modes import Caller, Mode

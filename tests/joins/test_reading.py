@@ -14,7 +14,7 @@ import sqlalchemy
 from sqlalchemy import orm
 
 import mqlite
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 from .helpers import Undo, bodies
 from .modes import MODES, NO_AUTOCOMMIT, Caller, alchemy_engine, django_alias, django_caller

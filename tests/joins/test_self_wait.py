@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
-from patience import eventually, start
+from support import insight
+from support.patience import eventually, start
 
 from .helpers import bodies
 from .modes import MODES, Caller

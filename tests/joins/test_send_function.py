@@ -14,7 +14,7 @@ import pytest
 
 import mqlite
 from mqlite.types.messages import MessageData
-from patience import eventually, start
+from support.patience import eventually, start
 
 from . import servers
 from .helpers import Undo, bodies, waiting_receiver

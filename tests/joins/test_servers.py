@@ -17,9 +17,9 @@ from psycopg import ClientCursor, IsolationLevel
 from psycopg.rows import dict_row
 
 import mqlite
-import postgres
 from mqlite.stores.postgres.notifications import wakeups
-from patience import Running, eventually, start
+from support import postgres
+from support.patience import Running, eventually, start
 
 from . import servers
 from .helpers import Undo, bodies, patient_receiver, waiting_receiver

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 import mqlite
-from patience import start
+from support.patience import start
 
 from .helpers import bodies
 

@@ -17,7 +17,7 @@ import pytest
 import mqlite
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.transactions import explicit
-from patience import start
+from support.patience import start
 
 from . import servers
 from .helpers import Undo, bodies, waiting_receiver

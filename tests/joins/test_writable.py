@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from patience import eventually, start
+from support.patience import eventually, start
 
 from .helpers import bodies
 from .modes import (

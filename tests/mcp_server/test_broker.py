@@ -16,7 +16,7 @@ from mqlite.embedded import Embedded
 from mqlite.mcp.server import create_server
 from mqlite.mcp.tools import TOOLS
 from mqlite.wire.contract import RPC_BY_PATH
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 from .support import EXAMPLES, TOKEN, Agent, result
 

@@ -23,7 +23,7 @@ from mqlite import cli
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.mcp.broker import validate_endpoint_setting
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 from .support import EXAMPLES, TOKEN, Agent, result
 

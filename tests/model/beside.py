@@ -12,12 +12,12 @@ from typing import Any
 import msgspec
 
 import mqlite
-import postgres
 from mqlite.clock import ManualClock
 from mqlite.engine import doctor
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.messages import MessageData
+from support import postgres
 
 from . import naming, sweeping
 from .claiming import has_overtaken, ready

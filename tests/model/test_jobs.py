@@ -10,8 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import libsql
-import postgres
+from support import libsql, postgres
 
 from .cleanup_jobs import CleanupJobModel
 from .jobs import JobModel

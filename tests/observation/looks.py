@@ -8,7 +8,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from mqlite.observation.schema import MaintenanceTask, Observation, QueueGauges, StorageOperation
-from patience import start
+from support.patience import start
 
 
 def events(found: Observation, queue: str = "q") -> dict[str, int]:

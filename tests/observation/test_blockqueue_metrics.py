@@ -11,11 +11,11 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import mqlite
-import postgres
 from broker.support import Api
 from docs import pages
 from mqlite.clock import ManualClock
-from patience import eventually
+from support import postgres
+from support.patience import eventually
 
 BUFFER = "mqlite_publish_buffer_"
 OF_PROCESS: dict[str, set[str]] = {

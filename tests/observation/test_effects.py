@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import mqlite
-import postgres
 from contract.looks import NOBODY, one
 from contract.ways import World
 from mqlite import OutMessage
@@ -20,6 +19,7 @@ from mqlite.engine.effects import CountMessageEvent
 from mqlite.observation.deleted_queues import MAX_DELETED_QUEUES
 from mqlite.observation.effects import MessageEventCounter
 from observation.looks import ended, events
+from support import postgres
 
 
 def test_a_replay_adds_nothing(world: World) -> None:

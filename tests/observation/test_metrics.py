@@ -16,16 +16,16 @@ from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
 
 import mqlite
-import scratch
 from broker.support import Api
-from external import program
 from mqlite.broker.exposition import SAMPLES_PER_PAUSE, encode_families, gauge
 from mqlite.broker.metrics import render_metrics
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.observation.decoding import decode
 from observation.looks import broken
-from patience import eventually, lines
+from support import scratch
+from support.external import program
+from support.patience import eventually, lines
 
 ADMIN = "admin-secret"
 MONITOR = "monitor-secret"

@@ -19,7 +19,7 @@ from mqlite.observation.schema import Http, Observation
 from mqlite.observation.vocabulary import AUTHENTICATION_OUTCOMES
 from mqlite.wire.contract import RPC_BY_PATH
 from observation.looks import broken, events
-from patience import eventually, start
+from support.patience import eventually, start
 
 ADMIN = "mqk_" + "a" * 64
 MONITOR = "monitor-secret"

@@ -364,7 +364,17 @@ pytestmark = [
 
 def run(folder: Path, workers: list[str]) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-p", "guard", *WITHOUT_A_CACHE, *workers, folder],
+        [
+            sys.executable,
+            "-m",
+            "pytest",
+            "-q",
+            "-p",
+            "support.guard",
+            *WITHOUT_A_CACHE,
+            *workers,
+            folder,
+        ],
         cwd=folder,
         env=os.environ | {"PYTHONPATH": os.pathsep.join([str(TESTS), *sys.path])},
         stdout=subprocess.PIPE,

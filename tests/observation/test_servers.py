@@ -8,9 +8,8 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-import libsql
 import mqlite
-import postgres
+from support import libsql, postgres
 
 
 def failed_send(mq: mqlite.Embedded) -> set[tuple[str, str, int | None]]:

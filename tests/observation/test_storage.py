@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.engine.admin import queues
 from mqlite.errors import Unavailable
 from observation.looks import broken, ended, events, locked, operation
-from patience import PATIENCE_S, start
+from support import insight
+from support.patience import PATIENCE_S, start
 
 
 def test_operations_are_counted_by_kind_and_timed(mq: mqlite.Embedded) -> None:

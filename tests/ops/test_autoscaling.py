@@ -7,9 +7,9 @@ import pytest
 import yaml
 
 import mqlite
-from external import program
 from observation.test_metrics import _ask, _running
-from patience import eventually
+from support.external import program
+from support.patience import eventually
 
 FOLDER = Path(__file__).parents[2] / "ops/worker/kubernetes"
 

@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-import postgres
 from mqlite import __version__
 from ops.test_deployment import ROOT, instructions
+from support import postgres
 
 INSTALLED = "/opt/mqlite"
 OFFLINE = re.compile(r"NewConnectionError|NameResolutionError|ConnectTimeout|ProxyError")

@@ -19,7 +19,7 @@ import pytest
 
 import mqlite
 from mqlite.types.messages import MessageData
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 OWNER = Path(__file__).with_name("owner.py")
 

@@ -16,9 +16,9 @@ import pytest
 import trustme
 
 import mqlite
-import scratch
-from external import free_port, libraries, program
-from patience import PATIENCE_S, eventually
+from support import scratch
+from support.external import free_port, libraries, program
+from support.patience import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import yaml
 
-from external import program
 from ops.exposed import selectors, series
+from support.external import program
 
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "ops/observability"

@@ -16,13 +16,13 @@ import pytest
 import yaml
 
 import mqlite
-import postgres
-from external import libraries, program
 from mqlite.broker.serve import serving
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
 from ops.test_observability import alerts, dashboard
-from patience import eventually
+from support import postgres
+from support.external import libraries, program
+from support.patience import eventually
 
 
 @contextmanager

@@ -14,10 +14,10 @@ import pytest
 import yaml
 
 import mqlite
-import postgres
 from mqlite.durations import parse_duration
 from ops.test_deployment import OPS, pod
-from patience import PATIENCE_S, eventually
+from support import postgres
+from support.patience import PATIENCE_S, eventually
 
 FOLDER = OPS / "worker"
 BIN = Path(sys.executable).parent

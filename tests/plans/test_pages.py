@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 import mqlite
-import postgres
 from mqlite.embedded import recent_counts
 from mqlite.engine.jobs import job_search
 from mqlite.engine.messages.views import browse
@@ -19,7 +18,8 @@ from mqlite.requests.activity import Heartbeat
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.activity import WorkerReport
 from mqlite.types.jobs import JOB_STATES
-from patience import eventually
+from support import postgres
+from support.patience import eventually
 
 SIZES = (2_500, 25_000)
 PAGES: dict[str, Callable[[mqlite.Embedded], Any]] = {

@@ -28,7 +28,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import mqlite
-from patience import eventually, lines
+from support.patience import eventually, lines
 
 _LINE: Final = 100
 """Bytes, about, of a fact."""

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import mqlite
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 PUBLISH_AND_DROP = """
 import gc, sys, mqlite

@@ -16,9 +16,9 @@ from subprocess import PIPE
 import pytest
 
 import mqlite
-from forking import forks
 from mqlite.stores.sqlite import fork_safety
-from patience import PATIENCE_S, eventually, start
+from support.forking import forks
+from support.patience import PATIENCE_S, eventually, start
 
 
 def forked(work: Callable[[], object]) -> int:

@@ -7,8 +7,8 @@ import shutil
 import pytest
 
 import mqlite
-from patience import eventually
 from processes.others import write_lock
+from support.patience import eventually
 
 
 def holder_of_one(other):

@@ -14,8 +14,8 @@ import pytest
 
 import mqlite
 from mqlite.stores.sqlite.processes import owner_file
-from patience import PATIENCE_S, eventually
-from smalldisk import on_small_disk
+from support.patience import PATIENCE_S, eventually
+from support.smalldisk import on_small_disk
 
 
 def test_fifty_processes_open_a_new_file_concurrently(path, other):

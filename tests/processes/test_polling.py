@@ -10,7 +10,7 @@ import pytest
 import mqlite
 from mqlite.stores.sqlite import process_watcher
 from mqlite.stores.sqlite.write import lock_wait
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 class Holder:

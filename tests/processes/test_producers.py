@@ -13,8 +13,8 @@ import sqlalchemy
 
 import mqlite
 from mqlite.clock import ManualClock
-from patience import eventually, start
 from processes.others import write_lock
+from support.patience import eventually, start
 
 IDS = cycle(["first", "second"])
 """Each test sends in pairs."""

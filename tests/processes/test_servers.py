@@ -18,10 +18,9 @@ from urllib.request import ProxyHandler, build_opener
 import psutil
 import pytest
 
-import external
 import mqlite
-import postgres
 from processes.others import write_lock
+from support import external, postgres
 
 INSTALL = "pip install --group servers"
 GUNICORN = "gunicorn --no-control-socket --bind fd://{fd} --workers 2"

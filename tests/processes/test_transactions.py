@@ -13,7 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.stores.sqlite import process_watcher
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import pytest
 
 import mqlite
 from mqlite.stores.sqlite import process_watcher
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 @pytest.fixture(params=["unix socket", "loopback port"])

@@ -14,7 +14,7 @@ from contract.ways import Blocking, World
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.reports import Counts
 from mqlite.types.messages import MessageData
-from patience import PATIENCE_S, eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 Handle = Callable[..., Awaitable[Any]]
 

@@ -15,13 +15,13 @@ from pathlib import Path
 import pytest
 
 import mqlite
-import postgres
 from mqlite.broker.serve import serving
 from mqlite.receiver.dispatcher import heartbeats
 from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.tracebacks import describe_failure
 from mqlite.requests.activity import Heartbeat
-from patience import PATIENCE_S, eventually, start
+from support import postgres
+from support.patience import PATIENCE_S, eventually, start
 
 
 @pytest.fixture(autouse=True)

@@ -8,13 +8,13 @@ from typing import Any
 import msgspec
 import pytest
 
-import insight
 import mqlite
 from contract.ways import World
 from mqlite import Abandon, Counts, InvalidArgument, Reject
 from mqlite.testing import drain, open_memory, work
-from patience import eventually
 from receiver.driving import Driven, Gate, call
+from support import insight
+from support.patience import eventually
 
 
 class Order(msgspec.Struct):

@@ -17,8 +17,8 @@ from mqlite.requests import hooks
 from mqlite.requests.receiving import Peek
 from mqlite.testing import drain
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
-from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call
+from support.patience import PATIENCE_S, eventually, start
 
 OF_THE_DEAD = REPLY_QUEUE_PREFIX + "dead" * 4
 OF_OTHERS = REPLY_QUEUE_PREFIX + "0123" * 4

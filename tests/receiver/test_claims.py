@@ -8,8 +8,8 @@ import pytest
 
 from contract.ways import World
 from mqlite import Closed, Embedded, InvalidArgument, MqliteError, NotFound
-from patience import eventually
 from receiver.driving import Driven, Gate
+from support.patience import eventually
 
 
 def test_nothing_is_claimed_without_a_free_slot(world: World) -> None:

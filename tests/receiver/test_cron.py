@@ -13,7 +13,7 @@ from contract.looks import HOUR
 from contract.ways import Blocking, World
 from mqlite import InvalidArgument, Workers
 from mqlite.testing import later, open_memory, work
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 def declared(cron: str = "0 * * * *", **settings: Any) -> tuple[Workers, list[str]]:

@@ -11,8 +11,8 @@ import pytest
 
 from contract.ways import World
 from mqlite import InvalidArgument, LockLost
-from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call, only
+from support.patience import PATIENCE_S, eventually, start
 
 
 @pytest.fixture(autouse=True)

@@ -29,7 +29,7 @@ from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.testing import drain, drain_async
 from mqlite.testing.fixtures import async_mq, mq, mq_clock
-from patience import eventually, start
+from support.patience import eventually, start
 
 __all__ = ["async_mq", "mq", "mq_clock"]
 

@@ -12,8 +12,8 @@ import pytest
 import mqlite
 from contract.ways import World
 from mqlite import testing
-from patience import PATIENCE_S, eventually
 from receiver.driving import Driven, Gate, call
+from support.patience import PATIENCE_S, eventually
 
 
 class Total(msgspec.Struct):

@@ -28,7 +28,7 @@ from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.types.messages import RenewResult
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 
 class Queue(MQ):

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-import insight
 from contract.ways import World
 from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
 from mqlite.receiver.dispatcher import run_loop
 from mqlite.types.messages import RenewResult
-from patience import PATIENCE_S, eventually, start
 from receiver.driving import Driven, Gate, call, only
+from support import insight
+from support.patience import PATIENCE_S, eventually, start
 
 LOCK_MS = 30_000
 

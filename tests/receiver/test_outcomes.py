@@ -22,8 +22,8 @@ from mqlite import (
     Workers,
     testing,
 )
-from patience import eventually
 from receiver.driving import Driven, Gate, call, handle_until_empty, only
+from support.patience import eventually
 
 
 @pytest.fixture(autouse=True)

@@ -12,8 +12,8 @@ import pytest
 import mqlite
 from contract.ways import World
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS
-from patience import eventually
 from receiver.driving import Driven, Gate
+from support.patience import eventually
 
 QUICK = 30
 

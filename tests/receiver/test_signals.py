@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 import mqlite
-from forking import forks
 from mqlite import WrongProcess
 from mqlite.testing import open_memory
-from patience import eventually, start
+from support.forking import forks
+from support.patience import eventually, start
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="signals are sent by os.kill")
 

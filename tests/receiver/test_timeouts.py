@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-import insight
 from contract.ways import World
 from mqlite.receiver.execution import local_executor
-from patience import eventually
 from receiver.driving import Driven, Gate, only
+from support import insight
+from support.patience import eventually
 
 
 @pytest.fixture(autouse=True)

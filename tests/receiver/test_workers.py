@@ -15,7 +15,7 @@ import mqlite
 from contract.ways import Blocking, World
 from mqlite import InvalidArgument, NotFound, Workers
 from mqlite.testing import work
-from patience import eventually, start
+from support.patience import eventually, start
 
 
 @dataclass

@@ -6,7 +6,7 @@ import subprocess
 import zipfile
 from pathlib import Path
 
-import external
+from support import external
 
 ROOT = Path(__file__).parents[2]
 COMMITS = {"0.3.0": "4b009b6c", "0.4.0": "048507bf"}

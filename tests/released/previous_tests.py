@@ -11,8 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import scratch
 from released import history
+from support import scratch
 
 HERE = Path(__file__).parent
 

@@ -10,9 +10,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-import libsql
 import mqlite
-import postgres
 from mqlite import testing
 from mqlite.cli import main
 from mqlite.engine import migrations
@@ -21,7 +19,8 @@ from mqlite.engine.statements import Sql
 from mqlite.stores import migration_policy
 from mqlite.stores.factory import open_store
 from mqlite.stores.sqlite.file.migration_ledger import apply_missing_migrations, split_script
-from patience import start
+from support import libsql, postgres
+from support.patience import start
 
 ADDITIONS = [each for each in migrations.load_migrations() if each.is_addition]
 READING = (

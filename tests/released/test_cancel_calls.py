@@ -7,12 +7,12 @@ import sys
 import pytest
 
 import mqlite
-import postgres
 from mqlite.cli import main
 from mqlite.clock import ManualClock, SystemClock
 from mqlite.stores import migration_policy
 from released.test_additions import outbox, remove_additions, rows
 from released.test_rollback import source_of
+from support import postgres
 
 pytestmark = pytest.mark.slow
 

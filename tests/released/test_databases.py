@@ -16,10 +16,10 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite import testing
 from mqlite.cli import main
 from released import filling
+from support import postgres
 
 _databases = count()
 

@@ -8,10 +8,10 @@ from contextlib import ExitStack
 import pytest
 
 import mqlite
-import postgres
 from mqlite import testing
-from patience import eventually
 from released import history
+from support import postgres
+from support.patience import eventually
 
 OLD_CLIENT = """
 import os, sys, mqlite

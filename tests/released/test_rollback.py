@@ -15,14 +15,12 @@ from pathlib import Path
 
 import pytest
 
-import libsql
 import mqlite
-import postgres
-import scratch
-from external import free_port
-from patience import PATIENCE_S, eventually, lines
 from released import history
 from released.test_additions import objects
+from support import libsql, postgres, scratch
+from support.external import free_port
+from support.patience import PATIENCE_S, eventually, lines
 
 pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent

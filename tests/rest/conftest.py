@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 import mqlite
-import postgres
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from support import postgres
 
 from .support import Rest
 

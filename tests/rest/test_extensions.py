@@ -12,7 +12,7 @@ import pytest
 
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
-from patience import eventually
+from support.patience import eventually
 
 from .conftest import STORES
 from .support import Rest, subscriber_path

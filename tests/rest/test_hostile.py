@@ -12,7 +12,7 @@ from broker.support import connect, exchange
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.ids import encode_row_uuid
-from patience import eventually
+from support.patience import eventually
 
 from .support import Rest, subscriber_path
 

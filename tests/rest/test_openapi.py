@@ -14,7 +14,7 @@ import pytest
 from openapi_spec_validator import validate
 
 from mqlite.broker.rest.contract import TABLE
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 from .support import Rest
 

@@ -11,8 +11,8 @@ import pytest
 import mqlite
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
-from patience import eventually
 from recordings import read, replay
+from support.patience import eventually
 
 from .conftest import STORES, located
 

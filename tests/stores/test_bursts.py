@@ -6,9 +6,9 @@ from contextlib import closing
 import pytest
 
 import mqlite
-import postgres
 from mqlite.stores import tickets
 from mqlite.stores.tickets import QueueProgress, Ticket
+from support import postgres
 
 
 @pytest.mark.slow

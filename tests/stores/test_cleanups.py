@@ -6,14 +6,13 @@ import time
 
 import pytest
 
-import libsql
 import mqlite
-import postgres
 from mqlite.engine.maintenance.cleanup_records import CLAIM_MS
 from mqlite.engine.steps import MaintenancePass
 from mqlite.stores import cleanups, maintenance
 from mqlite.stores.cleanups import SharedCleanup
-from patience import PATIENCE_S, eventually
+from support import libsql, postgres
+from support.patience import PATIENCE_S, eventually
 
 HOUR_MS = 3_600_000
 TASKS = """

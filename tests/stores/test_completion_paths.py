@@ -8,8 +8,8 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.engine.messages import plain_jobs
+from support import postgres
 
 
 def read_tables(url):

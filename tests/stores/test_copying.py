@@ -16,8 +16,6 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
-from forking import forks
 from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
@@ -29,6 +27,8 @@ from mqlite.stores.postgres import copying as servers
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.types.activity import TaskSample, WorkerReport
+from support import postgres
+from support.forking import forks
 
 SELECT_TABLES = """
     SELECT name FROM sqlite_master

@@ -15,9 +15,7 @@ from uuid import uuid4
 
 import pytest
 
-import libsql
 import mqlite
-from libsql import HranaServer
 from mqlite import OutMessage
 from mqlite.clock import ManualClock
 from mqlite.engine.messages import deliveries, receive, undo_claims
@@ -30,7 +28,9 @@ from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR, parse_location
 from mqlite.stores.thread_pool import OperationPool
 from mqlite.stores.tickets import Ticket
-from patience import PATIENCE_S, start
+from support import libsql
+from support.libsql import HranaServer
+from support.patience import PATIENCE_S, start
 
 from .test_copying import contents, copy, fill
 

@@ -10,11 +10,11 @@ from pathlib import Path
 
 import pytest
 
-import libsql
 import mqlite
-from libsql import HranaServer
 from mqlite.clock import ManualClock
 from mqlite.engine.messages.send import send
+from support import libsql
+from support.libsql import HranaServer
 
 pytestmark = pytest.mark.slow
 

@@ -13,16 +13,16 @@ from pathlib import Path
 
 import pytest
 
-import libsql
 import mqlite
-from libsql import HranaServer
 from mqlite.cli import main
 from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.migrations import load_migrations
 from mqlite.stores.libsql import schema, signals, watcher
-from patience import PATIENCE_S, eventually, start
+from support import libsql
+from support.libsql import HranaServer
+from support.patience import PATIENCE_S, eventually, start
 
 from .test_copying import copy
 

@@ -14,7 +14,7 @@ from mqlite.observation.maintenance import MaintenanceMeter
 from mqlite.observation.reporting import FailureLog
 from mqlite.stores.due_times import NEVER, MaintenanceDueTimes
 from mqlite.stores.maintenance import Maintenance
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 
 @pytest.mark.slow

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from mqlite.clock import ManualClock
-from patience import PATIENCE_S, Running, eventually, start
+from support import insight
+from support.patience import PATIENCE_S, Running, eventually, start
 
 
 def poll(mq: mqlite.Embedded, clock: ManualClock, **how: Any) -> Running[list[mqlite.Message]]:

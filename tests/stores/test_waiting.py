@@ -13,7 +13,7 @@ from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import Closed
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.waiters import ThreadWaiter, Waiters
-from patience import eventually, start
+from support.patience import eventually, start
 
 from .toys import put
 

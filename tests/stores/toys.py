@@ -13,7 +13,7 @@ from mqlite.engine.effects import CountMessageEvent, MessagesReady
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Insert, Operation, OperationSteps, Statement
 from mqlite.stores.sqlite import SqliteStore
-from patience import PATIENCE_S, Running, start
+from support.patience import PATIENCE_S, Running, start
 
 INSERT_QUEUE = Sql.write(
     "INSERT INTO mqlite_queues VALUES (?, ?, 'queue', 0, 30000, 10, 0, 1, 0, 'standard', 0, 0, 0, 0, "

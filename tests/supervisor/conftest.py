@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 import mqlite
-import postgres
-from patience import PATIENCE_S, eventually, lines
+from support import postgres
+from support.patience import PATIENCE_S, eventually, lines
 
 everywhere = pytest.mark.parametrize("store", ["file", "postgres", "http"])
 

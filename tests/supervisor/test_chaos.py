@@ -3,8 +3,8 @@
 import random
 
 import mqlite
-from patience import eventually
 from supervisor.conftest import alive
+from support.patience import eventually
 
 CAUSES = {
     "segfault": "was killed by SIGSEGV",

@@ -8,9 +8,9 @@ from importlib.util import find_spec
 
 import pytest
 
-import external
-from patience import PATIENCE_S, eventually, lines
 from supervisor.conftest import alive, everywhere
+from support import external
+from support.patience import PATIENCE_S, eventually, lines
 
 
 def test_a_child_is_replaced_after_its_jobs_whatever_they_leave_behind(site):

@@ -8,8 +8,8 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
-from patience import PATIENCE_S, eventually
+from support import postgres
+from support.patience import PATIENCE_S, eventually
 
 DOTENV = """
 import json, os, pathlib

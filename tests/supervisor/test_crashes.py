@@ -6,8 +6,8 @@ import sys
 import pytest
 
 import mqlite
-from patience import PATIENCE_S, eventually
 from supervisor.conftest import alive, everywhere
+from support.patience import PATIENCE_S, eventually
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from patience import eventually
+from support.patience import eventually
 
 TASKS = """
 import os, mqlite

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 SETTINGS = """
 SECRET_KEY = "x"

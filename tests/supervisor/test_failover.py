@@ -5,12 +5,11 @@ from contextlib import closing
 
 import pytest
 
-import external
 import mqlite
-import postgres
-from cluster import Cluster, programs
-from patience import eventually
-from relay import Relay
+from support import external, postgres
+from support.cluster import Cluster, programs
+from support.patience import eventually
+from support.relay import Relay
 
 from .conftest import Site
 

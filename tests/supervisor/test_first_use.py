@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 TASKS = """
 import mqlite

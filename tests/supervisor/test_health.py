@@ -12,8 +12,8 @@ import pytest
 from mqlite.requests.activity import Heartbeat
 from mqlite.supervisor.start_backoff import ChildStartBackoff
 from mqlite.types.activity import WorkerReport
-from patience import eventually
 from supervisor.conftest import alive
+from support.patience import eventually
 
 HANGS = """
 from application import *

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from patience import eventually, lines
 from supervisor.conftest import everywhere
+from support.patience import eventually, lines
 
 PRELUDE = """
 import asyncio, json, os, signal, sqlite3, sys, threading, time

@@ -5,8 +5,8 @@ import time
 import pytest
 
 import mqlite
-from patience import eventually
 from supervisor.conftest import everywhere
+from support.patience import eventually
 
 pytestmark = pytest.mark.realtime
 

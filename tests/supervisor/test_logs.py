@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from patience import PATIENCE_S, eventually, lines
+from support.patience import PATIENCE_S, eventually, lines
 
 SHOP = """
 import logging, logging.config, os, mqlite

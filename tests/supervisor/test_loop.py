@@ -6,8 +6,8 @@ from contextlib import closing
 import psutil
 import pytest
 
-from patience import eventually
 from supervisor.conftest import alive
+from support.patience import eventually
 
 
 @pytest.mark.parametrize("children", [1, 8])

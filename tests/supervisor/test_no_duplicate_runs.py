@@ -4,10 +4,9 @@ import sys
 
 import pytest
 
-import cluster
-import external
 import mqlite
-from patience import eventually
+from support import cluster, external
+from support.patience import eventually
 
 ONCE = """
 import asyncio, mqlite

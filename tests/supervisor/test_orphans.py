@@ -6,7 +6,7 @@ import subprocess
 import psutil
 import pytest
 
-from patience import eventually
+from support.patience import eventually
 
 CONTAINER = ["unshare", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"]
 SHOP = """

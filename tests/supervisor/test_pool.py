@@ -6,8 +6,8 @@ import psutil
 import pytest
 
 import mqlite
-from patience import eventually
 from supervisor.conftest import everywhere
+from support.patience import eventually
 
 both_executors = pytest.mark.parametrize("flags", [(), ("--in-process",)])
 

@@ -9,9 +9,9 @@ import pytest
 
 import mqlite
 from mqlite.types.queues import TASK_QUEUE_SETTINGS
-from patience import eventually
 from released.test_rollback import free_port, is_listening, source_of
 from supervisor.conftest import everywhere
+from support.patience import eventually
 
 SHOP = """
 import mqlite

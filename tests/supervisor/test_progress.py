@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from patience import eventually
+from support.patience import eventually
 
 SMALL_BUFFERS = """
 import runpy, socket, sys

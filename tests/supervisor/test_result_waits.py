@@ -1,6 +1,6 @@
 """Tasks that fill every slot with `result()` fail only if none of them can continue."""
 
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 SHOP = """
 import mqlite

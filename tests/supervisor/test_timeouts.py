@@ -6,9 +6,9 @@ import time
 import pytest
 
 import mqlite
-import postgres
-from patience import eventually
 from supervisor.conftest import alive, everywhere
+from support import postgres
+from support.patience import eventually
 
 pytestmark = pytest.mark.realtime
 

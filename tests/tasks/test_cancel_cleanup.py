@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite import testing
 from mqlite.requests.activity import HasWork
-from patience import eventually
+from support import postgres
+from support.patience import eventually
 
 
 @pytest.mark.parametrize("in_loop", [False, True])

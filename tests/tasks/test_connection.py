@@ -10,7 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session
 
 import mqlite
-import postgres
+from support import postgres
 
 
 @pytest.fixture

@@ -11,12 +11,12 @@ from datetime import date
 import pytest
 
 import mqlite
-import postgres
 from mqlite import testing
 from mqlite.clock import ManualClock
 from mqlite.receiver.process_marks import current_process_mark
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
+from support import postgres
 
 
 def add(x: int = 1, y=2):

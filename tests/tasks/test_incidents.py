@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 from tasks.test_inspection import output
 from tasks.test_worker import kill
 

@@ -10,11 +10,10 @@ from pathlib import Path
 
 import pytest
 
-import libsql
 import mqlite
-import postgres
 from mqlite import testing
-from patience import PATIENCE_S, eventually, start
+from support import libsql, postgres
+from support.patience import PATIENCE_S, eventually, start
 from tasks.inspected import log, make_app
 from tasks.test_worker import kill
 

@@ -11,10 +11,10 @@ import pytest
 import requests
 from urllib3.exceptions import ReadTimeoutError
 
-import postgres
 from mqlite import current_task
 from mqlite.requests.resumable import SaveStepErrors
 from released import history
+from support import postgres
 from tasks.library_errors import ERRORS, SECRET, Quiet, Refused, serving, throw, with_httpx
 
 

@@ -7,10 +7,10 @@ from pydantic import PostgresDsn, SecretStr, TypeAdapter
 from sqlalchemy import URL, MetaData, create_engine, make_url
 
 import mqlite
-import postgres
 from mqlite.integrations import alembic
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.urls import normalize_server_url, url_object_to_text
+from support import postgres
 
 LOGIN = {"user": "u", "password": "p@ s/?", "host": "h", "dbname": "d"}
 TEXT = "postgresql+asyncpg://u:p%40%20s%2F%3F@h/d"

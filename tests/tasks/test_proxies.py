@@ -13,7 +13,7 @@ from client import stub
 from mqlite import current_task
 from mqlite.client import retries
 from mqlite.wire.contract import RPCS
-from patience import PATIENCE_S, eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 pytestmark = pytest.mark.slow
 

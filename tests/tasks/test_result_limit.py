@@ -7,7 +7,7 @@ import pytest
 import mqlite
 from mqlite import testing
 from mqlite.broker.serve import serving
-from patience import PATIENCE_S, start
+from support.patience import PATIENCE_S, start
 
 MIB = 1024 * 1024
 

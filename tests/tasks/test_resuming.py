@@ -39,7 +39,7 @@ def intercept(app, monkeypatch):
 def test_steps_errors_and_flags_are_read_and_stored_through_outages(
     app, calls, intercept, monkeypatch
 ):
-    monkeypatch.setattr("mqlite.tasks.lease_retries.sleep", lambda seconds: None)
+    monkeypatch.setattr("mqlite.tasks.steps.lease_retries.sleep", lambda seconds: None)
     tries = count(1)
 
     @intercept

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
+from support import postgres
 
 
 def sync(tenant: str, region: str = "eu") -> None: ...

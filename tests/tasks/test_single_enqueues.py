@@ -15,7 +15,6 @@ import pytest
 from msgspec.structs import asdict
 
 import mqlite
-import postgres
 from mqlite import testing
 from mqlite.engine.state.jobs import job_properties
 from mqlite.requests import hooks
@@ -23,7 +22,8 @@ from mqlite.requests.jobs import Enqueue
 from mqlite.stores.missing_tables import migrated_tables
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import OutMessage
-from patience import PATIENCE_S
+from support import postgres
+from support.patience import PATIENCE_S
 
 NOW = 1_800_000_000_000
 QUEUES = {

@@ -11,7 +11,7 @@ import pytest
 import mqlite
 from mqlite import current_task, testing
 from mqlite.requests.resumable import SaveCheckpoint
-from mqlite.tasks import resumable
+from mqlite.tasks.steps import resumable
 
 
 @dataclass

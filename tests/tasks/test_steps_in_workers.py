@@ -16,8 +16,8 @@ import psutil
 import pytest
 
 import mqlite
-import postgres
-from patience import PATIENCE_S, eventually, lines
+from support import postgres
+from support.patience import PATIENCE_S, eventually, lines
 from tasks.flows import make_app, transaction
 from tasks.test_worker import kill
 

@@ -11,9 +11,9 @@ from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 import mqlite
-import postgres
 from mqlite import testing
 from mqlite.testing.fixtures import mq, task_queue  # noqa: F401
+from support import postgres
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from decimal import Decimal
 import pytest
 
 import mqlite
-import postgres
-from patience import PATIENCE_S, eventually, start
+from support import postgres
+from support.patience import PATIENCE_S, eventually, start
 
 SOURCE = """
 import asyncio, os, threading, time

@@ -37,7 +37,7 @@ from mqlite.tasks.location import (
     max_message_bytes_from_env,
 )
 from mqlite.tasks.queue_setup import create_missing_queues
-from mqlite.tasks.transactions import is_async_connection, is_mqlite_handle
+from mqlite.tasks.steps.transactions import is_async_connection, is_mqlite_handle
 from mqlite.tasks.wait_hints import WaitHints
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration

@@ -24,14 +24,14 @@ from mqlite.requests.base import (
     run_requests_async,
 )
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks import step_calls, waits
 from mqlite.tasks.exception_groups import deciding_exception
-from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
-from mqlite.tasks.resumable import JobRun
 from mqlite.tasks.retries import attempt_number_of
-from mqlite.tasks.run_failures import prepare_retry, stop_run
-from mqlite.tasks.step_runner import StepCall
-from mqlite.tasks.step_warnings import warn_once
+from mqlite.tasks.steps import step_calls, waits
+from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
+from mqlite.tasks.steps.resumable import JobRun
+from mqlite.tasks.steps.run_failures import prepare_retry, stop_run
+from mqlite.tasks.steps.step_runner import StepCall
+from mqlite.tasks.steps.step_warnings import warn_once
 from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
 

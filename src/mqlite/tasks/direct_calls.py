@@ -13,7 +13,7 @@ from typing import Any, TypeVar, cast
 
 from mqlite.requests.base import RequestGenerator
 from mqlite.tasks.context import _NO_JOB_CONTEXT, TaskContext, _current_task_context, current_task
-from mqlite.tasks.resumable import JobRun
+from mqlite.tasks.steps.resumable import JobRun
 
 T = TypeVar("T")
 

@@ -24,8 +24,8 @@ from mqlite.requests.base import Request
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, refuse_async_connection
 from mqlite.tasks.queue_setup import create_missing_queues
+from mqlite.tasks.steps.transactions import test_request_holder
 from mqlite.tasks.task import Task
-from mqlite.tasks.transactions import test_request_holder
 from mqlite.testing.delays import skip_next_delay
 from mqlite.testing.inline import InlineRunner
 from mqlite.testing.sessions import HeldJobs

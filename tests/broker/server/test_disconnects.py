@@ -14,8 +14,8 @@ import pytest
 
 import mqlite
 from broker.support import TOKEN, connect, post_bytes
-from patience import PATIENCE_S, eventually
 from processes.others import stop
+from support.patience import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
 

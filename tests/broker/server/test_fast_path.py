@@ -28,7 +28,7 @@ from mqlite.errors import MessageTooLarge
 from mqlite.types.keys import generate_token
 from mqlite.types.messages import Publication, Published
 from mqlite.wire.codec import decode
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 CLOSE = "Connection: close"
 GOOD = {"queue": "q", "messages": [{"body": "YQ==", "properties": {"a": "b"}}]}

@@ -13,7 +13,7 @@ from mqlite.broker.limits import Timeouts
 from mqlite.broker.serve import serving
 from mqlite.broker.server.connection import MAX_HEADER_BYTES, HttpConnection
 from mqlite.embedded import Embedded
-from patience import eventually
+from support.patience import eventually
 
 BODY = b'{"queue":"q","messages":[{}]}'
 CHUNKED = "Transfer-Encoding: chunked"

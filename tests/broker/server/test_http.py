@@ -14,7 +14,7 @@ from mqlite.broker.limits import Limits, Timeouts
 from mqlite.broker.serve import serving
 from mqlite.broker.server.connection import MAX_HEADER_BYTES, HttpConnection
 from mqlite.embedded import Embedded
-from patience import eventually
+from support.patience import eventually
 
 MIB = 1024 * 1024
 STATS = post_bytes("Stats", b'{"queue":"q"}')

@@ -12,7 +12,7 @@ import pytest
 
 from broker.test_process import TOKEN, Process
 from mqlite.runtime import open_files
-from patience import PATIENCE_S, eventually
+from support.patience import PATIENCE_S, eventually
 
 resource = pytest.importorskip("resource")
 

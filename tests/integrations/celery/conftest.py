@@ -11,9 +11,9 @@ import pytest
 from kombu import pools
 
 import mqlite
-import postgres
 from mqlite.integrations.celery.database import close_databases
-from patience import PATIENCE_S
+from support import postgres
+from support.patience import PATIENCE_S
 
 from .tasks import make_app
 

@@ -10,7 +10,7 @@ from kombu import pools
 
 import mqlite
 from mqlite.integrations.celery.database import close_databases
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 URL = "mqlite+sqlite:///jobs.db"
 

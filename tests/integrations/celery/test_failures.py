@@ -5,8 +5,8 @@ import sys
 import pytest
 from celery import chord
 
-import postgres
-from patience import PATIENCE_S, lines, start
+from support import postgres
+from support.patience import PATIENCE_S, lines, start
 
 from .conftest import kill, until
 

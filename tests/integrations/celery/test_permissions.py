@@ -13,7 +13,7 @@ from mqlite import PermissionDenied
 from mqlite.broker.celery_routes import _may_overlap
 from mqlite.integrations.celery.heartbeats import _heartbeat_key
 from mqlite.wire.celery import ExchangeBinding
-from patience import PATIENCE_S
+from support.patience import PATIENCE_S
 
 from .conftest import TOKEN
 from .tasks import make_app

@@ -14,10 +14,10 @@ from kombu.exceptions import ChannelError
 from sqlalchemy.orm import Session
 
 import mqlite
-import postgres
 from mqlite.integrations.celery import transaction
 from mqlite.wire.celery import ExchangeBinding
-from patience import PATIENCE_S
+from support import postgres
+from support.patience import PATIENCE_S
 
 from .conftest import until
 from .tasks import make_app

@@ -8,7 +8,7 @@ from celery import chain, chord, group
 from celery.exceptions import ChordError, TaskRevokedError, TimeoutError as ResultTimeout
 from kombu.exceptions import EncodeError
 
-from patience import PATIENCE_S, lines, start
+from support.patience import PATIENCE_S, lines, start
 
 from .conftest import TOKEN, open_site, until
 

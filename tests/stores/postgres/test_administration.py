@@ -13,13 +13,13 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from cli.conftest import Run, cli
 from faults.brokers import TOKEN, BrokerProcess
 from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres.clock import DatabaseClock
 from mqlite.stores.postgres.location import parse_location
-from patience import eventually
+from support import postgres
+from support.patience import eventually
 
 __all__ = ["cli"]
 

@@ -11,16 +11,15 @@ from typing import Any
 import msgspec
 import pytest
 
-import insight
 import mqlite
-import postgres
 from mqlite.clock import ManualClock
 from mqlite.embedded.handles import AsyncEmbedded
 from mqlite.stores.store import LockContended
 from mqlite.stores.thread_pool import OperationPool
 from mqlite.stores.tickets import AsyncTicket
-from patience import PATIENCE_S, eventually, start
 from stores.toys import put
+from support import insight, postgres
+from support.patience import PATIENCE_S, eventually, start
 
 CALLERS = 20
 _BUSY = 2

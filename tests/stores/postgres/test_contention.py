@@ -8,13 +8,13 @@ from math import inf
 import pytest
 
 import mqlite
-import postgres
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.stores.postgres import pool
 from mqlite.stores.postgres.notifications import wakeups
 from mqlite.stores.postgres.notifications.contention import ClaimContention
 from mqlite.stores.waiters import Waiters
-from patience import eventually, start
+from support import postgres
+from support.patience import eventually, start
 
 QUEUE = 7
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-import configured
 import mqlite
-import postgres
 from contract.ways import together
 from mqlite.stores.postgres.locking import catalog_lock
-from patience import eventually, start
+from support import configured, postgres
+from support.patience import eventually, start
 
 pytestmark = pytest.mark.slow
 

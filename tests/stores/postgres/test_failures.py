@@ -16,11 +16,11 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.embedded.dispatch import dispatch_async
 from mqlite.errors import OutcomeUnknown, Unavailable
 from mqlite.requests.publishing import Publish
-from patience import eventually, start
+from support import postgres
+from support.patience import eventually, start
 
 COMMIT: Final = b"COMMIT\0"
 

@@ -6,15 +6,14 @@ import threading
 
 import pytest
 
-import insight
 import mqlite
-import postgres
 from contract.test_steps import ask
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Statement, operation
 from mqlite.requests.resumable import SaveCheckpoint
-from patience import PATIENCE_S, eventually, start
 from stores.postgres.test_open_transactions import url
+from support import insight, postgres
+from support.patience import PATIENCE_S, eventually, start
 
 __all__ = ["url"]
 

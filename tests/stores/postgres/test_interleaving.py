@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 import mqlite
-import postgres
 from contract.looks import HOUR, one
 from contract.test_ordering import overtake
 from mqlite.clock import ManualClock
@@ -25,6 +24,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Operation
 from mqlite.types.queues import QueueConfig
 from mqlite.types.schedules import ScheduleConfig
+from support import postgres
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ import pytest
 from msgspec.structs import replace
 
 import mqlite
-import postgres
 from chaos.jobs import QUEUE, drained, race
-from patience import eventually, start
+from support import postgres
+from support.patience import eventually, start
 
 
 @pytest.fixture

@@ -10,10 +10,9 @@ from statistics import median
 import psycopg
 import pytest
 
-import cluster
-import external
 import mqlite
-from patience import PATIENCE_S, eventually
+from support import cluster, external
+from support.patience import PATIENCE_S, eventually
 
 APPLICATION = """
 import mqlite

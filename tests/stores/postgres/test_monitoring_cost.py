@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 import mqlite
-from cluster import Cluster, programs
-from external import missing
+from support.cluster import Cluster, programs
+from support.external import missing
 
 JOBS = 1000
 

@@ -8,10 +8,10 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.engine.messages import receive
 from mqlite.stores.postgres import scan_floors
-from patience import eventually
+from support import postgres
+from support.patience import eventually
 
 PASSED = 3000
 VISITED = "SELECT pg_stat_get_xact_tuples_returned('{}.mqlite_messages_ready'::regclass)"

@@ -13,12 +13,12 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.embedded import publish_buffer
 from mqlite.requests.activity import HasWork, SaveSnapshot
 from mqlite.requests.receiving import Receive
 from mqlite.types.activity import AttemptReport
-from patience import eventually, start
+from support import postgres
+from support.patience import eventually, start
 
 ONE = mqlite.limit("key", concurrency=1)
 

@@ -8,12 +8,12 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, Statement, operation
 from mqlite.stores.postgres import pipeline, store
-from pooler import pooler
 from stores.postgres.test_open_transactions import ONE, mq, url
+from support import postgres
+from support.pooler import pooler
 
 __all__ = ["mq", "url"]
 

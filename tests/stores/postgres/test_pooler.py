@@ -8,9 +8,9 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
-from patience import eventually, start
-from pooler import pooler
+from support import postgres
+from support.patience import eventually, start
+from support.pooler import pooler
 
 
 def test_everything_works_and_receivers_elsewhere_wake_up(caplog: pytest.LogCaptureFixture) -> None:

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import mqlite
-import postgres
-from patience import start
+from support import postgres
+from support.patience import start
 
 from .test_open_transactions import later, mq, own, url  # noqa: F401
 

@@ -9,17 +9,15 @@ import psycopg
 import pytest
 import sqlalchemy
 
-import cluster
-import configured
 import mqlite
-import postgres
 from cli.conftest import cli
 from contract.ways import together
 from mqlite import OutMessage
 from mqlite.clock import SystemClock
 from mqlite.engine.jobs import job_tracking
 from mqlite.stores import factory
-from patience import eventually
+from support import cluster, configured, postgres
+from support.patience import eventually
 
 __all__ = ["cli"]
 

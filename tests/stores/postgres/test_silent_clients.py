@@ -9,9 +9,6 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
-from cluster import Cluster
-from external import free_port
 from mqlite.cli import main
 from mqlite.clock import SystemClock
 from mqlite.engine.statements import Sql
@@ -21,9 +18,12 @@ from mqlite.stores.postgres import silent_clients
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.locking import blockers
-from patience import PATIENCE_S, eventually, start
-from pooler import pooler
-from relay import Relay
+from support import postgres
+from support.cluster import Cluster
+from support.external import free_port
+from support.patience import PATIENCE_S, eventually, start
+from support.pooler import pooler
+from support.relay import Relay
 
 IDLE_TIMEOUT = "idle_in_transaction_session_timeout"
 

@@ -6,14 +6,14 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.clock import SystemClock
 from mqlite.stores.postgres import silence
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
-from patience import PATIENCE_S, start
-from pooler import pooler
-from relay import Relay
+from support import postgres
+from support.patience import PATIENCE_S, start
+from support.pooler import pooler
+from support.relay import Relay
 
 
 @pytest.fixture

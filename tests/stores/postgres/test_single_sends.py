@@ -10,10 +10,10 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from interrupts.points import Interrupt, Interrupts
 from mqlite.stores.postgres.runner import PostgresRunner
-from patience import eventually, start
+from support import postgres
+from support.patience import eventually, start
 
 
 @pytest.fixture

@@ -11,11 +11,11 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from contract.test_steps import ask
 from mqlite import testing
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
 from stores.postgres.test_open_transactions import connect, later, mq, own, url
+from support import postgres
 from tasks.test_step_errors import Calls, run
 
 __all__ = ["mq", "own", "url"]

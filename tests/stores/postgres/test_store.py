@@ -21,7 +21,6 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from contract.ways import together
 from mqlite.clock import ManualClock
 from mqlite.engine.state.jobs import job_ending
@@ -30,9 +29,10 @@ from mqlite.stores.postgres import store
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import render
-from patience import PATIENCE_S, eventually, start
 from plans.hot import HOT, ROWID
 from plans.statements import declared
+from support import postgres
+from support.patience import PATIENCE_S, eventually, start
 
 
 def test_in_transaction_is_still_raised_while_another_context_has_a_transaction() -> None:

@@ -12,15 +12,13 @@ from pathlib import Path
 import psycopg
 import pytest
 
-import cluster
-import external
 import mqlite
-import postgres
 from mqlite.cli import main
 from mqlite.stores import migration_policy
 from mqlite.stores.postgres.schema import migrating
-from patience import eventually, start
 from released.test_additions import fill, remove_additions
+from support import cluster, external, postgres
+from support.patience import eventually, start
 
 IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('mqlite_jobs_task')"
 

@@ -6,13 +6,11 @@ from __future__ import annotations
 import psycopg
 import pytest
 
-import configured
-import insight
 import mqlite
-import postgres
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from observation.test_blockqueue_metrics import scrape
-from patience import eventually, start
+from support import configured, insight, postgres
+from support.patience import eventually, start
 
 pytestmark = pytest.mark.slow
 

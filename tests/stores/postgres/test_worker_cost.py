@@ -4,8 +4,8 @@ import psycopg
 import pytest
 
 import mqlite
-import postgres
 from mqlite.engine.messages import receive
+from support import postgres
 
 
 def test_large_values_are_completed_in_one_round_trip(monkeypatch):

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from forking import forks
 from mqlite.stores.sqlite.admin import backup
 from mqlite.stores.sqlite.location import parse_location
+from support.forking import forks
 
 linux = pytest.mark.skipif(
     sys.platform != "linux", reason="only Linux has locks on the file itself"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from smalldisk import on_small_disk
+from support.smalldisk import on_small_disk
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,7 @@ import pytest
 import mqlite
 from mqlite.engine.maintenance import janitor
 from mqlite.types.limits import MAX_SEND_MESSAGES
-from patience import eventually
+from support.patience import eventually
 
 SECOND = 1000
 SLOW = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c WHERE x<300000) SELECT count(*) FROM c"

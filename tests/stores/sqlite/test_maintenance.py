@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from mqlite.clock import ManualClock, SystemClock
 from mqlite.engine.effects import CatalogChanged, CountMessageEvent, MessagesReady, WorkDue
@@ -42,8 +41,9 @@ from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.processes.shared_memory import CHECKPOINT_COUNT
 from mqlite.stores.sqlite.wal_reset_bug import has_wal_reset_bug
 from mqlite.stores.sqlite.write.lock_wait import LockWait
-from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, foreign, put
+from support import insight
+from support.patience import PATIENCE_S, eventually, start
 
 INSERT_EFFECTS = "INSERT INTO mqlite_effects (effects) VALUES (CAST(? AS TEXT))"
 

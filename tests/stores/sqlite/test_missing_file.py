@@ -13,12 +13,12 @@ from pathlib import Path
 
 import pytest
 
-import insight
 import mqlite
 from mqlite.stores.sqlite.admin import backup
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.sqlite.maintenance import checkpoints
-from patience import eventually, start
+from support import insight
+from support.patience import eventually, start
 
 Harm = Callable[[Path], object]
 

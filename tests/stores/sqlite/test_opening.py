@@ -17,7 +17,6 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from forking import forks
 from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.errors import (
@@ -33,8 +32,9 @@ from mqlite.stores.sqlite.file import migration_ledger, preflight as preflights
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.wal_reset_bug import has_wal_reset_bug
-from patience import eventually, start
 from stores.toys import bodies, foreign, put
+from support.forking import forks
+from support.patience import eventually, start
 
 
 def files(folder: Path) -> dict[str, bytes]:

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 
-import insight
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CatalogChanged, CountMessageEvent
 from mqlite.engine.messages.renew import Renewal
@@ -28,7 +27,6 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import LockLost, NotFound, Unavailable
 from mqlite.stores.sqlite import SqliteStore
-from patience import eventually
 from stores.toys import (
     INSERT_PAYLOAD,
     INTO_PAYLOADS,
@@ -40,6 +38,8 @@ from stores.toys import (
     queue,
     running,
 )
+from support import insight
+from support.patience import eventually
 
 
 class Thrown(BaseException):

@@ -18,8 +18,8 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
-from patience import PATIENCE_S
 from stores.toys import bodies, held, put
+from support.patience import PATIENCE_S
 
 
 def test_reads_run_while_the_writer_is_busy(store: SqliteStore) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 
-import insight
 import mqlite
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.statements import Sql
@@ -27,8 +26,9 @@ from mqlite.errors import (
 )
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.transactions import explicit
-from patience import PATIENCE_S, eventually, start
 from stores.toys import bodies, failing, held, put, running
+from support import insight
+from support.patience import PATIENCE_S, eventually, start
 
 
 def test_operations_and_the_callers_sql_commit_together(any_store: SqliteStore) -> None:

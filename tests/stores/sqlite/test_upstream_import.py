@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 import mqlite
-import postgres
 from mqlite.clock import ManualClock
 from mqlite.errors import DatabaseLocked, DedupConflict, LockLost, SchemaMismatch
 from mqlite.stores import factory
 from mqlite.stores.factory import examine_database
+from support import postgres
 
 HOUR = 3600 * 1000
 NOW = ManualClock().now()

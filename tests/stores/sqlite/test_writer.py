@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 
-import insight
 from mqlite.engine.steps import (
     GET_TIME,
     Insert,
@@ -19,8 +18,9 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite import SqliteStore
-from patience import PATIENCE_S, eventually
 from stores.toys import INTO_PAYLOADS, PAYLOAD, Gate, bodies, foreign, held, put, running
+from support import insight
+from support.patience import PATIENCE_S, eventually
 
 
 def test_a_cancelled_task_that_waits_writes_nothing(any_store: SqliteStore) -> None:

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 
-import external
+from support import external
 
 SLOW_PATHS = (
     # Servers, browsers and the package index.
@@ -58,7 +58,7 @@ _SERVERS = ("postgres", "libsql", "server")
 _COSTLY_FIXTURES = {"tmp_path", "gate", "open_gate", "stub_agent"}
 _FAST_CASES = 3
 _FURTHER_HANDLES = ("async", "http_async", "processes")
-_TESTS = Path(__file__).parent
+_TESTS = Path(__file__).parents[1]
 
 
 @cache

@@ -45,19 +45,19 @@ from mqlite.requests.resumable import (
 )
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
-from mqlite.tasks import transactions
-from mqlite.tasks.checkpoint_usage import CheckpointUsage
-from mqlite.tasks.concurrency import RunConcurrency, current_caller
-from mqlite.tasks.lease_retries import AsyncRetryingRunner, RetryingRunner
-from mqlite.tasks.record_errors import RecordErrorTracker
-from mqlite.tasks.step_errors import ErrorData, StepError, StepErrorLog
-from mqlite.tasks.step_warnings import (
+from mqlite.tasks.steps import transactions
+from mqlite.tasks.steps.checkpoint_usage import CheckpointUsage
+from mqlite.tasks.steps.concurrency import RunConcurrency, current_caller
+from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
+from mqlite.tasks.steps.record_errors import RecordErrorTracker
+from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
+from mqlite.tasks.steps.step_warnings import (
     report_changed_branch,
     strict_refusal,
     warn_of_old_workers,
     warn_once,
 )
-from mqlite.tasks.transactions import StepTransaction
+from mqlite.tasks.steps.transactions import StepTransaction
 from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
 

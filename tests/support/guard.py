@@ -29,8 +29,8 @@ from typing import Any
 import pytest
 
 import guarding
-import scratch
 from guarding import processes, reports
+from support import scratch
 
 _late: list[str] = []
 """What was found after the last test of a process."""

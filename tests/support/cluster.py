@@ -10,8 +10,8 @@ import tempfile
 from pathlib import Path
 from typing import Any, Literal
 
-import scratch
-from external import CACHE, libraries
+from support import scratch
+from support.external import CACHE, libraries
 
 _UNPACKED = CACHE / "postgresql"
 _DEBIAN = "usr/lib/postgresql/*/bin/initdb"

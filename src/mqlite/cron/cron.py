@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.cron_fields import parse_fields
+from mqlite.cron.cron_fields import parse_fields
+from mqlite.cron.time_zones import load_zone, normalize_zone_name
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_imports import calendar
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
-from mqlite.time_zones import load_zone, normalize_zone_name
 from mqlite.types.times import from_epoch_ms
 
 _MAX_TEXT_LENGTH: Final = 1000

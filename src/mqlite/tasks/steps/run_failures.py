@@ -7,11 +7,11 @@ from typing import Final, cast
 
 from mqlite.receiver.outcomes import Complete, Parked, Reject
 from mqlite.serialization.exceptions.placeholders import StoredHeaders, UnstoredValue
-from mqlite.tasks.concurrency import current_caller
 from mqlite.tasks.exception_groups import deciding_exception, leaves_of
-from mqlite.tasks.record_errors import linked_exceptions
-from mqlite.tasks.resumable import JobRun
-from mqlite.tasks.step_warnings import strict_refusal
+from mqlite.tasks.steps.concurrency import current_caller
+from mqlite.tasks.steps.record_errors import linked_exceptions
+from mqlite.tasks.steps.resumable import JobRun
+from mqlite.tasks.steps.step_warnings import strict_refusal
 
 _MISSING_VALUE_ERRORS: Final = (NameError, AttributeError, TypeError, LookupError, AssertionError)
 """What a `finally` block raises if it uses a value that the interrupted block has yet to set."""

@@ -21,7 +21,7 @@ import msgspec
 
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_rlock
-from mqlite.tasks.concurrency import current_caller
+from mqlite.tasks.steps.concurrency import current_caller
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StoredError
 
 

@@ -12,10 +12,9 @@ from tempfile import TemporaryDirectory
 
 import psycopg
 
-import postgres
-import scratch
-from external import libraries, program
-from patience import eventually
+from support import postgres, scratch
+from support.external import libraries, program
+from support.patience import eventually
 
 _SETTINGS = """
 [databases]

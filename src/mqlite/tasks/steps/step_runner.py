@@ -25,11 +25,11 @@ from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.serialization.exceptions.encoding import encode_exception
 from mqlite.serialization.exceptions.rebuilding import rebuild_exception
-from mqlite.tasks import step_calls, transactions
-from mqlite.tasks.concurrency import POLL_INTERVAL_S
-from mqlite.tasks.record_errors import linked_exceptions
-from mqlite.tasks.resumable import JobRun
-from mqlite.tasks.step_errors import ErrorData, StepError
+from mqlite.tasks.steps import step_calls, transactions
+from mqlite.tasks.steps.concurrency import POLL_INTERVAL_S
+from mqlite.tasks.steps.record_errors import linked_exceptions
+from mqlite.tasks.steps.resumable import JobRun
+from mqlite.tasks.steps.step_errors import ErrorData, StepError
 
 _CANCELLATION_MARGIN_S: Final = 1
 _MAX_CANCELLATION_WAIT_S: Final = 60

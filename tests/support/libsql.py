@@ -24,12 +24,12 @@ from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import Any, Protocol
 
-import scratch
-from external import free_port, program
 from mqlite.engine.steps import Row
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import parse_location
-from patience import PATIENCE_S, eventually
+from support import scratch
+from support.external import free_port, program
+from support.patience import PATIENCE_S, eventually
 
 Json = dict[str, Any]
 _BUSY_S = 5.0

@@ -33,8 +33,8 @@ from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import jobs
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import Gather, Park
-from mqlite.tasks.resumable import JobRun
-from mqlite.tasks.step_calls import decode_stored_value
+from mqlite.tasks.steps.resumable import JobRun
+from mqlite.tasks.steps.step_calls import decode_stored_value
 from mqlite.types.job_steps import JobStep, StepKind
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR, MAX_JOBS_PER_ENQUEUE, Job, OutJob
 from mqlite.types.times import Duration

@@ -2,7 +2,7 @@
 
 Any tests run on one of the profiles with:
 
-    PYTHONPATH=tests python -m configured serializable tests/contract -k postgres -m ""
+    PYTHONPATH=tests python -m support.configured serializable tests/contract -k postgres -m ""
 
 Tests that join a caller's transaction need READ COMMITTED, so two of the profiles refuse them.
 """
@@ -17,7 +17,7 @@ from itertools import count
 import psycopg
 from psycopg import sql
 
-import postgres
+from support import postgres
 
 _UNUSUAL = {
     "search_path": "nowhere",

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
-from patience import start
+from support.patience import start
 
 Loss = Literal["request", "end of request", "response"]
 _SYNC = b"S\0\0\0\4"

@@ -13,14 +13,13 @@ from typing import Any, Literal
 import psutil
 from psycopg.errors import LockNotAvailable
 
-import cluster
-import external
 from mqlite.engine.steps import Row
 from mqlite.stores.postgres import translation
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import qualify_tables
-from patience import eventually
+from support import cluster, external
+from support.patience import eventually
 
 _schemas = count(1)
 _emptied_schemas: list[str] = []

@@ -25,7 +25,7 @@ from mqlite.requests.base import Request, RequestGenerator, run_requests, run_re
 from mqlite.requests.resumable import SaveCheckpoint, SaveStepErrors
 from mqlite.stores.transactions import orm
 from mqlite.stores.transactions.lifecycle import get_context_transactions
-from mqlite.tasks.concurrency import current_caller
+from mqlite.tasks.steps.concurrency import current_caller
 
 
 class RequestHolder(Protocol):
