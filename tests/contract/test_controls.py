@@ -9,10 +9,9 @@ import mqlite
 from contract.looks import HOUR, SECOND, one
 from contract.test_steps import ask
 from mqlite.engine.state.jobs import held_jobs
-from mqlite.requests.activity import HasWork, Heartbeat
+from mqlite.requests.activity import HasWork
 from mqlite.requests.controls import PauseOwnLimit
 from mqlite.requests.resumable import Park, SaveCheckpoint
-from mqlite.types.activity import WorkerReport
 
 ONE, THREE = (mqlite.limit("api", concurrency=number) for number in (1, 3))
 
@@ -154,19 +153,6 @@ def test_a_bulk_update_moves_a_tenant_to_the_back(mq):
         assert mq.update_matching(priority=-1, properties={"tenant": "big"}, dry_run=dry_run) == 3
     assert taken(mq) == "xy"
     assert mq.get_job("d").updated_by
-
-
-def test_an_old_worker_is_named(mq):
-    mq.do(Heartbeat(worker=WorkerReport(id="old", version="0.3.0")))
-    mq.do(Heartbeat(worker=WorkerReport(id="new", version=mqlite.__version__)))
-    with pytest.warns(UserWarning, match="paused tasks: 'old';"):
-        mq.pause_task("t")
-    with pytest.warns(UserWarning, match="overridden limits: 'old';"):
-        mq.set_limit("api", rate=1)
-    job = mq.enqueue("q", '{"args": [1]}')
-    with pytest.raises(mqlite.InvalidArgument, match="positional arguments: 'old';"):
-        mq.update_job(job, kwargs={"number": 2})
-    assert mq.receive("q")[0].text == '{"args": [1]}'
 
 
 @pytest.mark.parametrize("field", ["concurrency", "rate"])

@@ -6,7 +6,6 @@ import random
 import pytest
 
 import mqlite
-from client import stub
 from mqlite import InvalidArgument, job, testing
 from mqlite.engine.activity import bulk_actions
 from mqlite.engine.jobs import job_arguments
@@ -164,20 +163,6 @@ def test_a_workflow_has_its_children_and_spares_a_shared_one(mq, action):
 def test_a_loose_selection_is_refused(options, problem):
     with testing.open_memory() as mq, pytest.raises(InvalidArgument, match=problem):
         mq.delete_matching(jobs_only=True, **options)
-
-
-def test_a_delete_by_property_warns_next_to_an_older_broker():
-    def respond(method, body):
-        if method == "FindJobs":
-            return 400, {"code": "invalid_argument", "message": "unknown field `properties`"}
-        return 200, {"count": 2}
-
-    with (
-        stub.serving(respond) as broker,
-        mqlite.connect(broker.url) as mq,
-        pytest.warns(UserWarning, match="upgrade"),
-    ):
-        assert mq.delete_matching(properties=A, jobs_only=True) == 2
 
 
 def fill(mq, rng):

@@ -4,10 +4,9 @@ import pytest
 
 import mqlite
 from contract.looks import HOUR, SECOND, one
-from mqlite.requests.activity import HasWork, Heartbeat
+from mqlite.requests.activity import HasWork
 from mqlite.requests.receiving import Receive
 from mqlite.requests.resumable import Gather
-from mqlite.types.activity import WorkerReport
 
 TENANT = {"tenant": "a"}
 
@@ -196,12 +195,3 @@ def test_a_cleanup_that_cannot_work_is_refused_with_its_chain(mq):
     with pytest.raises(mqlite.NotFound, match="missing"):
         mq.enqueue_batch(mqlite.chain(step("a"), on_cancel=mqlite.job("missing")))
     assert mq.list_jobs() == []
-
-
-def test_an_enqueue_names_old_workers(mq, monkeypatch):
-    monkeypatch.setattr(mqlite, "__version__", "0.5.0")
-    for name, version in (("old", "0.4.0"), ("new", "0.5.0")):
-        mq.do(Heartbeat(worker=WorkerReport(id=name, version=version)))
-    with pytest.warns(UserWarning, match="on_cancel.*: 'old'; upgrade"):
-        mq.enqueue_batch(chain(step("a")))
-    assert "'old'" in mq.get_job("a").warning

@@ -2171,11 +2171,6 @@ SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.prope
     CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
     (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = $1;
 
--- job_properties.SELECT_UNCOPIED (no_lock, uses_jobs_table)
-    SELECT j.seq, j.job_id, j.keep_arguments,
-           CASE WHEN j.parent_id <> '' OR (SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = j.seq LIMIT 1) IS NOT NULL THEN '' ELSE (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END
-      FROM mqlite_jobs AS j WHERE j.call_id >= 0 AND j.phase = $1 AND j.seq > $2 ORDER BY j.seq LIMIT nullif($3::bigint, -1);
-
 -- job_properties.SELECT_WITH_OWNERS (no_lock, uses_jobs_table)
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > $1 ORDER BY own.seq LIMIT nullif($2::bigint, -1);
@@ -2631,11 +2626,11 @@ DELETE FROM mqlite_job_limits WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements
 UPDATE mqlite_job_limits SET seq = $1 WHERE seq = $2;
 
 -- limit_options.SELECT_CHUNK[mqlite_job_limits] (no_lock, uses_jobs_table)
-    SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
+    SELECT seq, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0)
       FROM mqlite_job_limits AS own WHERE seq > $1 ORDER BY own.seq LIMIT 500;
 
 -- limit_options.SELECT_CHUNK[mqlite_share_jobs] (no_lock, uses_jobs_table)
-    SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
+    SELECT seq, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0)
       FROM mqlite_share_jobs AS own WHERE seq > $1 ORDER BY own.seq LIMIT 500;
 
 -- limit_overrides.COUNT_JOBS_OF_PAUSED_KEYS (no_lock, uses_jobs_table)
@@ -2755,10 +2750,6 @@ SELECT limit_key FROM mqlite_jobs WHERE seq > 0 ORDER BY seq DESC LIMIT 2000;
 -- name_hints.SELECT_RECENT_PROPERTIES (no_lock)
     SELECT CASE WHEN length(properties) < 4096 THEN properties END FROM mqlite_job_properties
      WHERE seq > 0 ORDER BY seq DESC LIMIT 2000;
-
--- old_workers.SELECT_LIVE_WORKERS (no_lock)
-    SELECT report FROM mqlite_workers
-     WHERE stopped = 0 AND seen_at > $1 AND report NOT LIKE '%"feature_level"%';
 
 -- paging.SELECT_EARLIEST[active] (no_lock)
     SELECT seq FROM mqlite_messages

@@ -1,4 +1,4 @@
-"""A service that runs unchanged on 0.3.0 and on this version. As a program it is the web process: it
+"""A service that runs unchanged on the previous release and on this version. As a program it is the web process: it
 enqueues orders until its standard input ends, and prints the number of each."""
 
 import os

@@ -173,7 +173,7 @@ def test_reading_commands_create_no_queue_on_a_server(url, capsys):
 def test_programs_that_start_together_migrate_once(earlier, caplog):
     for opening in [start(mqlite.open, earlier) for _ in range(4)]:
         opening.result().close()
-    assert "0.3.0 and later can keep using it" in caplog.text
+    assert "0.5.0 and later can keep using it" in caplog.text
     assert rows(earlier, "SELECT count(*) FROM mqlite_ledger") == [(16,)]
     assert rows(earlier, "SELECT count(*) FROM mqlite_additions") == [(len(ADDITIONS),)]
     assert main(["migrate", "--db", earlier]) == 0

@@ -1,8 +1,4 @@
-"""Stored `on_cancel` jobs survive version 0.4.0, transactions and a copy."""
-
-import os
-import subprocess
-import sys
+"""Stored `on_cancel` jobs survive transactions and a copy."""
 
 import pytest
 
@@ -10,23 +6,10 @@ import mqlite
 from mqlite.cli import main
 from mqlite.clock import ManualClock, SystemClock
 from mqlite.stores import migration_policy
-from released.test_additions import outbox, remove_additions, rows
-from released.test_rollback import source_of
+from released.test_additions import outbox, remove_additions
 from support import postgres
 
 pytestmark = pytest.mark.slow
-
-OLD_PROGRAM = """
-import sys, mqlite
-assert "on_cancel" not in mqlite.OutJob.__struct_fields__
-with mqlite.open(sys.argv[1]) as mq:
-    mq.receive("q")
-    mq.cancel_job("canceled")
-    for name in ("running", "deleted", "reused"):
-        mq.delete_matching(job=name, jobs_only=True)
-    mq.cancel_job(mq.enqueue("q", id="reused"))
-    mq.maintain()
-"""
 
 
 @pytest.fixture(params=["file", "postgres"])
@@ -48,15 +31,6 @@ def cleanups(url):
     with mqlite.open(url, clock=ManualClock(SystemClock().now())) as mq:
         mq.maintain()
         return [job.arguments for job in mq.list_jobs("undo")]
-
-
-def test_maintenance_catches_up_on_the_cancels_and_deletes_of_the_release(url):
-    with mqlite.open(url) as mq:
-        mq.enqueue_batch(map(chain, ("running", "canceled", "deleted", "reused")))
-    environment = os.environ | {"PYTHONPATH": str(source_of("0.4.0"))}
-    subprocess.run([sys.executable, "-c", OLD_PROGRAM, url], env=environment, check=True)
-    assert cleanups(url) == ["canceled"]
-    assert rows(url, "SELECT call_key FROM mqlite_cancel_calls") == []
 
 
 def test_a_callers_transaction_stores_the_call_and_a_copy_keeps_it(url, tmp_path):

@@ -1,4 +1,4 @@
-"""A running service goes from an earlier release to this version, back, and forward again."""
+"""A running service goes from the previous release to this version, back, and forward again."""
 
 from __future__ import annotations
 
@@ -24,14 +24,6 @@ from support.patience import PATIENCE_S, eventually, lines
 
 pytestmark = pytest.mark.slow
 HERE = Path(__file__).parent
-
-
-ON_0_3 = pytest.mark.parametrize("release", ["0.3.0"])
-
-
-@pytest.fixture(params=[history.PREVIOUS, pytest.param("0.3.0", marks=pytest.mark.repeat)])
-def release(request):
-    return request.param
 
 
 @cache
@@ -110,7 +102,7 @@ def is_listening(port):
 
 
 def end_abandoned_transactions(server, stopped):
-    """A stopping worker of 0.3.0 kills a starting child, even during a write. The server must roll
+    """A stopping worker can kill a starting child, even during a write. The server must roll
     that transaction back before the waiting writers give up."""
     server.transaction_s = 2.5
     while not stopped.wait(0.1):
@@ -120,7 +112,7 @@ def end_abandoned_transactions(server, stopped):
 @pytest.fixture(
     params=["file", "postgres", pytest.param("libsql", marks=pytest.mark.realtime), "http"]
 )
-def fleet(request, tmp_path, release):
+def fleet(request, tmp_path):
     with ExitStack() as cleanup:
         database = str(tmp_path / "mq.db")
         if request.param == "postgres":
@@ -130,7 +122,9 @@ def fleet(request, tmp_path, release):
             database, stopped = server.url, threading.Event()
             threading.Thread(target=end_abandoned_transactions, args=(server, stopped)).start()
             cleanup.callback(stopped.set)
-        yield Fleet(tmp_path, database, source_of(release), cleanup, request.param == "http")
+        yield Fleet(
+            tmp_path, database, source_of(history.PREVIOUS), cleanup, request.param == "http"
+        )
 
 
 def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
@@ -180,56 +174,3 @@ def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
     assert {mq.get_job(f"later-{order}").state for order in fleet.orders} == {"scheduled"}
     fleet.run("old", "doctor")
     fleet.run("new", "doctor")
-
-
-OLD_PRODUCER = """
-import mqlite, service
-for n in range(3):
-    service.double.using(id=f"held {n}").enqueue(n)
-    limit = mqlite.limit("api", concurrency=9)
-    service.app.mq.enqueue("default", b"{}", id=f"limited {n}", subject="pid", limit=limit)
-# The test's libSQL server never expires a transaction that an exiting process leaves open.
-service.app.close()
-"""
-
-
-@ON_0_3
-def test_an_old_producers_jobs_keep_their_properties(fleet):
-    producer = """
-import service
-service.double.using(id="delayed", delay="1h", properties={"tenant": "a"}).enqueue(1)
-service.app.mq.enqueue("default", b"{}", id="debounced", unique="key", debounce="1h")
-service.app.close()
-"""
-    assert fleet.start("old", "-c", producer).wait(PATIENCE_S) == 0
-    mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
-    mq.maintain()
-    tenant = {"tenant": "a"}
-    mq.enqueue("default", b"{}", unique="key", debounce="1h", properties=tenant)
-    assert mq.cancel_matching(properties=tenant) == 2
-    assert [job.properties for job in mq.list_jobs()] == [tenant, tenant]
-    assert mq.delete_matching(properties=tenant, jobs_only=True) == 2
-
-
-@ON_0_3
-def test_controls_apply_to_an_old_producer_and_end_before_a_rollback(fleet):
-    mq = fleet.cleanup.enter_context(mqlite.open(fleet.database))
-    fleet.serve("old")
-    mq.pause_task("double")
-    mq.set_limit("api", concurrency=1)
-    assert fleet.start("old", "-c", OLD_PRODUCER, broker="old").wait(PATIENCE_S) == 0
-    [message] = mq.receive("default", max_messages=9)
-    assert message.job_id == "limited 0"
-    fleet.run("old", "jobs", "show", "held 0")
-    fleet.run("old", "doctor")
-    mq.set_limit("api", paused=True)
-    message.complete()
-
-    fleet.start("old", "-m", "mqlite", "worker", "service:app", "--processes=1", broker="old")
-    eventually(mq.list_workers)
-    with pytest.warns(UserWarning, match=mq.list_workers()[0].id):
-        mq.pause_task("double")
-    fleet.run("new", "tasks", "resume", "double")
-    fleet.run("new", "limits", "reset", "api")
-    assert [mq.get_job(job, wait=PATIENCE_S).attempts for job in mq.list_jobs()] == [1] * 6
-    assert {job.state for job in mq.list_jobs()} == {"completed"}

@@ -19,7 +19,7 @@ from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.migrations import load_migrations
-from mqlite.stores.libsql import schema, signals, watcher
+from mqlite.stores.libsql import signals, watcher
 from support import libsql
 from support.libsql import HranaServer
 from support.patience import PATIENCE_S, eventually, start
@@ -270,31 +270,6 @@ def test_a_database_with_a_running_worker_is_not_copied(process: Open, server, t
     running.result()
     mq.close()
     assert copy(server.url, tmp_path / "copy.db")["mqlite_queues"] == 1
-
-
-@pytest.mark.parametrize("alive", [True, False])
-@pytest.mark.realtime
-def test_a_running_worker_of_an_older_version_prevents_the_upgrade(
-    alive: bool, server: HranaServer, process: Open, path: Path, monkeypatch: pytest.MonkeyPatch
-):
-    def heartbeat(_: bytes) -> None:
-        with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-            connection.execute("UPDATE mqlite_workers SET seen_at = seen_at + 1")
-
-    with monkeypatch.context() as older:
-        older.setattr(migrations, "load_migrations", lambda: load_migrations()[:12])
-        process(visit=True).close()
-    worker = "INSERT INTO mqlite_workers VALUES ('old', 0, ?, 0, 0, 0, '{}')"
-    libsql.rows(server.url, worker, time.time_ns() // 1_000_000 + 25_000)
-    if alive:
-        server.interfere = heartbeat
-        with pytest.raises(mqlite.DatabaseLocked, match="an older version"):
-            process()
-    else:
-        monkeypatch.setattr(schema, "HEARTBEAT_WAIT_S", 0.1)
-        process()
-    applied = libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger")
-    assert applied == [(12 if alive else migrations.LAST_BASE_MIGRATION,)]
 
 
 def test_doctor_neither_creates_nor_upgrades_the_schema(

@@ -1,15 +1,10 @@
 """A worker prefetches tasks, but never a job that its death would leave without an attempt."""
 
-import os
-import subprocess
-import sys
-
 import psutil
 import pytest
 
 import mqlite
 from mqlite.types.queues import TASK_QUEUE_SETTINGS
-from released.test_rollback import free_port, is_listening, source_of
 from supervisor.conftest import everywhere
 from support.patience import eventually
 
@@ -71,21 +66,3 @@ def test_a_task_that_loses_its_retries_in_a_deploy_is_no_longer_prefetched(site)
     psutil.Process(site.until("began", "once")).kill()
     eventually(lambda: "declares other queues or options" in site.log)
     check_that_the_job_stays_queued(site, "once")
-
-
-@pytest.mark.parametrize("retries", [0, 1])
-def test_an_older_broker_prefetches_only_if_every_task_has_retries(site, retries):
-    prepare(site, SHOP.replace("retries=0", f"retries={retries}"))
-    address = f"127.0.0.1:{(port := free_port())}"
-    old = site.environment | {"PYTHONPATH": str(source_of("0.4.0")), "MQLITE_TOKENS": "off"}
-    command = [sys.executable, "-m", "mqlite", "serve", "--addr", address]
-    site.workers.append(subprocess.Popen(command, env=os.environ | old))
-    eventually(lambda: is_listening(port))
-    site.environment |= {"MQLITE_DB": "", "MQLITE_ENDPOINT": f"http://{address}"}
-    site.start(app="shop:app")
-    if retries:
-        quick = [job("quick") for _ in range(41)]
-        last = site.mq.enqueue_batch([*quick[1:], job("slow", name="shut"), quick[0]])[-1]
-        eventually(lambda: site.mq.get_job(last.id).state == "running")
-    else:
-        check_that_the_job_stays_queued(site, "once", prefetches=False)

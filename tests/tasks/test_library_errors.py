@@ -159,8 +159,8 @@ with serving(), testing.open_file(sys.argv[1]) as mq, testing.open_app(app, mq):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1], ids=["rollback", "upgrade"])
-def test_this_version_and_0_4_resume_each_others_jobs(tmp_path, order):
-    sources = [history.ROOT / "src", history.export("0.4.0", tmp_path / "old") / "src"]
+def test_this_version_and_the_previous_resume_each_others_jobs(tmp_path, order):
+    sources = [history.ROOT / "src", history.export(history.PREVIOUS, tmp_path / "old") / "src"]
     first, second = (
         subprocess.check_output(
             [sys.executable, "-c", SERVICE, tmp_path / "jobs.db"],
@@ -170,4 +170,4 @@ def test_this_version_and_0_4_resume_each_others_jobs(tmp_path, order):
         for source in sources[::order]
     )
     assert first.startswith("blocked httpx")
-    assert second == "completed pydantic\n"  # 0.4.0 neither stores nor rebuilds that error.
+    assert second == "completed\n"

@@ -11,14 +11,12 @@ import pytest
 
 import mqlite
 from mqlite import Reject, Retry, Snooze, current_task, testing
-from mqlite.requests.activity import Heartbeat
 from mqlite.requests.resumable import (
     Park,
     ReadHistory,
     SaveCheckpoint,
     SaveStepErrors,
 )
-from mqlite.types.activity import WorkerReport
 from tasks.test_step_errors import Calls, run, throw
 
 
@@ -69,23 +67,6 @@ def test_retries_end_with_the_lease(app, intercept):
     assert (
         run(app, lambda: current_task().step("a", lambda: current_task().attempt), retries=1) == 2
     )
-
-
-def test_an_old_broker_stores_no_errors_and_the_worker_says_so(app, calls, intercept, caplog):
-    intercept(
-        lambda request: (
-            isinstance(request, ReadHistory | SaveStepErrors) and throw(mqlite.Unsupported("old"))
-        )
-    )
-    child = app.task(name="child")(lambda: 1)
-    assert run(app, lambda: calls.fall_back() or current_task().gather("c", [child.job()])) == [1]
-    assert calls == ["first", "second", "first"]
-    assert "too old to store the error of step 'first'" in caplog.text
-
-    calls.clear()
-    with pytest.raises(mqlite.JobFailed, match="upgrade the broker"):
-        app.task(name="strict", strict_steps=True)(lambda: calls.fall_back()).enqueue().result()
-    assert calls == ["first"]
 
 
 @pytest.mark.parametrize("as_duration", [False, True])
@@ -412,10 +393,3 @@ def test_a_listen_key_cannot_exceed_the_limit_of_steps(app, monkeypatch):
         for request in (SaveCheckpoint(*lease, name="b"), Park(*lease, kind="wait", name="b")):
             with pytest.raises(mqlite.MessageTooLarge, match="1 steps"):
                 mq.do(request)
-
-
-def test_a_stored_error_warns_of_a_worker_that_would_ignore_it(app, calls, caplog, monkeypatch):
-    worker = WorkerReport(id="old", version="0.3.0", queues=["default"])
-    app.mq.do(Heartbeat(worker=worker, sent_at_ms=app.mq.clock.now()))
-    run(app, calls.fall_back)
-    assert "the worker 'old' is too old" in caplog.text

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Final, TextIO
 
 from mqlite.runtime.quoting import escape_to_one_line
+from mqlite.runtime.similar_names import find_misspelled
 
 RED: Final = 31
 GREEN: Final = 32
@@ -135,14 +136,12 @@ def warn(message: str) -> None:
 def format_did_you_mean(word: str, known: Iterable[str], prefix: str = "", suffix: str = "") -> str:
     """Returns a suggestion such as `, did you mean 'receive'?`, or an empty string if no known word
     is similar. `prefix`, such as `--`, is put before the suggested word, and `suffix` after it."""
-    from difflib import get_close_matches
-
     word = word.lower()
     known = list(known)
     # If no known word is similar, suggest one that is part of `word`: 'lock' for 'lock-duration'.
     contained_words = [each for each in known if f"-{each}-" in f"-{word}-"]
-    suggestions = get_close_matches(word, known, n=1, cutoff=0.7) or contained_words
-    return f", did you mean '{prefix}{suggestions[0]}{suffix}'?" if suggestions else ""
+    meant = find_misspelled(word, known, 0.7) or next(iter(contained_words), "")
+    return f", did you mean '{prefix}{meant}{suffix}'?" if meant else ""
 
 
 def colorize(text: str, color: int, stream: TextIO) -> str:

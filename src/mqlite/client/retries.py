@@ -13,7 +13,6 @@ when to send a request and when to sleep.
 
 from __future__ import annotations
 
-import random
 from collections.abc import Generator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple, TypeVar
@@ -32,6 +31,7 @@ from mqlite.client.error_responses import (
 from mqlite.clock import Clock
 from mqlite.errors import Closed, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.requests.jobs import GetJob
+from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety
 from mqlite.wire.lease_deadlines import ResponseTiming
@@ -175,7 +175,9 @@ def plan_attempts(
         if is_late or not _should_retry(call, lost_response, failure_count, max_attempts):
             raise _give_up_error(call, lost_response, outcome, broker_description)
 
-        closed_error = yield Sleep(_backoff_seconds(failure_count, pause_limit_s))
+        closed_error = yield Sleep(
+            backoff(failure_count, FIRST_PAUSE_S, pause_limit_s, HALF_TO_FULL)
+        )
         if closed_error is not None:
             if lost_response is None:
                 raise closed_error
@@ -232,13 +234,6 @@ def _should_retry(
     if lost_response is None:  # No attempt has taken effect, so any call is safe to retry.
         return failure_count < MAX_CONNECT_ATTEMPTS
     return call.rpc.safety is not RetrySafety.UNSAFE and failure_count < max_attempts
-
-
-def _backoff_seconds(failure_count: int, limit_s: float) -> float:
-    """Returns an exponential backoff with jitter, so that the clients of a restarting broker do not
-    all retry together."""
-    pause_s = min(FIRST_PAUSE_S * 2.0 ** (failure_count - 1), limit_s)
-    return pause_s * (0.5 + random.random() / 2)
 
 
 def _raise_unless_done(

@@ -39,6 +39,7 @@ from mqlite.errors import (
 )
 from mqlite.observation.publishing import BufferMeter, FlushResult
 from mqlite.runtime import forks
+from mqlite.runtime.backoff import backoff
 from mqlite.runtime.interrupts import run_uninterrupted
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
@@ -340,7 +341,7 @@ class BackgroundPublisher:
         Returns a permanent error instead of raising it. None means that the caller has nothing left
         to do: the batch was written, or time has run out.
         """
-        retry_delay = _FIRST_RETRY_DELAY_S
+        failures = 0
         outcome_unknown = False
         message_count = sum(len(each.messages) for each in batch)
         self.meter.oldest_accepted_at_s = batch[0].accepted_at
@@ -374,8 +375,8 @@ class BackgroundPublisher:
                 if is_late:
                     # The batch stays in `pending_messages`, which `flush_and_close` logs as lost.
                     return None
-                time.sleep(retry_delay)
-                retry_delay = min(2 * retry_delay, _MAX_RETRY_DELAY_S)
+                failures += 1
+                time.sleep(backoff(failures, _FIRST_RETRY_DELAY_S, _MAX_RETRY_DELAY_S))
             except Exception as error:
                 self._record_flush("failed", message_count, began)
                 return error

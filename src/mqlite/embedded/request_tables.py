@@ -243,7 +243,6 @@ _SINGLE_ACTION_BUILDERS: Final[
         delay_ms=r.delay_ms,
         max_bytes=database.max_message_bytes,
         operator=current_operator(),
-        describe_old_workers=workers.describe_old_workers,
     ),
     resumable.Gather: lambda database, r: settlements.gather(r, database.max_message_bytes),
     schedules.CreateSchedule: lambda database, r: engine_schedules.create(

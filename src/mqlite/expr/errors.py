@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from difflib import get_close_matches
+
+from mqlite.runtime.similar_names import find_misspelled
 
 from .text import replace_invalid_utf8
 
@@ -101,10 +102,8 @@ def suggest_name(name: str, known: Iterable[str]) -> str | None:
     normalized = _normalized(name)
     # Almost anything resembles a short name. So a name of up to four characters matches only a
     # known name that differs in nothing but case and underscores (a cutoff of 1).
-    close_matches = get_close_matches(
-        normalized, known_by_normalized, n=1, cutoff=0.8 if len(normalized) > 4 else 1
-    )
-    return known_by_normalized[close_matches[0]] if close_matches else None
+    meant = find_misspelled(normalized, known_by_normalized, 0.8 if len(normalized) > 4 else 1)
+    return None if meant is None else known_by_normalized[meant]
 
 
 def _normalized(name: str) -> str:

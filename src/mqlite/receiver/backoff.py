@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import random
 import threading
 from typing import Final
 
 from mqlite import errors
 from mqlite.clock import Clock
 from mqlite.errors import MqliteError
+from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 
 NEVER: Final = 2**62
 """A time later than any real one, for "no deadline"."""
@@ -55,6 +55,6 @@ def backoff_ms(failures: int, error: BaseException | None = None) -> int:
     It grows exponentially up to 5 s, with jitter so that receivers do not retry in step. Within
     that limit it is at least the broker's `retry_after`.
     """
-    longest = min(_FIRST_BACKOFF_MS * 2 ** min(failures - 1, 10), _MAX_BACKOFF_MS)
+    pause_ms = backoff(failures, _FIRST_BACKOFF_MS, _MAX_BACKOFF_MS, HALF_TO_FULL)
     retry_after_ms = min((getattr(error, "retry_after", None) or 0) * 1000, _MAX_BACKOFF_MS)
-    return max(int(longest * random.uniform(0.5, 1)), retry_after_ms)
+    return max(int(pause_ms), retry_after_ms)

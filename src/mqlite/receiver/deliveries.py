@@ -109,7 +109,7 @@ class _GuardedRunner:
             request, claim.batch, claim.message, claim.now()
         )
         if request_with_report is not request:
-            with suppress(Unsupported):  # an older broker accepts no report, so retry without it
+            with suppress(Unsupported):  # the Go broker accepts no report, so retry without it
                 return cast(T, self._send_guarded(request_with_report))
         return self._send_guarded(request)
 
@@ -147,7 +147,7 @@ class _AsyncGuardedRunner:
             request, claim.batch, claim.message, claim.now()
         )
         if request_with_report is not request:
-            with suppress(Unsupported):  # an older broker accepts no report, so retry without it
+            with suppress(Unsupported):  # the Go broker accepts no report, so retry without it
                 return cast(T, await self._send_guarded(request_with_report))
         return await self._send_guarded(request)
 

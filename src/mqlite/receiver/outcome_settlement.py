@@ -3,7 +3,7 @@
 Most outcomes have a request of the same name. In this file, `Abandon` is the outcome, and
 `settling.Abandon` is the request.
 
-`mq` may be a client of a broker. A broker of an older version lacks some requests, so several
+`mq` may be a client of a broker. The Go broker lacks some requests, so several
 functions here have a fallback.
 """
 
@@ -68,7 +68,7 @@ def settle(
     if attempt is not None:
         request = _snooze_defer_or_release_request(queue, lease, outcome, attempt)
         if request is not None:
-            # An older broker accepts no attempt report with these requests. The message is then
+            # The Go broker accepts no attempt report with these requests. The message is then
             # settled below, without the report.
             with suppress(Unsupported):
                 return bool(run_requests(mq, request))
@@ -127,14 +127,14 @@ def _snooze(mq: BaseMQ, queue: str, lease: Lease, delay: Duration) -> bool:
     try:
         return mq.abandon(queue, *lease, delay=delay, snooze=True)
     except Unsupported:
-        # An older broker has no snooze, so abandon the message. That broker does not count failures
+        # The Go broker has no snooze, so abandon the message. That broker does not count failures
         # at all. It only counts deliveries.
         return mq.abandon(queue, *lease, delay=delay)
 
 
 def _release(mq: BaseMQ, queue: str, lease: Lease, delay: Duration) -> bool:
     """Returns the message to its queue. The return value is whether it became a dead letter, which
-    can happen only with an older broker."""
+    can happen only with the Go broker."""
     try:
         mq.release(queue, *lease, delay)
     except Unsupported:

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
 
-from mqlite.errors import NameConflict, NotFound, Unsupported, VersionConflict
+from mqlite.errors import NameConflict, NotFound, VersionConflict
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.schedules import (
     CreateSchedule,
@@ -18,7 +18,6 @@ from mqlite.requests.schedules import (
     PageSchedules,
     UpdateSchedule,
     find_schedule,
-    list_schedules,
     matches_config,
 )
 from mqlite.types.schedules import Schedule, ScheduleConfig
@@ -60,9 +59,8 @@ class DeclaredSchedules(ABC):
         exception here to prevent all changes."""
         yield from ()  # makes this a generator, so that a subclass can yield requests
 
-    def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
+    def is_outdated(self, existing: Schedule) -> bool:
         """Returns whether to update this stored schedule."""
-        yield from ()
         return not matches_config(existing, self.configs[existing.queue, existing.name])
 
     @abstractmethod
@@ -87,7 +85,7 @@ def reconcile(declared: DeclaredSchedules) -> RequestGenerator[None]:
         with suppress(NameConflict, VersionConflict):  # another process made a change first
             if existing is None:
                 yield CreateSchedule(queue=queue, schedule=config)
-            elif (yield from declared.is_outdated(existing)):
+            elif declared.is_outdated(existing):
                 yield UpdateSchedule(
                     queue=queue, name=name, schedule=config, version=existing.version
                 )
@@ -104,12 +102,9 @@ def _list_declared(configs: Schedules) -> RequestGenerator[list[Schedule]]:
     were created at run time, of which there may be one for each tenant."""
     stored: list[Schedule] = []
     queue = name = ""
-    try:
-        while page := (yield PageSchedules(after_queue=queue, after_name=name, declared_only=True)):
-            stored += page
-            queue, name = page[-1].queue, page[-1].name
-    except Unsupported:
-        return (yield from list_schedules())
+    while page := (yield PageSchedules(after_queue=queue, after_name=name, declared_only=True)):
+        stored += page
+        queue, name = page[-1].queue, page[-1].name
     # An update by hand may have removed the mark of a declared schedule.
     for queue, name in sorted(configs.keys() - {(each.queue, each.name) for each in stored}):
         if unmarked := (yield from find_schedule(name, queue)):

@@ -32,7 +32,7 @@ from mqlite.receiver.signatures import (
     parameters_of,
     resolve_annotation,
 )
-from mqlite.requests.base import READ_CLOCK, RequestGenerator
+from mqlite.requests.base import RequestGenerator
 from mqlite.requests.queues import ListQueues, create_queue
 from mqlite.requests.schedules import matches_config
 from mqlite.types.schedules import Schedule, ScheduleConfig
@@ -45,9 +45,6 @@ _MODULE_PROPERTY: Final = "mqlite.module"
 PERIODIC_TASK_PROPERTY: Final = "mqlite.periodic"
 """The property with which `mqlite.tasks` marks a periodic task's schedule, to distinguish it from
 one that an operator created."""
-_MIN_TIME_TO_NEXT_RUN_MS: Final = 10_000
-"""A broker before 0.5 skips a due run when it updates a schedule. So an update that would only record
-a new module is postponed if the next run is within this time."""
 
 _log: Final = logging.getLogger("mqlite.receiver")
 
@@ -165,8 +162,10 @@ class _CronFunctions(DeclaredSchedules):
             if queue not in existing_queues:
                 yield from create_queue(queue)
 
-    def is_outdated(self, existing: Schedule) -> RequestGenerator[bool]:
-        return _needs_update(existing, self._functions[existing.queue, existing.name])
+    def is_outdated(self, existing: Schedule) -> bool:
+        function = self._functions[existing.queue, existing.name]
+        has_moved = _declaring_module(existing) != function.module
+        return has_moved or not _same_settings(existing, function.config)
 
     def log_update(self, existing: Schedule) -> None:
         _warn_if_name_may_clash(existing, self._functions[existing.queue, existing.name])
@@ -208,16 +207,6 @@ def _check_no_name_clash(existing: Schedule, function: CronFunction) -> None:
         f" {stored_module!r}, and module {function.module!r} declares it differently; give this"
         f" function another name with cron(..., name=...), or name={existing.name!r} if it has moved"
     )
-
-
-def _needs_update(existing: Schedule, function: CronFunction) -> RequestGenerator[bool]:
-    if not _same_settings(existing, function.config):
-        return True
-    if _declaring_module(existing) == function.module:
-        return False
-    # Only the recorded module differs. If a run is near, leave the update to a later start.
-    now: int = yield READ_CLOCK
-    return existing.next_run_at_ms > now + _MIN_TIME_TO_NEXT_RUN_MS
 
 
 def _warn_if_name_may_clash(existing: Schedule, function: CronFunction) -> None:

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from msgspec.structs import replace
-
-from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_name
@@ -139,9 +135,8 @@ def attempts(
         id=resolve_job_id(job, "job"),
         queue=checks.validate_text(queue, "queue"),
         seq_number=checks.validate_non_negative(seq_number, "seq_number"),
+        uncounted=True,
     )
-    with suppress(Unsupported):  # an older broker does not know `uncounted`
-        return [*(yield replace(request, uncounted=True))]
     return [*(yield request)]
 
 

@@ -13,11 +13,11 @@ from typing import Final, TypedDict, Unpack
 
 from msgspec.structs import replace
 
-from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.errors import InvalidArgument
 from mqlite.requests import checks, name_checks, task_facts
 from mqlite.requests.activity import ListWorkers
 from mqlite.requests.base import PollPause, Request, RequestGenerator
-from mqlite.requests.jobs import FindJobs, JobRef, TaskRef, resolve_job_id, resolve_task_name
+from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.schedules import list_schedules
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
@@ -158,9 +158,8 @@ def _run_steps(
     until_empty = checks.validate_bool(options.get("until_empty", False), "until_empty")
     if until_empty and action != "delete":
         raise InvalidArgument(f"until_empty is an option of delete, not of {action}")
-    total = BulkProgress(warning=(yield from _describe_old_broker(request)))
     run = _delete_until_empty if until_empty else _run_pass
-    total = yield from run(request, total, progress or (lambda _: None))
+    total = yield from run(request, BulkProgress(), progress or (lambda _: None))
     yield from _log_hints(request, total)
     if progress is None and total.spared:
         get_logger("mqlite").warning("%s", describe_spared(total.spared))
@@ -253,19 +252,6 @@ def _log_hints(request: BulkStep, total: BulkProgress) -> RequestGenerator[None]
     if total.stopping:
         hints.append(f"these deleted jobs may still be running: {_name(total.stopping)}")
     name_checks.log_hint(*hints)
-
-
-def _describe_old_broker(request: BulkStep) -> RequestGenerator[str]:
-    """Returns a warning if the broker would silently skip the finished jobs with these properties."""
-    has_finished = (
-        request.jobs_only or request.workflow or {"completed", "canceled"} & {*request.states}
-    )
-    if request.action == "delete" and request.properties and has_finished:
-        try:
-            yield FindJobs(properties=request.properties, before_seq=1)
-        except Unsupported:
-            return "this broker cannot select finished jobs by their properties, so they are left out; upgrade it"
-    return ""
 
 
 def describe_spared(ids: Sequence[str]) -> str:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, cast
 
@@ -12,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mqlite.durations import to_epoch_ms, to_ms
-from mqlite.errors import InvalidArgument, Unsupported
+from mqlite.errors import InvalidArgument
 from mqlite.requests import checks, task_facts
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import GetJob, JobRef, TaskRef, resolve_job_id, resolve_task_name
@@ -86,7 +85,7 @@ def pause_task(name: TaskRef) -> RequestGenerator[None]:
 
     Running jobs finish. A held job is `deferred`, keeps its place, and uses no attempt and no slot
     of its limit. Given the task itself, the call also pauses its aliases; given a name, it logs those
-    that it misses. Warns of workers that are too old to obey.
+    that it misses.
     """
     names = names_of(name)
     hints = []
@@ -146,8 +145,8 @@ def set_limit(
     """Override a limit for waiting and new jobs, until `reset_limit`. Running jobs finish.
 
     Whatever is not given stays as it is; the period of a new rate is one minute by default.
-    `paused` is True, False or a duration, which never shortens an earlier pause. Warns of workers
-    that are too old to obey. A task stands for its name, which is the key of a `limit=2`.
+    `paused` is True, False or a duration, which never shortens an earlier pause. A task stands for
+    its name, which is the key of a `limit=2`.
     """
     request = SetLimit(key=resolve_task_name(key, "key"), per_ms=checks.to_positive_ms(per, "per"))
     if concurrency is not None:
@@ -240,6 +239,5 @@ def _send_update(request: UpdateJob) -> RequestGenerator[Job]:
         job = yield GetJob(id=request.id)
         if get_facts := task_facts.DECLARED.get(job.subject):
             secret = [*request.secret, *request.kwargs.keys() & get_facts().secret_parameters]
-            with suppress(Unsupported):  # An older broker masks only the secrets that a job had.
-                return cast(Job, (yield replace(request, secret=secret)))
+            request = replace(request, secret=secret)
     return cast(Job, (yield request))

@@ -233,7 +233,7 @@ def peek(
     try:
         messages: PeekedMessages = yield request
     except Unsupported:
-        # An older broker may not support `explain`, so try again without that option.
+        # The Go broker may not support `explain`, so try again without that option.
         request.explain = False
         messages = yield request
     return messages

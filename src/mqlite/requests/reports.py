@@ -81,7 +81,7 @@ def list_stats() -> RequestGenerator[list[QueueOverview]]:
     list includes the queues that hold the messages of topic subscriptions."""
     try:
         overviews: list[QueueOverview] = yield ListStats()
-    except Unsupported:  # an older broker lacks `ListStats`, so request each queue separately
+    except Unsupported:  # the Go broker lacks `ListStats`, so request each queue separately
         overviews = []
         for queue in (yield ListQueues()):
             stats = asdict((yield Stats(queue=queue.name)))

@@ -13,15 +13,13 @@ from uuid import UUID
 import msgspec
 
 from mqlite.durations import to_ms
-from mqlite.errors import InvalidArgument, NameConflict, NotFound, Unsupported
+from mqlite.errors import InvalidArgument, NameConflict, NotFound
 from mqlite.requests import checks, queues
-from mqlite.requests.activity import ListWorkers
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import TaskRef, resolve_task_name
 from mqlite.requests.name_checks import get_hint
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.types.activity import describe_workers_without
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import SendFields
@@ -141,7 +139,6 @@ def create_schedule(
     GroupRequired or MessageTooLarge.
     """
     config = build_schedule_config(name, cron, settings, job)
-    yield from _warn_of_old_workers(job)
     request = CreateSchedule(queue=_target_of(queue, job), schedule=config)
     schedule: Schedule
     try:
@@ -186,7 +183,6 @@ def update_schedule(
     if version is not None:
         checks.validate_integer(version, "version", 1, MAX_INT64)
     config = build_schedule_config(name, cron, settings, job)
-    yield from _warn_of_old_workers(job)
     replaced = None if job else (yield from find_schedule(name, queue))
     schedule: Schedule = yield UpdateSchedule(
         queue=_target_of(queue, job), name=name, schedule=config, version=version
@@ -201,26 +197,13 @@ def update_schedule(
     return schedule
 
 
-def _warn_of_old_workers(job: OutJob | None) -> RequestGenerator[None]:
-    if job and job.limit and job.limit.has_options:
-        live = [each for each in (yield ListWorkers()) if each.state != "dead"]
-        if warning := describe_workers_without([job], live):
-            warn_at_user_code(warning)
-
-
 def find_schedule(name: str, queue: str) -> RequestGenerator[Schedule | None]:
-    """Returns a schedule, or None. Raises InvalidArgument if the name is ambiguous."""
-    found: list[Schedule]
+    """Returns a schedule, or None. Raises InvalidArgument if several queues have the name."""
     try:
-        found = [(yield GetSchedule(queue=queue, name=name))]
-    except Unsupported:  # an older broker can only list them all
-        stored = yield from list_schedules()
-        found = [each for each in stored if each.name == name and queue in ("", each.queue)]
+        found: Schedule = yield GetSchedule(queue=queue, name=name)
     except NotFound:
         return None
-    if len(found) > 1:
-        raise InvalidArgument(f"queue must be given: several queues have a schedule {name!r}")
-    return found[0] if found else None
+    return found
 
 
 def matches_config(schedule: Schedule, config: ScheduleConfig) -> bool:
@@ -315,14 +298,9 @@ def list_schedules(
     schedules: list[Schedule] = []
     while True:
         queue, name = (after.queue, after.name) if after else ("", "")
-        try:
-            page: list[Schedule] = yield PageSchedules(
-                after_queue=queue, after_name=name, limit=page_size
-            )
-        except Unsupported:  # an older broker has no paging, so fetch all and cut the page here
-            page = yield ListSchedules()
-            remaining = [each for each in page if (each.queue, each.name) > (queue, name)]
-            return remaining[: limit or None]
+        page: list[Schedule] = yield PageSchedules(
+            after_queue=queue, after_name=name, limit=page_size
+        )
         schedules += page
         if limit or not page:
             return schedules

@@ -48,7 +48,7 @@ class Abandon(Settlement[bool]):
 class Release(Settlement[None]):
     after_ms: Int64 = 0
     """The delay before the message can be received again. This is separate from the inherited
-    `delay_ms`, because an older broker would silently ignore `delay_ms` in a release."""
+    `delay_ms`, because the Go broker would silently ignore `delay_ms` in a release."""
     attempt: AttemptReport | None = None
 
 
@@ -161,7 +161,7 @@ def abandon(
     try:
         dead_lettered: bool = yield request
     except Unsupported:
-        # An older broker knows neither `error` nor `attempt`. If `error` was the only obstacle,
+        # The Go broker knows neither `error` nor `attempt`. If `error` was the only obstacle,
         # retry without it. An `attempt` is never dropped silently.
         if not error or attempt:
             raise
@@ -269,7 +269,7 @@ def renew(queue: str, seq_number: int, lock_token: str) -> RequestGenerator[Rene
     already ends later is not shortened. Raises NotFound, LockLost."""
     try:
         [result] = yield renew_batch(queue, [(seq_number, lock_token)])
-    except Unsupported:  # an older broker has only `Renew`, which returns no deadline
+    except Unsupported:  # the Go broker has only `Renew`, which returns no deadline
         yield Renew(queue=queue, seq_number=seq_number, lock_token=lock_token)
         return RenewResult(seq_number, True)
     if not result.ok:

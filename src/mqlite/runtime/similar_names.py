@@ -39,6 +39,13 @@ def find_similar(name: str, existing: Iterable[str]) -> list[str]:
     return nsmallest(_MAX_SUGGESTIONS, near, key=lambda each: (-scores[each], each))
 
 
+def find_misspelled(word: str, known: Iterable[str], min_similarity: float) -> str | None:
+    """Returns the known word that `word` is most likely a misspelling of, such as an option."""
+    from difflib import get_close_matches
+
+    return next(iter(get_close_matches(word, known, n=1, cutoff=min_similarity)), None)
+
+
 def describe_similar(name: str, existing: Iterable[str]) -> str:
     """Returns a question such as "did you mean 'orders'?", or "" if no name is similar."""
     similar = find_similar(name, existing)

@@ -55,11 +55,9 @@ def should_migrate(ledger: Ledger, database_name: object, *, is_file: bool = Fal
         raise SchemaMismatch(
             f"{database_name} holds no queue, and {reason}: `mqlite migrate` creates one"
         )
-    advice = "run `mqlite migrate`"
-    if ledger.lacks_base_migrations:
-        advice += f", after which versions before {OLDEST_COMPATIBLE_VERSION} no longer open it"
     raise SchemaMismatch(
-        f"{database_name} has the schema of an earlier version, and {reason}: {advice}"
+        f"{database_name} has the schema of an earlier version, and {reason}: run `mqlite migrate`,"
+        f" after which versions before {OLDEST_COMPATIBLE_VERSION} no longer open it"
     )
 
 

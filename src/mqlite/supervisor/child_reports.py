@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from mqlite.receiver import single_warnings
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.job_log_attributes import log_extra_for
 from mqlite.receiver.reports import log
+from mqlite.runtime.single_warnings import process_warnings
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, is_canceled_or_expired
 from mqlite.supervisor.encoding import decode_outcome
@@ -113,7 +113,7 @@ class ChildReportReader:
                         claim.record_handler_settlement(
                             decode_outcome(outcome), is_dead_lettered=is_dead_lettered
                         )
-            case protocol.WarnOnce(keys, text) if single_warnings.is_first(keys):
+            case protocol.WarnOnce(keys, text) if process_warnings.is_first(*keys):
                 log.warning("%s", text)
             case protocol.Hello():
                 child.hello = frame

@@ -25,6 +25,7 @@ from mqlite.receiver.signatures import (
     may_shift_arguments,
 )
 from mqlite.requests import jobs
+from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.serialization.encoders import canonical_json
 from mqlite.serialization.secret_values import MASK, mask_secrets
 from mqlite.tasks.options import TaskBehavior, warn_at_user_code
@@ -65,7 +66,7 @@ class TaskKeys:
         """The parameters with their own defaults, if a decorator might shift their positions."""
         self._template_fields: dict[str, list[str]] = {}
         """The fields of the templates, such as "user.id", by option."""
-        self._warnings: set[str] = set()
+        self._warnings = SingleWarnings()
         # The option `debounce` merges calls with the same unique key, so it implies `unique=True`.
         self._unique = options.get("unique", False) or bool(options.get("debounce"))
         """How to compute the unique key. This is a template, or a function that returns the key.
@@ -257,7 +258,7 @@ class TaskKeys:
     def _warn_once(self, text: str) -> None:
         if text not in self._warnings:
             warn_at_user_code(text)
-            self._warnings.add(text)
+            self._warnings.is_first(text)  # A warning that was raised as an error is raised again.
 
     def _check_template(self, template: str, option: str) -> None:
         try:

@@ -16,13 +16,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from mqlite.errors import MqliteError, NotFound, PermissionDenied, Unavailable, Unsupported
+from mqlite.errors import MqliteError, NotFound, PermissionDenied, Unavailable
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs, values
 from mqlite.requests.base import RequestGenerator
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.tasks.context import current_task
-from mqlite.types.activity import WorkerInfo
+from mqlite.types.activity import WorkerInfo, served_queues
 from mqlite.types.jobs import Job
 
 _CHECK_INTERVAL_S: Final = 1
@@ -76,7 +76,7 @@ def _wait_unless_deadlocked(
     while not (job.finished or deadlocked):
         yield from warn(job)
         # If the check cannot be made, just keep waiting.
-        with suppress(Unavailable, NotFound, PermissionDenied, Unsupported):
+        with suppress(Unavailable, NotFound, PermissionDenied):
             yield values.set_value(_marker_key(caller_id), awaited_id.encode(), ttl=_MARKER_TTL_S)
             deadlocked = yield from _is_deadlocked(job, caller_id, worker_id)
         # Fetch the job even after finding a deadlock, because it may have finished meanwhile.
@@ -123,7 +123,7 @@ def _awaited_by_slot_holders(
     # A worker that is shutting down takes no new jobs, but may still finish this one.
     if any(other.job_id == job.id for each in draining for other in each.running):
         return None
-    serving = [each for each in workers if job.queue in each.queues and each.state == "running"]
+    serving = [each for each in workers if job.queue in served_queues([each])]
     if not serving:
         return None  # a worker for the queue may start later
     awaited_ids: set[str] = set()
@@ -137,8 +137,7 @@ def _awaited_by_slot_holders(
             markers = yield from values.get_values(map(_marker_key, other_job_ids))
             if len(markers) < other_slots:
                 return None  # some job is not waiting, so its slot will become free
-            # A worker of mqlite 0.3.0 writes empty markers, whose waits cannot be followed.
-            awaited_ids.update(each.data.decode() for each in markers.values() if each.data)
+            awaited_ids.update(each.data.decode() for each in markers.values())
     return awaited_ids
 
 

@@ -6,7 +6,6 @@ The decision about a failed attempt is an *outcome*: `Abandon` retries the job a
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast
@@ -17,6 +16,7 @@ from mqlite.errors import InvalidArgument, WorkerCrashed
 from mqlite.receiver.outcomes import Abandon, Reject
 from mqlite.receiver.reports import error_type_name, log
 from mqlite.requests import checks
+from mqlite.runtime.backoff import backoff
 from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
 from mqlite.types.limits import MAX_ERROR_BYTES
@@ -29,11 +29,8 @@ DEFAULT_BACKOFF: Final = "2s"
 retries take about 17 minutes in total."""
 DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
 NO_ATTEMPTS_LEFT: Final = "no attempts are left"
-_JITTER: Final = 0.25
-"""Each delay varies randomly by up to this fraction, so that jobs do not all retry together."""
-_random: Final = random.SystemRandom()
-"""The source of jitter. The `random` module's own generator is unsuitable: tasks may seed it, and
-forked processes would share its state."""
+_JITTER: Final = (0.75, 1.25)
+"""Each delay varies by a random factor in this range, so that jobs do not all retry together."""
 
 
 def attempt_number_of(message: BaseMessage) -> int:
@@ -147,12 +144,7 @@ class RetryPolicy:
                 return to_ms(self._backoff_function(attempt), "backoff")
             except Exception:
                 log.exception("backoff failed; the default is used")
-        # Double the delay for each earlier attempt. The exponent is capped so that the intermediate
-        # number stays small.
-        delay_ms = min(self._first_delay_ms << min(attempt - 1, 60), self._max_delay_ms)
-        shortest_ms = delay_ms * (1 - _JITTER)
-        longest_ms = min(delay_ms * (1 + _JITTER), self._max_delay_ms)
-        return round(_random.uniform(shortest_ms, longest_ms))
+        return round(backoff(attempt, self._first_delay_ms, self._max_delay_ms, _JITTER))
 
 
 def _parse_retry_on(

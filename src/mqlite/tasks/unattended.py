@@ -15,6 +15,7 @@ from mqlite.receiver.reports import log
 from mqlite.requests import activity, queues, receiving
 from mqlite.requests.base import RequestGenerator
 from mqlite.tasks.retries import MAX_ATTEMPTS
+from mqlite.types.activity import WorkerInfo, served_queues
 
 _ADVICE: Final = "no running worker has that queue; is the task's module in App(include=[...])?"
 
@@ -33,7 +34,7 @@ def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[Non
         other_queues = task_queues - set(own_queues)
         if not other_queues:
             return
-        served = yield from _served_queues()
+        served = served_queues((yield from list_live_workers()))
         for name in sorted(other_queues - served):
             for message in (yield from receiving.peek(name, state="active", max_messages=1)):
                 log.warning("task %r waits in queue %r, but %s", message.subject, name, _ADVICE)
@@ -45,13 +46,19 @@ def warn_of_unserved_new_queues(names: Collection[str]) -> RequestGenerator[None
     if not names:
         return
     with suppress(MqliteError):
-        served = yield from _served_queues()
+        served = served_queues((yield from list_live_workers()))
         if not served:  # no worker is running at all
             return
         for name in sorted(set(names) - served):
             log.warning("queue %r was created for a job, but %s", name, _ADVICE)
 
 
-def _served_queues() -> RequestGenerator[set[str]]:
-    workers = yield activity.list_workers()
-    return {queue for worker in workers if worker.state == "running" for queue in worker.queues}
+def list_live_workers() -> RequestGenerator[list[WorkerInfo]]:
+    """Leaves out the killed workers of this machine, which are listed for another half minute."""
+    from mqlite.receiver.process_marks import has_process_ended
+
+    return [
+        each
+        for each in (yield activity.list_workers())
+        if not (each.process_mark and has_process_ended(each.pid, each.process_mark))
+    ]

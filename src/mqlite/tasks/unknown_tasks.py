@@ -16,6 +16,7 @@ from mqlite.receiver.outcomes import Reject, Release, release_with_reason
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
 from mqlite.requests.activity import ListAttempts
+from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.tasks.context import TaskScope
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX
 from mqlite.types.times import Duration
@@ -40,7 +41,7 @@ class UnknownTasks:
         """`max_wait` is how long a job may wait for a newer worker. `option_name` is the name of
         that setting, for use in the error message if the value is invalid."""
         self._max_wait_ms = to_ms(max_wait, option_name)
-        self._logged_reasons: set[str] = set()
+        self._warnings = SingleWarnings(_MAX_LOGGED_REASONS)
 
     def route(self, reason: str, declared: Collection[str] = ()) -> Route:
         """Returns the `Route` for an unknown task, which only postpones or rejects its jobs.
@@ -62,23 +63,17 @@ class UnknownTasks:
         advice = _advice(message.subject[:255], declared) if declared else ""
         if remaining_ms <= 0:
             return Reject(UNKNOWN_TASK_REASON_PREFIX, reason + advice)
-        self._warn_once(reason, advice)
+        if self._warnings.is_first(reason):
+            max_wait_s = self._max_wait_ms / 1000
+            log.warning(
+                "%s; its jobs wait up to %g s for a newer worker%s", reason, max_wait_s, advice
+            )
         growing_delay_ms = max(waited_ms // 10, _MIN_DELAY_MS)
         delay_ms = min(growing_delay_ms, _MAX_DELAY_MS, remaining_ms)
         return release_with_reason(
             f"{UNKNOWN_TASK_REASON_PREFIX}: {reason}; waiting for a newer worker{advice}",
             delay_ms / 1000,
         )
-
-    def _warn_once(self, reason: str, advice: str) -> None:
-        if reason not in self._logged_reasons and len(self._logged_reasons) < _MAX_LOGGED_REASONS:
-            self._logged_reasons.add(reason)
-            log.warning(
-                "%s; its jobs wait up to %g s for a newer worker%s",
-                reason,
-                self._max_wait_ms / 1000,
-                advice,
-            )
 
 
 def _advice(name: str, declared: Collection[str]) -> str:

@@ -13,8 +13,10 @@ from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs
 from mqlite.requests.base import READ_CLOCK, RequestGenerator
+from mqlite.runtime.single_warnings import SingleWarnings
+from mqlite.tasks.unattended import list_live_workers
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
-from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerInfo
+from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerInfo, served_queues
 from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.types.times import Duration
@@ -30,7 +32,7 @@ class WaitHints:
     """Waits for the jobs of one app, and warns once of each obstacle."""
 
     def __init__(self) -> None:
-        self._warned: dict[tuple[str, str], object] = {}
+        self._warned = SingleWarnings()
         self._served_until_ms: dict[str, int] = {}
         """Spares a healthy system one listing of its workers for each waiting caller."""
 
@@ -63,8 +65,7 @@ class WaitHints:
         if key in self._warned or max(waited_ms, age_ms) < _WARN_AFTER_MS:
             return False
         obstacle = yield from self._obstacle(mq, job)
-        token = object()  # Of several concurrent callers, only one stores its token.
-        if not obstacle or self._warned.setdefault(key, token) is not token:
+        if not (obstacle and self._warned.is_first(key)):
             return False
         log.warning("job %s is still %s: %s", job.id, job.state, obstacle)
         return True
@@ -79,17 +80,9 @@ class WaitHints:
         needs_worker = job.state in ("queued", "limited", "blocked")
         if not needs_worker or now_ms < self._served_until_ms.get(job.queue, 0):
             return ""
-        from mqlite.receiver.process_marks import has_process_ended
-
-        # The access key may lack the permission, or an older broker may not support the request.
         with suppress(MqliteError):
-            workers = [
-                each
-                for each in (yield activity.list_workers())
-                # A killed worker is still listed for half a minute.
-                if not (each.process_mark and has_process_ended(each.pid, each.process_mark))
-            ]
-            if not any(each.state == "running" and job.queue in each.queues for each in workers):
+            workers = yield from list_live_workers()
+            if job.queue not in served_queues(workers):
                 return f"no worker runs queue {job.queue!r} of {_place(mq)}. {_fix(job, workers)}"
         self._served_until_ms[job.queue] = now_ms + _WARN_AFTER_MS
         return ""
@@ -130,10 +123,10 @@ def _fix(job: Job, workers: list[WorkerInfo]) -> str:
     for worker in workers:
         if worker.problem and job.queue in worker.queues:
             return f"Worker {worker.id} cannot run jobs: {worker.problem}"
-    if served := {queue for each in workers if each.state == "running" for queue in each.queues}:
+    if served := served_queues(workers):
         return (
             f"The workers run {', '.join(sorted(served)[:10])}; check their --queue, and list the"
-            " task's module in App(include=[...])"
+            " task's module in App(include=[...]), unless another worker is still starting"
         )
     module = job.subject.rpartition(".")[0]
     if module == "__main__":
@@ -143,8 +136,8 @@ def _fix(job: Job, workers: list[WorkerInfo]) -> str:
     if not (is_module and module.replace(".", "_").isidentifier()):
         module = "MODULE"
     return (
-        f"Start one with `mqlite worker {module}`. If one is running, it has another location:"
-        " check its working directory and settings"
+        f"Start one with `mqlite worker {module}`. If one is running, it is still starting, or it"
+        " has another location: check its working directory and settings"
     )
 
 

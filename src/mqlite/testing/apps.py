@@ -16,11 +16,11 @@ from typing import Any, Final
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
 from mqlite.errors import InvalidArgument, JobFailed, NotFound
-from mqlite.receiver import single_warnings
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
 from mqlite.requests.base import Request
+from mqlite.runtime.single_warnings import process_warnings
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, refuse_async_connection
 from mqlite.tasks.queue_setup import create_missing_queues
@@ -44,7 +44,7 @@ def use_inline_connection(
 ) -> Generator[None]:
     """Replaces the app's connection with an `InlineConnection` for the duration of the block."""
     connection = InlineConnection(app, mq, raise_errors=raise_errors, run_hooks=run_hooks)
-    single_warnings.reset()
+    process_warnings.reset()
     real_connection, app._connection = app._connection, connection
     try:
         with ExitStack() as stack:

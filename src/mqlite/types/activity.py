@@ -5,17 +5,18 @@ A message's task is its `subject`. An attempt is one run of a handler on a messa
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Annotated, Final, Literal
 
 import msgspec
-
-from mqlite.types.jobs import OutJob
 
 HEARTBEAT_INTERVAL_MS: Final = 5_000
 WORKER_DEAD_AFTER_MS: Final = 30_000
 WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
 """A worker that has sent no heartbeat for this long is no longer listed."""
+FEATURE_LEVEL: Final = 2
+"""What this version's workers report: 1 stands for the features of 0.5, and 2 for those of 0.6."""
+_VERSIONS_WITHOUT_LEVEL: Final = ("0.2.", "0.3.", "0.4.")
 LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
 """The error of an attempt whose worker was lost."""
 MAX_LISTED_WORKERS: Final = 10_000
@@ -150,27 +151,27 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     sends_stacks: bool = False
     """Whether it supports `job_stack`."""
     feature_level: JsonSafeCount = 0
-    """From 1 on, it supports `on_cancel`, and the `share` and `count` of a limit."""
+    """Which features it supports; see `FEATURE_LEVEL`."""
+
+    def _serves_its_queues(self) -> bool:
+        return not self.problem
 
 
-def describe_workers_without(jobs: Sequence[OutJob], workers: Iterable[WorkerReport]) -> str:
-    """Returns a warning that names the workers which do not know these jobs' options, or ""."""
-    old = sorted(
-        repr(each.id)
+def served_queues(workers: Iterable[WorkerReport]) -> set[str]:
+    """Returns the queues from which one of these workers takes jobs."""
+    return {queue for each in workers if each._serves_its_queues() for queue in each.queues}
+
+
+def name_workers_below(feature_level: int, workers: Iterable[WorkerReport]) -> str:
+    """Names those of mqlite's workers that would ignore a feature of this level, or returns "".
+    A program that sends its own heartbeats is left out, because its features are unknown."""
+    names = sorted(
+        f"{each.id!r} (mqlite {each.version})"
         for each in workers
-        if not each.feature_level and each.version.startswith(("0.2.", "0.3.", "0.4."))
+        if each.feature_level < feature_level
+        and (each.feature_level or each.version.startswith(_VERSIONS_WITHOUT_LEVEL))
     )
-    if not old:
-        return ""
-    used = {
-        "on_cancel": any(job.on_cancel for job in jobs),
-        "share": any(job.limit and job.limit.share for job in jobs),
-        "count='starts'": any(job.limit and job.limit.count == "starts" for job in jobs),
-    }
-    return (
-        f"these workers run mqlite 0.4 or earlier, and may ignore {' and '.join(filter(used.get, used))}:"
-        f" {', '.join(old[:10])}{', and more' if old[10:] else ''}; upgrade them"
-    )
+    return ", ".join(names[:10]) + (", and more" if names[10:] else "")
 
 
 class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
@@ -180,6 +181,9 @@ class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):
     state: WorkerState
     started_at_ms: int
     last_heartbeat_ms: int
+
+    def _serves_its_queues(self) -> bool:
+        return self.state == "running"
 
 
 class TimeHistogram(msgspec.Struct, omit_defaults=True):

@@ -14,7 +14,7 @@ import msgspec
 
 from mqlite.cli.output import format_fields, format_value
 from mqlite.cli.times import format_time
-from mqlite.errors import NotFound, Unsupported
+from mqlite.errors import NotFound
 from mqlite.queue import MQ
 from mqlite.requests.resumable import ListSteps
 from mqlite.types.job_steps import JobStep
@@ -35,10 +35,7 @@ class SavedSteps(msgspec.Struct, omit_defaults=True):
 
     @classmethod
     def read(cls, mq: MQ, job: Job) -> SavedSteps:
-        try:
-            steps = mq.list_steps(job)
-        except Unsupported:  # An older broker stores no steps.
-            return cls()
+        steps = mq.list_steps(job)
         gather_names = [step.name for step in steps if step.kind == "gather"]
         return cls(
             steps=steps,
@@ -86,7 +83,7 @@ def get_awaited_signal_name(mq: MQ, job: Job) -> str:
     try:
         # Unlike `mq.list_steps`, this request returns the waiting step without all the others.
         waiting_step = mq.do(ListSteps(id=job.id, limit=1)).waiting
-    except (Unsupported, NotFound):  # The broker is older, or the job has just been deleted.
+    except NotFound:  # The job has just been deleted.
         return ""
     return waiting_step.name if waiting_step and waiting_step.kind == "wait" else ""
 

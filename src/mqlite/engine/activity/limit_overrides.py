@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
-from mqlite.engine.activity import workers
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.jobs import checkpoints
@@ -122,7 +121,7 @@ def set_limit(
     pause_ms: int,
     operator: str,
 ) -> OperationSteps[str]:
-    """Changes the given parts of a key's override. Returns a warning or ""."""
+    """Changes the given parts of a key's override. The response's warning is empty."""
     check_range("concurrency", concurrency, 0, MAX_CONCURRENCY_OR_RATE)
     check_range("rate", rate, 0, MAX_CONCURRENCY_OR_RATE)
     check_range("per_ms", per_ms, 0, _MAX_DURATION_MS)
@@ -142,7 +141,7 @@ def set_limit(
         until = max(until, now + pause_ms)
     new = Override(concurrency or old.concurrency, rate or old.rate, per_ms or old.per_ms, until)
     yield from _replace_override(key, old, new, operator)
-    return (yield from workers.describe_old_workers("overridden limits").create_steps())
+    return ""
 
 
 @operation()

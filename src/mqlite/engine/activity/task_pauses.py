@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.activity import workers
 from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.names import check_name
@@ -43,7 +42,7 @@ PostgreSQL may read the table of queues again for each of them."""
 
 
 def pause(task: str, operator: str) -> TransactionPlan[str]:
-    """Pauses a task, and returns a warning or "". Claims obey from the first transaction on."""
+    """Pauses a task. Claims obey from the first transaction on. The response's warning is empty."""
     check_name(task)
     yield _pause_task(task, operator)
     # The newest jobs go first, so that freed slots do not pass to jobs that are about to be held.
@@ -52,8 +51,7 @@ def pause(task: str, operator: str) -> TransactionPlan[str]:
         seqs, position = yield _find_ready(task, position)
         if seqs:
             yield _hold(seqs)
-    warning: str = yield workers.describe_old_workers("paused tasks")
-    return warning
+    return ""
 
 
 @operation(is_settlement=True)

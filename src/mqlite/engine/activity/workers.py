@@ -200,23 +200,6 @@ def list_workers() -> OperationSteps[list[WorkerInfo]]:
 
 
 @operation(read_only=True)
-def describe_old_workers(feature: str) -> OperationSteps[str]:
-    """Returns a warning that names the live workers of version 0.3 or earlier, or "" without any."""
-    listed = yield from list_workers().create_steps()
-    old = [
-        each.id
-        for each in listed
-        if each.state != "dead" and each.version.startswith(("0.2.", "0.3."))
-    ]
-    if not old:
-        return ""
-    names = ", ".join(map(repr, old[:10])) + (", and more" if old[10:] else "")
-    return (
-        f"these workers run mqlite 0.3 or earlier, and may ignore {feature}: {names}; upgrade them"
-    )
-
-
-@operation(read_only=True)
 def find_warnings() -> OperationSteps[list[str]]:
     """Describes the dead workers and the unattended queues."""
     now: int = yield GET_TIME

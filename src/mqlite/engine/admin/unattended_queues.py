@@ -9,7 +9,7 @@ import msgspec
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, index_ranges
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
-from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerReport
+from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerReport, served_queues
 from mqlite.types.queues import UNLIMITED_DELIVERIES
 
 _UNATTENDED_AFTER_MS: Final = 60_000
@@ -58,10 +58,8 @@ def find_unattended_queues(now: int) -> OperationSteps[set[str]]:
     since = now - _UNATTENDED_AFTER_MS
     names = {name for (name,) in (yield Statement(SELECT_STALLED_QUEUES, (since, now)))}
     if names:
-        for (report_json,) in (yield Statement(SELECT_RECENT_REPORTS, (since,))):
-            report = msgspec.json.decode(report_json, type=WorkerReport)
-            if not report.problem:
-                names.difference_update(report.queues)
+        rows = yield Statement(SELECT_RECENT_REPORTS, (since,))
+        names -= served_queues(msgspec.json.decode(text, type=WorkerReport) for (text,) in rows)
     return names
 
 

@@ -21,7 +21,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mqlite.engine.catalog import Queue, require_queue
-from mqlite.engine.jobs import cancel_call_storing, job_tracking, old_workers, unique_jobs
+from mqlite.engine.jobs import cancel_call_storing, job_tracking, unique_jobs
 from mqlite.engine.jobs.job_insertion import insert_jobs
 from mqlite.engine.jobs.job_validation import check_jobs, is_clearly_valid
 from mqlite.engine.jobs.single_job import prepare_insert
@@ -140,7 +140,6 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     if paused := [job for job in inserted if job.paused and job.state == "queued"]:
         yield from held_jobs.apply_controls([job.seq_number for job in paused])
         stored_jobs |= yield from job_tracking.find_jobs([job.id for job in paused])
-    yield from old_workers.add_warnings(deduplicated.new_jobs, stored_jobs)
     # A job is reported as a duplicate if its unique key was taken, or if another request has
     # already used its id.
     ids_from_other_requests = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -20,7 +20,6 @@ from mqlite.engine.statements import SEQ_IN_LIST, Sql
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
-    Operation,
     OperationSteps,
     Statement,
     operation,
@@ -83,7 +82,6 @@ def update_job(
     delay_ms: int | None,
     max_bytes: int,
     operator: str,
-    describe_old_workers: Callable[[str], Operation[str]],
 ) -> OperationSteps[Job]:
     """Raises InvalidArgument, NotFound, MessageTooLarge."""
     check_name(job_id, "id")
@@ -112,13 +110,7 @@ def update_job(
 
     unknown: set[str] = set()
     if kwargs or unset:
-        needs_new_worker, unknown = yield from _replace_arguments(
-            job, kwargs, unset, secret, max_bytes
-        )
-        if needs_new_worker and (
-            old := (yield from describe_old_workers("updated positional arguments").create_steps())
-        ):
-            raise InvalidArgument(f"job {job_id!r} cannot be updated: {old}")
+        unknown = yield from _replace_arguments(job, kwargs, unset, secret, max_bytes)
     if due_at is not None:
         yield from debouncing.postpone({seq: due_at})
         if due_at == now:
@@ -152,9 +144,8 @@ def _due_time(at_ms: int | None, delay_ms: int | None, now: int) -> int | None:
 
 def _replace_arguments(
     job: Job, kwargs: Mapping[str, msgspec.Raw], unset: set[str], secret: set[str], max_bytes: int
-) -> OperationSteps[tuple[bool, set[str]]]:
-    """Returns whether the worker may have to replace an argument that is stored by position, and
-    the names in `unset` that the job does not have."""
+) -> OperationSteps[set[str]]:
+    """Returns the names in `unset` that the job does not have."""
     [(data, stored_properties, content_type, payload_id)] = yield Statement(
         SELECT_CONTENT, (job.seq_number,)
     )
@@ -195,7 +186,7 @@ def _replace_arguments(
     yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
     yield from content.delete_unreferenced_payloads([payload_id])
     yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
-    return UPDATED_PROPERTY in properties, unset - named.keys()
+    return unset - named.keys()
 
 
 def check_priority(priority: int) -> None:

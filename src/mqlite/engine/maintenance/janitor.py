@@ -238,8 +238,7 @@ SELECT_LAST_ID_IN_CHUNK: Final = {
 
 def delete_orphans() -> TransactionPlan[None]:
     """Deletes the rows whose message, job or schedule no longer exists. Also scans all receipts, to
-    delete the expired ones that the usual, partial scan has missed, and copies the properties of
-    the jobs of mqlite 0.3."""
+    delete the expired ones that the usual, partial scan has missed."""
     for table in _IS_ORPHAN_SQL_BY_TABLE:
         after_id = 0
         while after_id := (yield delete_orphans_chunk(table, after_id)):
@@ -251,9 +250,6 @@ def delete_orphans() -> TransactionPlan[None]:
     after_seq = 0
     while after_seq := (yield job_properties.delete_orphaned_properties(after_seq)):
         pass
-    for phase in job_properties.PHASES_WITH_MESSAGE:
-        while after_seq := (yield job_properties.copy_unindexed_properties(phase, after_seq)):
-            pass
     yield from limit_options.clean_up()
     yield from delete_expired_receipts(full_scan=True)
 

@@ -131,7 +131,7 @@ def _delete_expired_history_and_values() -> TransactionPlan[None]:
     """Deletes finished messages, finished jobs, task statistics, worker records and stored values
     that are past their retention."""
     yield from _run_until_done(finished.forget, finished.CHUNK_ROWS)
-    # This must see the jobs that an earlier version has canceled, before they are deleted.
+    # This erases the `on_cancel` calls of completed chains, so it must see their jobs first.
     yield from cancel_call_enqueueing.review_all()
     yield from _run_until_done(job_retention.forget_jobs, job_retention.JOBS_PER_TRANSACTION)
     yield from _run_until_done(task_history.forget_history, task_history.MAX_PERIODS_PER_DELETE)

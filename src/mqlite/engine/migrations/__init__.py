@@ -21,8 +21,11 @@ from logging import Logger
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+import msgspec
+
 from mqlite import __version__
-from mqlite.errors import SchemaMismatch
+from mqlite.errors import DatabaseLocked, SchemaMismatch
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS, WorkerReport, name_workers_below
 
 if TYPE_CHECKING:
     from importlib.resources.abc import Traversable
@@ -34,7 +37,9 @@ the source database. Stores refuse to open a database that has this table."""
 
 LAST_BASE_MIGRATION: Final = 16
 """The last migration that is not an addition."""
-OLDEST_COMPATIBLE_VERSION: Final = "0.3.0"
+OLDEST_COMPATIBLE_VERSION: Final = "0.5.0"
+_OLDEST_FEATURE_LEVEL: Final = 1
+"""What the workers of that version report."""
 ADDITIONS_TABLE: Final = "mqlite_additions"
 CREATE_ADDITIONS_TABLE: Final = """
 CREATE TABLE IF NOT EXISTS mqlite_additions (
@@ -176,6 +181,34 @@ def check_version_is_allowed(additions: Sequence[tuple[Any, ...]], database_name
         )
 
 
+def read_live_workers(
+    query: Callable[[str], Sequence[tuple[Any, ...]]], ledger: Ledger, now: int
+) -> list[WorkerReport]:
+    """Returns the workers that have a heartbeat, in a database of any release."""
+    if "mqlite_workers" not in ledger.tables:
+        return []
+    is_recent = f"abs(seen_at - {now:d}) < {WORKER_DEAD_AFTER_MS}"
+    rows = query(f"SELECT report FROM mqlite_workers WHERE stopped = 0 AND {is_recent}")
+    return [msgspec.json.decode(report, type=WorkerReport) for (report,) in rows]
+
+
+def refuse_older_workers(
+    query: Callable[[str], Sequence[tuple[Any, ...]]],
+    ledger: Ledger,
+    now: int,
+    database_name: object,
+) -> None:
+    """Raises DatabaseLocked if the pending migrations would exclude the version of a live worker.
+    That worker would not notice, because it reads the ledger only when it opens the database."""
+    workers = read_live_workers(query, ledger, now) if ledger.pending else []
+    if names := name_workers_below(_OLDEST_FEATURE_LEVEL, workers):
+        raise DatabaseLocked(
+            f"cannot upgrade {database_name} while workers of an older version use it: {names}."
+            f" Stop them, or upgrade them to {OLDEST_COMPATIBLE_VERSION} first; a killed worker"
+            f" counts for {WORKER_DEAD_AFTER_MS // 1000} s"
+        )
+
+
 @cache
 def _release_numbers(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version)[:3])
@@ -185,13 +218,12 @@ def warn_if_upgraded(applied: Sequence[Migration], database_name: object, logger
     """Logs a warning if the migrations that were just applied have changed an existing database."""
     if applied and applied[0].version > 1:  # a new database starts with migration 1
         logger.warning(
-            "%s was upgraded from migration %d to %d: %s",
+            "%s was upgraded from migration %d to %d: mqlite %s and later can keep using it, and"
+            " earlier versions no longer open it",
             database_name,
             applied[0].version - 1,
             applied[-1].version,
-            f"mqlite {OLDEST_COMPATIBLE_VERSION} and later can keep using it"
-            if applied[0].is_addition
-            else f"versions before {OLDEST_COMPATIBLE_VERSION} no longer open it",
+            OLDEST_COMPATIBLE_VERSION,
         )
 
 

@@ -23,6 +23,7 @@ from mqlite.integrations.celery.declarations import QueueDeclaration
 from mqlite.integrations.celery.leases import LeaseKeeper
 from mqlite.integrations.celery.prefetch import SAMPLE_PERIOD_S, PrefetchWindow
 from mqlite.integrations.celery.queues import QueueAdmin
+from mqlite.runtime.backoff import backoff
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_WAIT_MS
 
@@ -84,7 +85,7 @@ class Fetcher:
             self._thread.join(_JOIN_TIMEOUT_S)
 
     def _fetch_loop(self) -> None:
-        backoff_s = 0.0  # 0 unless the last round failed with a transient error
+        failures = 0  # 0 unless the last round failed with a transient error
         queue_missing = False
         while claim_size := self._wait_for_capacity():
             try:
@@ -94,7 +95,7 @@ class Fetcher:
                     queue_missing = False
                 if messages := self._claim(claim_size):
                     self._on_fetched(messages)
-                backoff_s = 0.0
+                failures = 0
             except NotFound:  # a queue was deleted; the next round recreates it
                 queue_missing = True
                 self._stopped.wait(_FIRST_BACKOFF_S)
@@ -105,10 +106,10 @@ class Fetcher:
                 if not is_transient(error):
                     self._on_fatal_error(error)
                     return
-                if not backoff_s:  # log only the first failure of an outage
+                if not failures:  # log only the first failure of an outage
                     logger.warning("cannot receive messages; retrying: %s", error)
-                backoff_s = min(max(backoff_s * 2, _FIRST_BACKOFF_S), _MAX_BACKOFF_S)
-                self._stopped.wait(backoff_s)
+                failures += 1
+                self._stopped.wait(backoff(failures, _FIRST_BACKOFF_S, _MAX_BACKOFF_S))
 
     def _wait_for_capacity(self) -> int:
         """Waits for free capacity, and returns how many messages to claim. Returns 0 after `stop`.

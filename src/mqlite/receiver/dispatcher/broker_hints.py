@@ -23,7 +23,6 @@ from mqlite.errors import MqliteError, NotFound, Unsupported
 from mqlite.receiver.backoff import backoff_ms, is_permanent, wait_until
 from mqlite.receiver.dispatcher.hints import RECHECK_MS, QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight
-from mqlite.requests.jobs import CanceledJobs
 from mqlite.requests.receiving import Readiness, WaitForMessages
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.limits import MAX_WAIT_MS
@@ -103,7 +102,7 @@ class BrokerHints(QueueHints):
         try:
             self._wait_for_messages(poll_mq, self._last_readiness)
             self._queue_poller.consecutive_failures = 0
-        except Unsupported:  # an older broker cannot report readiness, so just try to receive
+        except Unsupported:  # the Go broker cannot report readiness, so just try to receive
             threading.Event().wait(_OLD_BROKER_POLL_MS / 1000)
             self._inflight.mark_queues_ready(self._lanes)
         except MqliteError as error:
@@ -160,7 +159,7 @@ class BrokerHints(QueueHints):
         """Makes one long poll for canceled jobs. If the worker holds the message of such a job, the
         message is marked as canceled."""
         try:
-            self._wait_for_cancellations(poll_mq)
+            self._read_cancellations(poll_mq, MAX_WAIT_MS)
             self._cancellation_poller.consecutive_failures = 0
         except MqliteError as error:
             if is_permanent(error) and not isinstance(error, NotFound):
@@ -170,19 +169,6 @@ class BrokerHints(QueueHints):
                 backoff_ms(self._cancellation_poller.consecutive_failures)
             )
         self._mark_canceled(self._inflight.held_claims())
-
-    def _wait_for_cancellations(self, poll_mq: BaseMQ) -> None:
-        try:
-            self._read_cancellations(poll_mq, MAX_WAIT_MS)
-        except Unsupported:  # an older broker takes only one queue per request
-            if len(self._lanes) == 1:
-                raise  # the request named only one queue, so the fallback below would fail too
-            self._cancellation_poller.pause(RECHECK_MS)
-            queues = {claim.queue for claim in self._inflight.held_claims() if claim.message.job_id}
-            canceled_ids: set[str] = set()
-            for queue in queues:
-                canceled_ids.update(poll_mq.do(CanceledJobs(queue=queue)))
-            self._canceled_job_ids = frozenset(canceled_ids)
 
     def stop_claiming(self) -> None:
         self._queue_poller.stop(timeout=0)

@@ -34,6 +34,7 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import (
+    FEATURE_LEVEL,
     HEARTBEAT_INTERVAL_MS,
     MAX_RUNNING_JOBS_PER_HEARTBEAT,
     MAX_TASK_CHARS,
@@ -221,7 +222,7 @@ class Heartbeats:
             if with_samples:
                 self._samples.stage_for_sending()
             self._send(running_jobs, draining=status.draining, stopped=final)
-        except (Unsupported, Closed):  # the broker is too old, or `mq` was closed
+        except (Unsupported, Closed):  # it is the Go broker, or `mq` was closed
             self._enabled = False
         except MqliteError as error:
             self._on_failure(error)
@@ -261,7 +262,7 @@ class Heartbeats:
             problem=self._unavailable_reason(),
             process_mark=self._process_mark,
             sends_stacks=True,
-            feature_level=1,
+            feature_level=FEATURE_LEVEL,
         )
         requested_at = self._clock.elapsed()
         reply = self._mq.do(

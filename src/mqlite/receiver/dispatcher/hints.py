@@ -91,13 +91,9 @@ class QueueHints(ABC):
         Subclasses may ignore this method's errors. If the worker misses a cancellation, the handler
         only does needless work, because the database refuses to complete a canceled job.
         """
-        request = CanceledJobs(known=[*self._canceled_job_ids], wait_time_ms=wait_ms)
-        if len(self._lanes) == 1 and mq.remote:
-            # An older broker accepts only the request's `queue` field, and not the list `queues`.
-            # So use `queue` whenever one name is enough.
-            [request.queue] = self._lanes
-        else:
-            request.queues = [*self._lanes]
+        request = CanceledJobs(
+            queues=[*self._lanes], known=[*self._canceled_job_ids], wait_time_ms=wait_ms
+        )
         self._canceled_job_ids = frozenset(mq.do(request))
 
     @abstractmethod

@@ -93,9 +93,7 @@ class ReceiveSender:
         """All the worker's queues, to send with each request; empty if no list is sent. If jobs in
         several queues share a concurrency limit, the database uses the list to choose a job."""
         self._is_old_broker = False
-        """Whether the broker runs an older version, which rejects some fields of `Receive`."""
-        self._knows_prefetch_tasks = True
-        """False for a broker before version 0.5."""
+        """Whether this is the Go broker, which rejects some fields of `Receive`."""
         self._in_outage = False
         """Whether a failed request was reported, and no request has succeeded since."""
         self.stopped = False
@@ -155,12 +153,12 @@ class ReceiveSender:
             self._queue_hints.on_queue_emptied()
 
     def _send_request(self, pending: PendingReceive) -> list[Message]:
-        """Sends the receive request. If an older broker rejects the newer fields, this method sends
+        """Sends the receive request. If the Go broker rejects the newer fields, this method sends
         the request again without those fields."""
         lane, idle_handlers = pending.lane, pending.reservation.idle_handlers
         prefetch_tasks = None
         if lane.may_retry_by_task and pending.max_messages > idle_handlers:
-            if self._knows_prefetch_tasks:
+            if not self._is_old_broker:
                 prefetch_tasks = [*lane.prefetch_tasks]
             elif not all(lane.may_retry_by_task.values()):
                 # This broker cannot leave out the jobs that have one attempt.
@@ -190,8 +188,7 @@ class ReceiveSender:
         except Unsupported:
             if self._is_old_broker:
                 raise
-            self._is_old_broker = prefetch_tasks is None
-            self._knows_prefetch_tasks = False
+            self._is_old_broker = True
             return self._send_request(pending)
 
     def _schedule_retry_or_raise(self, pending: PendingReceive, error: MqliteError) -> None:

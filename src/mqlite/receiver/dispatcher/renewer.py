@@ -171,7 +171,7 @@ class Renewer:
         return True
 
     def _request_renewals(self, queue: str, leases: list[Lease]) -> list[RenewResult]:
-        """Renews the leases in one request, or one at a time if the broker is too old for that."""
+        """Renews the leases in one request, or one at a time for the Go broker."""
         if self._supports_batches:
             try:
                 return self._mq.renew_batch(queue, leases)

@@ -220,7 +220,7 @@ class Settler:
                 claim.attempt_report.reason = claim.outcome._reason
         attempts = [None if claim.canceled else claim.attempt_report for claim in claims]
         if any(attempts) and isinstance(request, ReleaseBatch):  # `isinstance` narrows the type
-            with suppress(Unsupported):  # an older broker does not record released attempts
+            with suppress(Unsupported):  # the Go broker does not record released attempts
                 return run_requests(self._mq, replace(request, attempts=attempts))
         return run_requests(self._mq, request)
 
@@ -232,7 +232,7 @@ class Settler:
         try:
             send_replies(self._mq, claims)
             results = send_batch(claims)
-        # An older broker has no batch release, and a proxy may limit the size of a request.
+        # The Go broker has no batch release, and a proxy may limit the size of a request.
         except (Unsupported, MessageTooLarge):
             for claim in claims:
                 self._settle_one(claim)
@@ -272,7 +272,7 @@ class Settler:
             self._on_lease_lost(claim, error)
         except Exception as error:
             if isinstance(error, Unsupported) and claim.attempt_report is not None:
-                claim.attempt_report = None  # an older broker does not accept reports
+                claim.attempt_report = None  # the Go broker does not accept reports
                 return self._settle_one(claim)
             if isinstance(error, MessageTooLarge) and _shrink_settlement(claim, error):
                 return self._settle_one(claim)

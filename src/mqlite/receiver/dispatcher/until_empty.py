@@ -24,18 +24,8 @@ _MAX_NAMED_LIMITS: Final = 10
 
 
 def stop_when_empty(mq: BaseMQ, dispatcher: ReportedDispatcher, scheduler: TimerScheduler) -> None:
-    max_pause_ms = _MAX_PAUSE_MS
-
     def has_work() -> bool:
-        nonlocal max_pause_ms
-        try:
-            return mq.do(HasWork(queues=[*dispatcher.lanes], max_pause_ms=max_pause_ms))
-        except Unsupported:
-            if not max_pause_ms:
-                raise
-        max_pause_ms = 0
-        log.warning("--until-empty needs a newer broker to wait for a paused limit")
-        return has_work()
+        return mq.do(HasWork(queues=[*dispatcher.lanes], max_pause_ms=_MAX_PAUSE_MS))
 
     def check(now: int) -> None:
         timer.schedule_within_seconds(_CHECK_INTERVAL_S)
@@ -47,7 +37,7 @@ def stop_when_empty(mq: BaseMQ, dispatcher: ReportedDispatcher, scheduler: Timer
                 _log_paused_limits(mq, [*dispatcher.lanes])
                 log.info("stopping: nothing is running or due")
                 dispatcher.stop()
-        except Unsupported:
+        except Unsupported:  # the Go broker
             dispatcher.stop_with_error(Unsupported("--until-empty needs a newer broker"))
         except MqliteError as error:  # The receive requests report an outage.
             log.debug("cannot check whether the queues are empty: %s", error)
@@ -69,10 +59,8 @@ def stop_when_empty(mq: BaseMQ, dispatcher: ReportedDispatcher, scheduler: Timer
 
 def _log_paused_limits(mq: BaseMQ, queues: list[str]) -> None:
     """Warns of the jobs that the worker leaves behind because their limit is paused."""
-    jobs_remain = False
-    with suppress(Unsupported):
-        if not (jobs_remain := mq.do(HasWork(queues=queues, max_pause_ms=MAX_INT64))):
-            return
+    if not mq.do(HasWork(queues=queues, max_pause_ms=MAX_INT64)):
+        return
     paused = []
     with suppress(MqliteError):  # The worker's access key may not be allowed to list limits.
         paused = [
@@ -80,6 +68,5 @@ def _log_paused_limits(mq: BaseMQ, queues: list[str]) -> None:
             for limit in mq.do(ListLimits(only_overridden=True))
             if limit.waiting and limit.override and limit.override.paused
         ]
-    if jobs_remain or paused:
-        counts = f" ({', '.join(paused[:_MAX_NAMED_LIMITS])})" if paused else ""
-        log.warning("jobs remain because their limit is paused%s; see `mqlite limits list`", counts)
+    counts = f" ({', '.join(paused[:_MAX_NAMED_LIMITS])})" if paused else ""
+    log.warning("jobs remain because their limit is paused%s; see `mqlite limits list`", counts)

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from mqlite.errors import Unsupported
 from mqlite.requests import checks
 from mqlite.requests.reports import GetResultLimit
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
@@ -24,13 +23,6 @@ def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
     encoded = checks.encode_result(value, max_bytes=MAX_CONFIGURABLE_RESULT_BYTES)
     # The configured limit is never below the default, so only a larger result needs to look it up.
     if encoded is not None and len(encoded) > DEFAULT_MAX_RESULT_BYTES:
-        checks.check_result_size(len(encoded), _configured_result_limit(message))
-    return encoded
-
-
-def _configured_result_limit(message: Any) -> int:
-    try:
         with message.mq.blocking() as mq:
-            return int(mq.do(GetResultLimit()))
-    except Unsupported:  # an older broker has no such option
-        return DEFAULT_MAX_RESULT_BYTES
+            checks.check_result_size(len(encoded), mq.do(GetResultLimit()))
+    return encoded

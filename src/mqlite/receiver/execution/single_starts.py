@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mqlite.errors import MqliteError, Unsupported
+from mqlite.errors import MqliteError
 from mqlite.receiver.outcomes import Release, release_with_reason
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settling import Renew
@@ -27,8 +27,6 @@ def flush_lease_to_disk(message: Any) -> RequestGenerator[Release | None]:
     seq_number, lock_token = message.lease
     try:
         yield Renew(queue=message.queue, seq_number=seq_number, lock_token=lock_token, durable=True)
-    except Unsupported:  # an older broker
-        return None
     except MqliteError as error:
         return release_with_reason(
             f"not started, because its claim could not be made durable: {error}", delay=1

@@ -12,12 +12,13 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from mqlite.clock import SystemClock
-from mqlite.engine.migrations import Migration
+from mqlite.engine.migrations import Ledger, read_live_workers
 from mqlite.engine.sizes import byte_length_sql
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
 from mqlite.stores.examining import Findings, find_broken_invariants
 from mqlite.stores.libsql import schema
+from mqlite.stores.libsql.clock import SERVER_TIME_MS_SQL
 from mqlite.stores.libsql.failures import (
     TRANSACTION_LOST_ERRORS,
     is_response_or_row_too_large,
@@ -130,8 +131,10 @@ def open_source(database: str) -> Iterator[LibsqlCopyDatabase]:
     with _connected(database) as (location, server):
         source = LibsqlCopyDatabase(location, server)
         deadline = monotonic() + _TIMEOUT_S
-        applied_migrations = _require_migrations(server, location, deadline)
-        if schema.read_recent_heartbeats(server, len(applied_migrations), deadline):
+        ledger = _require_migrations(server, location, deadline)
+        query = partial(schema.query_rows, server, deadline)
+        [(now,)] = query(f"SELECT {SERVER_TIME_MS_SQL}")
+        if read_live_workers(query, ledger, now):
             raise DatabaseLocked(
                 f"a worker is running on {location}: stop it, or wait {WORKER_DEAD_AFTER_MS // 1000} s "
                 "if it was killed"
@@ -158,16 +161,14 @@ def examine(database: str) -> Findings:
         )
 
 
-def _require_migrations(
-    server: HranaClient, location: LibsqlLocation, deadline: float
-) -> Sequence[Migration]:
-    """Returns the applied migrations. Raises SchemaMismatch if there is none."""
-    applied_migrations = open_with_retries(
-        lambda: schema.read_server_ledger(server, location, deadline).applied, deadline
+def _require_migrations(server: HranaClient, location: LibsqlLocation, deadline: float) -> Ledger:
+    """Returns the ledger. Raises SchemaMismatch if it has no migration."""
+    ledger = open_with_retries(
+        lambda: schema.read_server_ledger(server, location, deadline), deadline
     )
-    if not applied_migrations:
+    if not ledger.applied:
         raise SchemaMismatch(f"{location} holds no queue")
-    return applied_migrations
+    return ledger
 
 
 @contextmanager

@@ -20,6 +20,7 @@ import msgspec
 
 from mqlite import __version__
 from mqlite.errors import InvalidArgument
+from mqlite.runtime.backoff import backoff
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.libsql.failures import (
     NoDatabase,
@@ -112,7 +113,7 @@ class HranaClient:
         seconds), and then raises Unreachable. If the request was sent but no response came, the
         method raises ResponseLost.
         """
-        pause = _FIRST_PAUSE_S
+        failures = 0
         while True:
             started = monotonic()
             result = self._attempt(base_url, body)
@@ -122,11 +123,12 @@ class HranaClient:
                 return result
             if not isinstance(result, RequestNotSent):
                 raise ResponseLost(result.reason)
+            failures += 1
+            pause = backoff(failures, _FIRST_PAUSE_S, 1.0)
             if monotonic() + pause >= deadline:
                 raise Unreachable(result.reason)
             self.on_retry()
             time.sleep(pause)
-            pause = min(2 * pause, 1.0)
 
     @property
     def idle_connection_count(self) -> int:

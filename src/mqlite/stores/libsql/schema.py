@@ -7,9 +7,8 @@ database. Deadlines are in seconds on the monotonic clock.
 from __future__ import annotations
 
 import sqlite3
-import time
 from collections.abc import Iterator
-from time import monotonic
+from functools import partial
 from typing import Final
 
 from mqlite.engine.migrations import (
@@ -18,34 +17,19 @@ from mqlite.engine.migrations import (
     Ledger,
     Migration,
     read_ledger,
+    refuse_older_workers,
     unfinished_copy_error,
 )
 from mqlite.engine.steps import Row
-from mqlite.errors import DatabaseLocked, SchemaMismatch
+from mqlite.errors import SchemaMismatch
 from mqlite.stores import migration_policy
-from mqlite.stores.libsql.clock import SERVER_TIME_MS_SQL
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import LibsqlLocation
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.file.preflight import GO_TABLES, SELECT_GO_SCHEMA_VERSION
-from mqlite.types.activity import WORKER_DEAD_AFTER_MS
 
 _SELECT_TABLES: Final = "SELECT name FROM sqlite_master WHERE type = 'table'"
 _SELECT_META_COLUMNS: Final = Query("SELECT name FROM pragma_table_info('meta')")
-_WORKERS_MIGRATION: Final = 11
-"""The migration that created the table of workers."""
-_SHARING_MIGRATION: Final = 13
-"""The migration that lets several processes share a database. Older versions of mqlite assume that
-they are the database's only user. So `migrate` refuses to apply this migration while a worker of
-such a version is running."""
-_SELECT_HEARTBEATS: Final = f"""
-    SELECT worker_id, seen_at FROM mqlite_workers
-     WHERE stopped = 0 AND abs(seen_at - {SERVER_TIME_MS_SQL}) < ?
-"""
-"""Selects the workers whose last heartbeat is less than `?` milliseconds old."""
-HEARTBEAT_WAIT_S: Final = 7.0
-"""Longer than the 5 seconds between two heartbeats of a worker."""
-_HEARTBEAT_POLL_S: Final = 0.25
 
 
 def migrate(
@@ -74,21 +58,7 @@ def migrate(
     if not migration_policy.should_migrate(ledger, location):
         return None if pending else ()
 
-    # Refuse to migrate a database that an older mqlite is using as its only user.
-    if pending and pending[0].version <= _SHARING_MIGRATION:
-        applied_count = pending[0].version - 1
-        wait_started = monotonic()
-        worker_running = _worker_is_running(server, applied_count, deadline)
-        deadline += monotonic() - wait_started  # The wait does not count against the deadline.
-        if worker_running:
-            # A worker of the current version may have migrated the database during the wait.
-            pending = read().pending
-            if pending:
-                raise DatabaseLocked(
-                    f"a worker of an older version of mqlite uses {location}, which must be "
-                    "upgraded: stop all of that version's processes first"
-                )
-
+    refuse_older_workers(partial(query_rows, server, deadline), ledger, now, location)
     while pending:
         try:
             Stream(server).execute(
@@ -116,11 +86,7 @@ def read_server_ledger(
 ) -> Ledger:
     """Reads the ledger. Also raises SchemaMismatch if the database belongs to the Go implementation
     of mqlite, or if it is an unfinished copy and `allow_unfinished_copy` is not set."""
-
-    def query(sql: str) -> list[Row]:
-        [result] = Stream(server).execute([Query(sql)], deadline, close_stream=True)
-        return result.rows()
-
+    query = partial(query_rows, server, deadline)
     tables = {name for (name,) in query(_SELECT_TABLES)}
     if UNFINISHED_COPY_TABLE in tables and not allow_unfinished_copy:
         raise unfinished_copy_error(location)
@@ -141,30 +107,9 @@ def _has_go_schema_version(server: HranaClient, deadline: float) -> bool:
     return bool(versions.rows())
 
 
-def read_recent_heartbeats(server: HranaClient, applied_count: int, deadline: float) -> set[Row]:
-    """Returns the latest heartbeat of each worker that may be alive. `applied_count` is the number
-    of migrations that the database has."""
-    if applied_count < _WORKERS_MIGRATION:
-        return set()
-    [result] = Stream(server).execute(
-        [Query(_SELECT_HEARTBEATS, (WORKER_DEAD_AFTER_MS,))], deadline, close_stream=True
-    )
-    return {tuple(row) for row in result.rows()}
-
-
-def _worker_is_running(server: HranaClient, applied_count: int, deadline: float) -> bool:
-    """Whether a worker is alive. A recent heartbeat does not prove that, because the worker may
-    have stopped just after sending it. So this function waits for a new heartbeat."""
-    initial_heartbeats = read_recent_heartbeats(server, applied_count, deadline)
-    heartbeats = initial_heartbeats
-    give_up_at = monotonic() + HEARTBEAT_WAIT_S
-    while heartbeats and monotonic() < give_up_at:
-        time.sleep(_HEARTBEAT_POLL_S)  # not imported by name, so that gevent can replace it
-        heartbeats = read_recent_heartbeats(server, applied_count, deadline + HEARTBEAT_WAIT_S)
-        new_heartbeats = heartbeats - initial_heartbeats
-        if new_heartbeats:
-            return True
-    return False
+def query_rows(server: HranaClient, deadline: float, sql: str) -> list[Row]:
+    [result] = Stream(server).execute([Query(sql)], deadline, close_stream=True)
+    return result.rows()
 
 
 def _migration_queries(pending: tuple[Migration, ...], now: int) -> Iterator[Query]:

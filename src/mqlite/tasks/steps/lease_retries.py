@@ -10,6 +10,7 @@ from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.receiver.state import Claim
 from mqlite.requests.base import Request
 from mqlite.requests.jobs import ReportProgress
+from mqlite.runtime.backoff import backoff
 from mqlite.runtime.lazy_imports import asyncio
 
 T = TypeVar("T")
@@ -28,7 +29,7 @@ class _Outage:
 
     def __init__(self, claim: Claim) -> None:
         self._claim = claim
-        self._pause_s = _FIRST_PAUSE_S / 2
+        self._failures = 0
         self._lease_deadline: int | None = None
         self._give_up_at = 0.0
 
@@ -51,8 +52,8 @@ class _Outage:
             )
         if monotonic() > self._give_up_at:
             raise error
-        self._pause_s = min(self._pause_s * 2, _MAX_PAUSE_S)
-        return self._pause_s
+        self._failures += 1
+        return backoff(self._failures, _FIRST_PAUSE_S, _MAX_PAUSE_S)
 
 
 class RetryingRunner:

@@ -21,7 +21,6 @@ from mqlite.errors import (
     InvalidArgument,
     LockLost,
     MqliteError,
-    Unsupported,
 )
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks
@@ -41,7 +40,6 @@ from mqlite.requests.resumable import (
     SaveStepErrors,
     describe_value,
     list_children,
-    list_steps,
 )
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
@@ -54,7 +52,6 @@ from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
 from mqlite.tasks.steps.step_warnings import (
     report_changed_branch,
     strict_refusal,
-    warn_of_old_workers,
     warn_once,
 )
 from mqlite.tasks.steps.transactions import StepTransaction
@@ -75,8 +72,6 @@ class JobRecordCache:
     such as "step", "checkpoint" or "signal", and its name."""
 
     def __init__(self, message: Any, step_errors: StepErrorLog) -> None:
-        self.has_old_broker = False
-        """Whether the broker stores neither the errors of steps nor the calls of gathers."""
         self.call_digests: dict[str, list[str]] = {}
         self.history_request = partial(
             ReadHistory, seq_number=message.seq_number, lock_token=message.lock_token
@@ -106,13 +101,9 @@ class JobRecordCache:
             return
         if not self._job_id:
             raise InvalidArgument("this message is no job, so it has no steps; enqueue it instead")
-        try:
-            pages: list[HistoryPage] = [(yield self.history_request())]
-            while after := pages[-1].next_after:
-                pages.append((yield self.history_request(after=after)))
-        except Unsupported:
-            self.has_old_broker = True
-            pages = [HistoryPage(steps=(yield from list_steps(self._job_id)))]
+        pages: list[HistoryPage] = [(yield self.history_request())]
+        while after := pages[-1].next_after:
+            pages.append((yield self.history_request(after=after)))
         records = {(record.kind, record.name): record for page in pages for record in page.steps}
         with self._lock:
             if self._records is None:  # another thread may have loaded them meanwhile
@@ -125,10 +116,9 @@ class JobRecordCache:
 
     def children_of(self, gather: JobStep) -> RequestGenerator[list[Job]]:
         """Returns a gather's children. The same request reads those of the following gathers."""
-        if gather.number not in self._children_read_ahead and not self.has_old_broker:
-            with suppress(Unsupported):
-                page: HistoryPage = yield self.history_request(from_gather=gather.number)
-                self._children_read_ahead |= page.children
+        if gather.number not in self._children_read_ahead:
+            page: HistoryPage = yield self.history_request(from_gather=gather.number)
+            self._children_read_ahead |= page.children
         children = self._children_read_ahead.pop(gather.number, [])
         if len(children) == gather.children:
             return children
@@ -231,7 +221,7 @@ class JobRun:
         self.stop_if_ending()
         record = yield from self.records.find(kind, name)
         self.records.count_toward_limit(kind, name)
-        self.step_errors.refuse_unstored(has_old_broker=self.records.has_old_broker)
+        self.step_errors.refuse_unstored()
         self.errors.note_task_moved_on()
         # The kind "wait" means a wait for a signal. A task may wait for the same signal repeatedly.
         may_repeat_name = kind == "wait"
@@ -295,9 +285,7 @@ class JobRun:
         label = describe_value(kind, name)
         encoded = checks.encode_result(value, label, MAX_CONFIGURABLE_RESULT_BYTES)
         if encoded is not None and len(encoded) > DEFAULT_MAX_RESULT_BYTES:
-            is_fixed = self.records.has_old_broker
-            limit = DEFAULT_MAX_RESULT_BYTES if is_fixed else (yield GetResultLimit())
-            checks.check_result_size(len(encoded), limit, label)
+            checks.check_result_size(len(encoded), (yield GetResultLimit()), label)
         return SaveCheckpoint(**self.lease_fields, kind=kind, name=name, value=encoded)
 
     def prepare_checkpoint(
@@ -367,14 +355,7 @@ class JobRun:
                 yield from self._confirm_committed_errors()
             return
         for request in self._error_requests():
-            try:
-                yield request
-            except Unsupported:
-                for data in filter(None, request.errors.values()):
-                    self.warn("old broker", data.step)
-            else:
-                for data in filter(None, request.errors.values()):
-                    yield from warn_of_old_workers(self.message, data.step)
+            yield request
             self.step_errors.confirm(request.errors)
 
     def _confirm_committed_errors(self) -> RequestGenerator[None]:

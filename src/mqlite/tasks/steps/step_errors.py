@@ -231,12 +231,12 @@ class StepErrorLog:
         if error.later_step:
             self._later_step_by_rerun_step.setdefault(error.data.step, error.later_step)
 
-    def refuse_unstored(self, *, has_old_broker: bool) -> None:
+    def refuse_unstored(self) -> None:
         """Ends a strict run that goes on after an error which no later run would get."""
         if self._refuse and self._raised:
             error = self._raised[-1]
-            if has_old_broker or error.index >= MAX_STEPS:
-                self._refuse("old broker" if has_old_broker else "too many errors", error.data.step)
+            if error.index >= MAX_STEPS:
+                self._refuse("too many errors", error.data.step)
 
     def note_success(self, step: str) -> bool:
         """Reports it, and returns True, if a later step had completed after this step's error."""

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Any, Final
 
-from mqlite.errors import MqliteError
-from mqlite.receiver import single_warnings
 from mqlite.receiver.outcomes import Reject
 from mqlite.receiver.reports import log
-from mqlite.requests.activity import ListWorkers
-from mqlite.requests.base import RequestGenerator
+from mqlite.runtime.single_warnings import process_warnings
 
 _TEXT_BY_CAUSE: Final = {
     "cleared error": (
@@ -36,14 +32,6 @@ _TEXT_BY_CAUSE: Final = {
     "too many errors": (
         "the error of step %r is not stored, because the job has too many, so the step can run"
         " again; catch the error inside the step"
-    ),
-    "old broker": (
-        "the broker is too old to store the error of step %r, so the step runs again when the job"
-        " resumes; upgrade the broker, or catch the error inside the step"
-    ),
-    "old worker": (
-        "the error of step %r is stored, but the worker %r is too old to read it, and would run the"
-        " step again; upgrade all workers"
     ),
     "canceled step": (
         "step %r was canceled in an earlier run, and now runs again; put its timeout inside the step"
@@ -95,7 +83,6 @@ _STRICT_REMEDY_BY_CAUSE: Final = {
     ),
     "unusable error": "its error cannot be rebuilt; raise an error of your own inside the step",
     "too many errors": "the job has too many errors to store its error; catch it inside the step",
-    "old broker": "the broker is too old to store its error; upgrade the broker",
     "canceled step": "this run does not cancel it as an earlier one did; restore its timeout",
     "skipped error": "a checkpoint has changed since it raised; put the loop's index into its name",
 }
@@ -125,17 +112,7 @@ def warn_once(messages: list[Any], cause: str, *names: str) -> None:
     """Warns about the task of one of these messages, unless each has had a warning of this cause."""
     tasks = sorted({message.subject for message in messages})
     keys = [f"{cause}: {task}" for task in tasks]
-    if single_warnings.is_first(keys):
+    if process_warnings.is_first(*keys):
         text = f"task {' or '.join(tasks)}: {_TEXT_BY_CAUSE[cause] % names}"
         if not messages[0].claim.forward_warning(keys, text):
             log.warning("%s", text)
-
-
-def warn_of_old_workers(message: Any, step: str) -> RequestGenerator[None]:
-    """Checks, once for each task, for a worker of its queue that ignores the errors of steps."""
-    if single_warnings.is_first([f"checked workers: {message.subject}"]):
-        with suppress(MqliteError):  # The worker's access key may not be allowed to list workers.
-            for worker in (yield ListWorkers()):
-                is_old = worker.version == "0.3.0"
-                if is_old and worker.state == "running" and message.queue in worker.queues:
-                    warn_once([message], "old worker", step, worker.id)

@@ -3,11 +3,9 @@
 Each property is a row with a digest of its name and value, so the index accepts text of any length.
 One of a job's rows also has all its properties as JSON, unless the job keeps no arguments.
 
-mqlite 0.3 may share the database, and writes no such rows. To distinguish its jobs from jobs without
-properties at no cost, this version stores `call_id` as a negative number. Any other job is
-*unindexed*: its properties are read from its message, which 0.3 may change. They are copied to rows,
-which count once the message is gone: when this version ends the job, and by maintenance in case 0.3
-ends it.
+A job that mqlite 0.3 enqueued has no such rows, nor has one from an outbox before the migration. To
+distinguish them from jobs without properties at no cost, every other job has a negative `call_id`.
+Such a job is *unindexed*: its properties are read from its message, and copied to rows when it ends.
 """
 
 from __future__ import annotations
@@ -32,7 +30,6 @@ _TRACE_HEADERS: Final = TRACE_PROPERTIES | {
 }
 _UNINDEXED_PREFIXES: Final = ("mqlite.", "x-b3-", "x-datadog-", "ot-tracer-")
 _ROWS_PER_SWEEP: Final = 1000
-_JOBS_PER_COPY: Final = 250
 PHASES_WITH_MESSAGE: Final = ("blocked", "limited", "open", "failed")
 
 OF_MESSAGE_SQL: Final = (
@@ -70,12 +67,6 @@ SELECT_WITH_OWNERS: Final = Sql.no_lock("""
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > ? ORDER BY own.seq LIMIT ?
 """)
-SELECT_UNCOPIED: Final = Sql.no_lock(f"""
-    SELECT j.seq, j.job_id, j.keep_arguments,
-           CASE WHEN j.parent_id <> '' OR {_HAS_ROWS} THEN '' ELSE {OF_MESSAGE_SQL} END
-      FROM mqlite_jobs AS j WHERE j.call_id >= 0 AND j.phase = ? AND j.seq > ? ORDER BY j.seq LIMIT ?
-""")
-"""A child of mqlite 0.3 has inherited nothing. It gets no rows here, so that filters warn of it."""
 MARK_UNINDEXED: Final = Sql.write("""
     UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id IN (SELECT value FROM json_each(?)) AND (
         SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
@@ -184,19 +175,6 @@ def _read_with_ancestors(job_id: str) -> OperationSteps[dict[str, str] | None]:
         [(stored, _, job_id)] = rows
         properties = decode(stored) | properties
     return properties
-
-
-@operation(try_without_write_lock=True)
-def copy_unindexed_properties(phase: str, after_seq: int) -> OperationSteps[int]:
-    """Gives rows to the next chunk of unindexed jobs. Returns where to continue, or 0 at the end."""
-    jobs = yield Statement(SELECT_UNCOPIED, (phase, after_seq, _JOBS_PER_COPY))
-    if rows := [
-        (seq, digest, job_id, text)
-        for seq, job_id, keep_arguments, stored in jobs
-        for digest, text in _text_by_digest(decode(stored), keep_arguments).items()
-    ]:
-        yield ExecuteMany(INSERT, rows)
-    return jobs[-1][0] if len(jobs) == _JOBS_PER_COPY else 0
 
 
 @operation(try_without_write_lock=True)

@@ -20,7 +20,7 @@ MOVE: Final = Sql.write("UPDATE mqlite_job_limits SET seq = ? WHERE seq = ?")
 DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_limits WHERE {SEQ_IN_LIST}")
 SELECT_CHUNK: Final = {
     table: Sql.no_lock(f"""
-    SELECT seq, limit_key, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0), share
+    SELECT seq, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0)
       FROM {table} AS own WHERE seq > ? ORDER BY own.seq LIMIT {_ROWS_PER_SWEEP}
     """)
     for table in ("mqlite_job_limits", "mqlite_share_jobs")
@@ -45,21 +45,18 @@ def delete(seqs: Sequence[int]) -> OperationSteps[None]:
 
 
 def clean_up() -> TransactionPlan[None]:
-    """Catches up on the jobs that version 0.4.0 has changed or deleted, and forgets old rates."""
+    """Deletes the options of jobs that no longer exist, and forgets old rates."""
     for table in SELECT_CHUNK:
         after_seq = 0
-        while after_seq := (yield _catch_up_on_limits(table, after_seq)):
+        while after_seq := (yield _delete_orphaned_options(table, after_seq)):
             pass
     while (yield used_rates.forget_used_rates()):
         pass
 
 
 @operation(try_without_write_lock=True)
-def _catch_up_on_limits(table: str, after_seq: int) -> OperationSteps[int]:
+def _delete_orphaned_options(table: str, after_seq: int) -> OperationSteps[int]:
     """Returns where to continue, or 0 at the end."""
     rows = yield Statement(SELECT_CHUNK[table], (after_seq,))
-    if seqs := [seq for seq, _, _, share in rows if share or table == "mqlite_share_jobs"]:
-        current, stored = yield from shares.read_entries(seqs)
-        yield from admission.assign_slots((row[1] for row in current ^ stored), changed_seqs=seqs)
-    yield from delete([seq for seq, _, job_seq, _ in rows if job_seq is None])
+    yield from delete([seq for seq, job_seq in rows if job_seq is None])
     return rows[-1][0] if len(rows) == _ROWS_PER_SWEEP else 0

@@ -4,9 +4,9 @@ Within each priority, the shares with waiting jobs form a *rotation*. The first 
 gets the next slot, and that share moves to the end. Each queue has a rotation of its own too, for a
 claim that takes slots over from other queues.
 
-The two tables here only copy what the jobs' rows say, and change only under the key's lock. Version
-0.4.0 does not update them. So a read drops the entries that are out of date, and first adds the
-key's oldest waiting jobs, which means that no job can be stranded.
+The two tables here only copy what the jobs' rows say, and change only under the key's lock. In a
+database that version 0.4.0 has used, they can be out of date. So a read drops such entries, and
+first adds the key's oldest waiting jobs, which means that no job can be stranded.
 """
 
 from __future__ import annotations

@@ -21,6 +21,7 @@ from mqlite.engine.migrations import (
     Ledger,
     Migration,
     read_ledger,
+    refuse_older_workers,
     unfinished_copy_error,
 )
 from mqlite.engine.steps import Row
@@ -101,7 +102,7 @@ def migrate(
     Set `allow_unfinished_copy` to accept the incomplete target of an interrupted `mqlite copy`, so
     that the copy can be resumed.
 
-    Raises SchemaMismatch, and psycopg's errors.
+    Raises SchemaMismatch, DatabaseLocked, and psycopg's errors.
     """
     ledger = read_schema_ledger(connection, location, allow_unfinished_copy=allow_unfinished_copy)
     try:
@@ -201,6 +202,7 @@ def _apply_missing(
     connection.execute(f'SET LOCAL search_path TO "{location.schema}"')
     # Read the ledger again, because another process may have migrated while we waited for the lock.
     ledger = read_schema_ledger(connection, location, allow_unfinished_copy=True)
+    refuse_older_workers(lambda sql: connection.execute(sql).fetchall(), ledger, now, location)
     with privileges.inherited_by_new_objects(connection, location.schema):
         connection.execute(_CREATE_LEDGER_AND_CATALOG + translate_schema(CREATE_ADDITIONS_TABLE))
         _lock_out_writers(connection, ledger)

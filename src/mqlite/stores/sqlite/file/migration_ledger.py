@@ -10,8 +10,8 @@ import logging
 import sqlite3
 import time
 from collections.abc import Iterator, Mapping
-from functools import cache
-from typing import Final
+from functools import cache, partial
+from typing import Any, Final
 
 from mqlite.clock import Clock
 from mqlite.engine.migrations import (
@@ -21,6 +21,7 @@ from mqlite.engine.migrations import (
     Ledger,
     Migration,
     read_ledger,
+    refuse_older_workers,
     sha256_hex,
     warn_if_upgraded,
 )
@@ -68,7 +69,7 @@ def upgrade_on_open(
     """Applies and returns the migrations that a file lacks, or returns None if the policy leaves
     them pending. Logs a warning if it upgrades an existing database.
 
-    Raises Unavailable, SchemaMismatch, or DatabaseLocked if a version before 0.3.0 has the file open.
+    Raises Unavailable, SchemaMismatch, or DatabaseLocked if too old a version uses the file.
     """
     try:
         ledger = retry_while_busy(lambda: read_file_ledger(connection, location))
@@ -79,6 +80,9 @@ def upgrade_on_open(
                 f"an older version of mqlite has {location} open, and it must be upgraded: stop "
                 "all of that version's processes first"
             )
+        if not is_only_process:  # Otherwise any heartbeat is that of a process which has ended.
+            query = partial(_query, connection)
+            retry_while_busy(lambda: refuse_older_workers(query, ledger, clock.now(), location))
         if ledger.lacks_base_migrations:
             applied = retry_while_busy(lambda: apply_missing_migrations(connection, clock.now()))
         else:
@@ -106,9 +110,11 @@ def _apply_additions(connection: sqlite3.Connection, clock: Clock) -> tuple[Migr
 
 def read_file_ledger(connection: sqlite3.Connection, name: object = "the database") -> Ledger:
     """Raises SchemaMismatch, sqlite3.Error."""
-    return read_ledger(
-        lambda sql: connection.execute(sql).fetchall(), read_schema(connection), name
-    )
+    return read_ledger(partial(_query, connection), read_schema(connection), name)
+
+
+def _query(connection: sqlite3.Connection, sql: str) -> list[Any]:
+    return connection.execute(sql).fetchall()
 
 
 def apply_missing_migrations(

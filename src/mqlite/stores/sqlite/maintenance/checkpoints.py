@@ -26,6 +26,7 @@ from pathlib import Path
 from time import monotonic, time_ns
 from typing import Final
 
+from mqlite.runtime.backoff import backoff
 from mqlite.runtime.interrupts import reraise_if_interrupt
 from mqlite.stores.sqlite.connection import read_pragma
 from mqlite.stores.sqlite.failures import raise_if_database_failure
@@ -107,7 +108,7 @@ class Checkpointer:
 
         self._last_was_complete = True
         self._last_attempt_at = float("-inf")
-        self._retry_delay_s = _MAX_RETRY_DELAY_S
+        self._failures = 0
         self._copied_frames = 0
         """How far into the WAL the last checkpoint without the write lock got, in frames."""
         self._made_progress = True
@@ -147,7 +148,8 @@ class Checkpointer:
         """Whether the last checkpoint was incomplete, and it is too early to try again."""
         if self._last_was_complete:
             return False
-        return monotonic() - self._last_attempt_at < self._retry_delay_s
+        delay_s = backoff(self._failures, _FIRST_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+        return monotonic() - self._last_attempt_at < delay_s
 
     def would_block_others_for_long(self) -> bool:
         """Whether another process has opened the database, and this one would be slow to release
@@ -204,11 +206,7 @@ class Checkpointer:
         reserve_released = lacks_space and self._reserve.release()
         try:
             # Record a failed attempt in advance, in case the copy is skipped or raises.
-            self._retry_delay_s = (
-                _FIRST_RETRY_DELAY_S
-                if self._last_was_complete
-                else min(2 * self._retry_delay_s, _MAX_RETRY_DELAY_S)
-            )
+            self._failures = 1 if self._last_was_complete else self._failures + 1
             self._last_attempt_at = monotonic()
             self._last_was_complete = False
             # Check the space again, because releasing the reserve may have made enough room.

@@ -1,0 +1,1 @@
+-- This migration changes no table. Its row in the ledger records 0.5.0 as the oldest version.
