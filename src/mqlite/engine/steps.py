@@ -321,8 +321,8 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     """The queue from which the operation receives messages, or "" if it receives none. If the
     SQLite store knows that this queue has messages, the store takes the write lock from the
     start."""
-    is_renewal: bool = False
-    """Whether the operation only renews leases."""
+    is_lease_request: bool = False
+    """Whether the operation claims messages or renews leases, and so stores no caller's data."""
     is_trial: bool = False
     """Whether the operation only checks that an application's transaction can write. It has no
     result, and must leave no lock behind."""
@@ -342,7 +342,7 @@ def operation(
     read_only: bool = False,
     not_idempotent: bool = False,
     is_quick: bool = False,
-    is_renewal: bool = False,
+    is_lease_request: bool = False,
     try_without_write_lock: bool = False,
     logged_as: str = "",
 ) -> Callable[[Callable[P, OperationSteps[T]]], Callable[P, Operation[T]]]:
@@ -364,7 +364,7 @@ def operation(
                 read_only=read_only,
                 not_idempotent=not_idempotent,
                 is_quick=is_quick,
-                is_renewal=is_renewal,
+                is_lease_request=is_lease_request,
                 try_without_write_lock=try_without_write_lock,
             )
 

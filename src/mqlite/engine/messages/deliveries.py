@@ -68,7 +68,7 @@ SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
 id, the latest message is chosen."""
 
 
-@operation(try_without_write_lock=True)
+@operation(try_without_write_lock=True, is_lease_request=True)
 def claim(
     topic: str,
     subscription: str,

@@ -52,7 +52,7 @@ prevents `claim` from returning, the receiver still knows which messages to give
 runs again if the store retries the claim."""
 
 
-@operation(try_without_write_lock=True)
+@operation(try_without_write_lock=True, is_lease_request=True)
 def claim(
     queue_name: str,
     limit: int,

@@ -110,7 +110,7 @@ class Renewals(list[RenewResult]):
         return checked
 
 
-@operation(is_settlement=True, is_quick=True, is_renewal=True)
+@operation(is_settlement=True, is_quick=True, is_lease_request=True)
 def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> OperationSteps[Renewal]:
     """Moves a live lease's deadline to the current time plus the queue's lock duration, unless the
     deadline is already later.
@@ -131,7 +131,7 @@ def renew(queue_name: str, seq: int, token: str, durable: bool = False) -> Opera
     return Renewal(seq, ok=True, locked_until_ms=stored_deadline)
 
 
-@operation(is_settlement=True, is_renewal=True)
+@operation(is_settlement=True, is_lease_request=True)
 def renew_batch(queue_name: str, leases: Sequence[Lease]) -> OperationSteps[Renewals]:
     """Renews leases as `renew` does, in one statement. Raises NotFound, and InvalidArgument for
     more than `MAX_RENEW_BATCH` leases."""
