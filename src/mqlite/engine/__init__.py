@@ -43,8 +43,8 @@ Jobs:
 
 Idioms in the SQL:
 
-- `+ 0`, `|| ''` and `IS TRUE` leave a value unchanged, but keep the planner from choosing a slower
-  index or plan.
+- `in_list`, `no_index` and `no_text_index` are explained in `statements.py`. `IS TRUE` also only
+  steers the planner.
 - `CROSS JOIN ... ON` is an ordinary join, whose tables SQLite must read in the written order.
 - `(SELECT ... LIMIT 1) IS NOT NULL` means that such a row exists.
 """

@@ -13,12 +13,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 import msgspec
-
-SEQ_IN_LIST: Final = "seq IN (SELECT value FROM json_each(?))"
-"""The SQL condition that `seq` is in a parameter, which is a JSON list."""
 
 LockMode = Literal[
     "no_lock", "write", "for_update", "skip_locked", "try_update", "keep", "advisory", "exclusive"
@@ -39,6 +36,23 @@ LockKind = Literal[
     "named",  # names that the statement lists in full, in a JSON parameter
 ]
 """The kind of name that an advisory lock protects. It tells the PostgreSQL store how to lock."""
+
+
+def in_list(column: str) -> str:
+    """Returns the SQL condition that a column's value is in a parameter, which is a JSON list. One
+    statement then serves lists of every length, so a store prepares it only once."""
+    return f"{column} IN (SELECT value FROM json_each(?))"
+
+
+def no_index(column: str) -> str:
+    """Returns SQL for a numeric column's value that the query planner cannot match with an index.
+    The planner must then use the index of another condition, which selects fewer rows."""
+    return f"{column} + 0"
+
+
+def no_text_index(column: str) -> str:
+    """Like `no_index`, for a column of text."""
+    return f"{column} || ''"
 
 
 class LockKeySpec(msgspec.Struct, frozen=True):

@@ -24,7 +24,7 @@ from mqlite.engine.messages import dependents
 from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import chunks, job_states, superseded
 from mqlite.engine.state.jobs import job_retention
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     BlockingCall,
     Operation,
@@ -56,7 +56,7 @@ SELECT_HIGHEST_SEQS: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
 """)
-_SELECT_CHUNK: Final = f"SELECT seq FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
+_SELECT_CHUNK: Final = f"SELECT seq FROM mqlite_messages WHERE {in_list('seq')} ORDER BY seq"
 SELECT_CHUNK: Final = Sql.no_lock(_SELECT_CHUNK)
 LOCK_CHUNK: Final = Sql.for_update(_SELECT_CHUNK)
 LOCK_FREE_OF_CHUNK: Final = Sql.skip_locked(_SELECT_CHUNK)

@@ -17,7 +17,7 @@ from mqlite.engine.jobs import job_retry
 from mqlite.engine.messages import dependents, redriving
 from mqlite.engine.state import delayed, message_refs, removal, text_truncation
 from mqlite.engine.state.jobs import job_retention
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GetQueueById, OperationSteps, Statement, operation
 from mqlite.types.jobs import Job
 from mqlite.types.messages import MESSAGE_STATES
@@ -27,7 +27,7 @@ _CANCEL_REASON: Final = "canceled by a bulk action"
 LOCK_MESSAGES: Final = Sql.for_update(
     f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, state FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? ORDER BY seq
+     WHERE {in_list("seq")} AND queue_id = ? ORDER BY seq
     """
 )
 """Locks the given messages of a queue. Each row is a `MessageRef`, followed by the state."""

@@ -9,25 +9,25 @@ from typing import Final
 from mqlite.engine.jobs import job_selection
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.state.jobs import canceled_dependents
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, operation
 
-SELECT_AWAITED: Final = Sql.no_lock("""
+SELECT_AWAITED: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE j.seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("j.seq")}
 """)
 """Selects a job, a job that it waits for, and whether that is its child."""
-SELECT_WAITING: Final = Sql.no_lock("""
+SELECT_WAITING: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS a
      CROSS JOIN mqlite_dependencies AS d ON d.after_id = a.job_id
      CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
-     WHERE a.seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("a.seq")}
 """)
 """Selects the same columns, given the awaited jobs."""
 SELECT_MEMBERS: Final = Sql.no_lock(
-    "SELECT seq FROM mqlite_jobs WHERE workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0"
+    f"SELECT seq FROM mqlite_jobs WHERE {in_list('workflow')} AND followed + step > 0"
 )
 _MAX_LEVELS_READ_SINGLY: Final = 8
 """After so many levels, whole workflows are read, because a chain has a level for each job."""

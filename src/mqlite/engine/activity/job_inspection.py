@@ -20,7 +20,7 @@ from mqlite.engine.names import check_name
 from mqlite.engine.state import job_states, receipts
 from mqlite.engine.state.jobs import job_ending, job_notes
 from mqlite.engine.state.text_truncation import truncate_for_storage
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -37,16 +37,16 @@ from mqlite.types.messages import Lease
 
 T = TypeVar("T")
 
-SELECT_LEASES: Final = Sql.for_update("""
+SELECT_LEASES: Final = Sql.for_update(f"""
     SELECT seq, lock_token, job_id FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND job_id <> '' AND locked_until > ? ORDER BY seq
+     WHERE {in_list("seq")} AND job_id <> '' AND locked_until > ? ORDER BY seq
 """)
 """The lock keeps a concurrent delete from missing the note that the caller is about to add."""
-SELECT_UNREPORTED: Final = Sql.no_lock("""
+SELECT_UNREPORTED: Final = Sql.no_lock(f"""
     SELECT seq, queue_id FROM mqlite_jobs
-     WHERE seq IN (SELECT value FROM json_each(?)) AND last_attempt IS NULL
+     WHERE {in_list("seq")} AND last_attempt IS NULL
 """)
-_IS_CANCELED: Final = f"""seq IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled'
+_IS_CANCELED: Final = f"""{in_list("seq")} AND {no_text_index("phase")} = 'canceled'
        AND retain_ms <> {job_states.ERASED_RETAIN_MS}"""
 LOCK_CANCELED: Final = Sql.write(
     f"UPDATE mqlite_jobs SET attempts = attempts WHERE {_IS_CANCELED} RETURNING lease_until"

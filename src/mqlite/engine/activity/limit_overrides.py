@@ -13,7 +13,7 @@ from mqlite.engine.state import control_sql, follow_ups
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.state.limits import admission, slot_queries, standbys, used_rates
 from mqlite.engine.state.limits.slot_queries import Override
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
@@ -32,7 +32,6 @@ _MAX_DURATION_MS: Final = 100 * 365 * 24 * 3600 * 1000
 _MAX_PAUSE_BY_JOB_MS: Final = 3600 * 1000
 _MAX_LISTED_SHARES: Final = 5
 _COLUMNS: Final = "concurrency, rate, per_ms, paused_until, changed_at, changed_by"
-_ID_IN_LIST: Final = "id IN (SELECT value FROM json_each(?))"
 _HAS_ENDED: Final = "concurrency + rate = 0 AND paused_until > 0 AND paused_until <= ?"
 
 SELECT_OVERRIDE: Final = Sql.no_lock(
@@ -50,15 +49,15 @@ DELETE_ENDED_PAUSE: Final = Sql.write(
 )
 LOCK_SLOTS: Final = Sql.skip_locked("SELECT id, seq FROM mqlite_slots WHERE limit_key = ?")
 UNMARK_SLOTS: Final = Sql.write(
-    f"UPDATE mqlite_slots SET kept_until = abs(kept_until) WHERE {_ID_IN_LIST}"
+    f"UPDATE mqlite_slots SET kept_until = abs(kept_until) WHERE {in_list('id')}"
 )
 """Makes a claim check these slots against the new override, if their running jobs are released."""
 MARK_SLOTS: Final = Sql.write(
-    f"UPDATE mqlite_slots SET kept_until = -max(kept_until, 1) WHERE {_ID_IN_LIST} AND kept_until >= 0"
+    f"UPDATE mqlite_slots SET kept_until = -max(kept_until, 1) WHERE {in_list('id')} AND kept_until >= 0"
 )
 """Records that these slots date from an override, so that their jobs lose them if they are released."""
 SET_PERIOD: Final = Sql.write(
-    f"UPDATE mqlite_slots SET free_at = free_at - per_ms + ?, per_ms = ? WHERE {_ID_IN_LIST}"
+    f"UPDATE mqlite_slots SET free_at = free_at - per_ms + ?, per_ms = ? WHERE {in_list('id')}"
 )
 SELECT_OWN_NUMBERS: Final = Sql.no_lock("""
     SELECT concurrency, rate, per_ms FROM mqlite_jobs WHERE seq = coalesce(
@@ -79,7 +78,7 @@ SELECT_LARGEST_SHARES: Final = Sql.no_lock(f"""
                 UNION ALL
                 SELECT s.seq, CASE WHEN m.state = 'locked' THEN 1 ELSE 0 END
                   FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
-                 WHERE s.limit_key = ?1 AND s.free_at IS NULL AND m.state || '' IN ('locked', 'active')) AS jobs
+                 WHERE s.limit_key = ?1 AND s.free_at IS NULL AND {no_text_index("m.state")} IN ('locked', 'active')) AS jobs
         ) AS named GROUP BY share ORDER BY count(*) DESC, share LIMIT {_MAX_LISTED_SHARES}
 """)
 SELECT_OVERRIDDEN_KEYS: Final = Sql.no_lock(f"""

@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.types.activity import (
     MAX_STATS_WINDOW_MS,
@@ -37,20 +37,19 @@ _HOUR_MS: Final = 60 * _MINUTE_MS
 _RETENTION_MS_BY_SPAN: Final = {_MINUTE_MS: 2 * _HOUR_MS, _HOUR_MS: MAX_STATS_WINDOW_MS}
 """How long the totals of a minute, and of an hour, are kept."""
 
-_TASK_IN_LIST: Final = "task_id IN (SELECT value FROM json_each(?))"
 LOCK_TASK_HISTORY: Final = Sql.with_advisory_lock(
     "SELECT CAST(? AS TEXT)", key=LockKeySpec(parameter_indexes=(0,), kind="engine")
 )
 """Takes a lock whose name is the statement's parameter. `add_samples` reads totals, adds to them in
 Python, and writes them back. Without the lock, concurrent calls would overwrite each other."""
 SELECT_TOTALS_BY_ID: Final = Sql.no_lock(
-    f"SELECT task_id, totals FROM mqlite_tasks WHERE {_TASK_IN_LIST}"
+    f"SELECT task_id, totals FROM mqlite_tasks WHERE {in_list('task_id')}"
 )
 SELECT_TASKS: Final = Sql.no_lock("SELECT task_id, name, first_at FROM mqlite_tasks")
 """Selects each task's id, its `TaskKey` as JSON (the column `name`), and when it first ran."""
 SELECT_TOTALS: Final = Sql.no_lock("SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name")
 SELECT_PERIOD: Final = Sql.no_lock(f"""
-    SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {_TASK_IN_LIST}
+    SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at = ? AND {in_list("task_id")}
 """)
 SELECT_PERIODS_SINCE: Final = Sql.no_lock("""
     SELECT task_id, totals FROM mqlite_task_periods WHERE span_ms = ? AND start_at >= ?

@@ -20,7 +20,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import failure_history, text_truncation
 from mqlite.engine.state.jobs import job_ending
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -45,11 +45,11 @@ despite its name is not a boolean. The codes 0 (failed) and 1 (rejected) are for
 so `rejected > 1` selects the uncounted runs."""
 _CODE_BY_OUTCOME: Final = {outcome: code for code, outcome in UNCOUNTED_OUTCOME_BY_CODE.items()}
 
-SELECT_MESSAGES_WITH_LATEST_RUN: Final = Sql.no_lock("""
+SELECT_MESSAGES_WITH_LATEST_RUN: Final = Sql.no_lock(f"""
     SELECT m.seq, m.lock_token, m.failure_count, m.delivery_count, f.rejected, f.error, f.attempt
       FROM mqlite_messages AS m LEFT JOIN mqlite_failures AS f ON f.id = (
         SELECT l.id FROM mqlite_failures AS l WHERE l.seq = m.seq ORDER BY l.id DESC LIMIT 1)
-     WHERE m.seq IN (SELECT value FROM json_each(?)) AND m.queue_id = ? AND m.job_id <> ''
+     WHERE {in_list("m.seq")} AND m.queue_id = ? AND m.job_id <> ''
 """)
 """Selects those of the given messages that have a job, as `_MessageWithLatestRun` rows."""
 DELETE_OLDEST: Final = Sql.write("""

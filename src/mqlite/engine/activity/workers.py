@@ -19,7 +19,7 @@ from msgspec.structs import asdict, replace
 from mqlite.engine.activity import task_history
 from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
 from mqlite.engine.names import check_name
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_EXPIRY_POSTPONED_UNTIL,
     GET_TIME,
@@ -88,9 +88,9 @@ SELECT_SILENT_WORKERS: Final = Sql.skip_locked(
     "SELECT worker_id FROM mqlite_workers WHERE seen_at <= ?"
 )
 DELETE_WORKER: Final = Sql.write("DELETE FROM mqlite_workers WHERE worker_id = ?")
-SELECT_STACK_REQUESTS: Final = Sql.no_lock("""
+SELECT_STACK_REQUESTS: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_job_notes
-     WHERE seq IN (SELECT value FROM json_each(?)) AND kind = 'stack_request' AND saved_at > ?
+     WHERE {in_list("seq")} AND kind = 'stack_request' AND saved_at > ?
 """)
 
 

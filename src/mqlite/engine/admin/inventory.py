@@ -10,7 +10,7 @@ from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_u
 from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.state_ranges import count_in_state_sql
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import QueueKind, QueueOverview
@@ -49,10 +49,10 @@ SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
 """)
 """Selects the next page of queues after a given id, with their message counts. Locked messages are
 counted by `COUNT_LOCKED` instead. `_counts_from_row` names the columns."""
-COUNT_LIMITED: Final = Sql.no_lock("""
+COUNT_LIMITED: Final = Sql.no_lock(f"""
     SELECT l.id, l.number, (SELECT m.enqueued_at FROM mqlite_messages AS m WHERE m.seq = l.first) FROM (
-        SELECT queue_id + 0 AS id, count(*) AS number, min(seq) AS first
-          FROM mqlite_jobs WHERE phase = 'limited' GROUP BY queue_id + 0) AS l
+        SELECT {no_index("queue_id")} AS id, count(*) AS number, min(seq) AS first
+          FROM mqlite_jobs WHERE phase = 'limited' GROUP BY {no_index("queue_id")}) AS l
 """)
 SELECT_TOPICS: Final = Sql.no_lock("""
     SELECT s.queue_id, t.name, t.paused

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, index_ranges
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerReport, served_queues
 from mqlite.types.queues import UNLIMITED_DELIVERIES
@@ -20,7 +20,7 @@ _FIRST_WAITING: Final = (
     ),
     "queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq",
     # While no process has the database open, a job stays scheduled after it is due.
-    "queue_id + 0 = q.id AND state = 'scheduled' AND visible_at <= ?1 ORDER BY visible_at",
+    f"{no_index('queue_id')} = q.id AND state = 'scheduled' AND visible_at <= ?1 ORDER BY visible_at",
 )
 # A task's job has no mark of its own. It has a name, and is in a queue that an app has created or has
 # JSON arguments.

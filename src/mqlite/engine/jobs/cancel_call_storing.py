@@ -11,7 +11,7 @@ import msgspec
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs.job_insertion import check_queue_accepts
 from mqlite.engine.state.jobs import cancel_calls
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.jobs import OutJob
@@ -19,9 +19,9 @@ from mqlite.types.jobs import OutJob
 INSERT_CALL: Final = Sql.write(
     "INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job) VALUES (?, ?, 'stored', ?)"
 )
-INSERT_STEPS: Final = Sql.write("""
+INSERT_STEPS: Final = Sql.write(f"""
     INSERT INTO mqlite_cancel_steps (call_key, step_id, enqueued_by, canceled_at)
-    SELECT ?, job_id, abs(call_id), 0 FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))
+    SELECT ?, job_id, abs(call_id), 0 FROM mqlite_jobs WHERE {in_list("job_id")}
 """)
 
 

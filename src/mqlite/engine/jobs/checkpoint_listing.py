@@ -26,7 +26,7 @@ from mqlite.engine.jobs import job_arguments, job_tracking
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import job_states
 from mqlite.engine.state.jobs import waits
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
     FinalStatement,
@@ -53,20 +53,18 @@ SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
   query gives 0 instead.
 - The id of any one of the job's steps, or NULL if the job has no steps.
 """
-_SELECT_SIZES_TEMPLATE: Final = """
+_SELECT_SIZES_TEMPLATE: Final = f"""
     SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
-     WHERE job_id = ? {} AND id + 0 > ? ORDER BY id + 0 LIMIT ?
+     WHERE job_id = ? {{}} AND {no_index("id")} > ? ORDER BY {no_index("id")} LIMIT ?
 """
-"""Selects the ids and value sizes of a job's steps. Without the `+ 0`, the query would use the
-index on `id`, and scan the steps of all other jobs too.
-"""
+"""Selects the ids and value sizes of a job's steps."""
 SELECT_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format(""))
 SELECT_NAMED_SIZES: Final = Sql.no_lock(_SELECT_SIZES_TEMPLATE.format("AND name = ?"))
 SELECT_STEPS: Final = Sql.no_lock(f"""
     SELECT c.id, c.kind, c.name,
            CASE WHEN c.state = 'waiting' AND {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE c.state END,
            c.saved_at, c.due_at, c.children, c.fatal, c.value
-      FROM mqlite_checkpoints AS c WHERE c.id IN (SELECT value FROM json_each(?))
+      FROM mqlite_checkpoints AS c WHERE {in_list("c.id")}
 """)
 """Selects steps by id. The stored state of a wait can still be 'waiting' after the signal has
 arrived or the children have ended. The query reports such a wait as 'completed'."""
@@ -103,7 +101,7 @@ SELECT_CHILD_STATES: Final = Sql.no_lock(f"""
 """)
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
-     WHERE j.seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("j.seq")}
 """)
 
 

@@ -19,7 +19,7 @@ from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.text_truncation import MAX_BYTES_ON_FULL_DISK
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import (
     GET_TIME,
     IN_APP_TRANSACTION,
@@ -108,7 +108,7 @@ On PostgreSQL, an earlier run of the job may still have a transaction open that 
 insert. The `set_config` call limits the wait for that transaction to 50 ms.
 """
 COUNT_RECORDS: Final = Sql.no_lock(
-    "SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind <> 'signal' AND id + 0 > 0"
+    f"SELECT count(*) FROM mqlite_checkpoints WHERE job_id = ? AND kind <> 'signal' AND {no_index('id')} > 0"
 )
 
 

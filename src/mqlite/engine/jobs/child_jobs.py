@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
 from mqlite.engine.state.jobs import job_properties, waits
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     ExecuteMany,
     OperationSteps,
@@ -29,10 +29,10 @@ _FIFO_SEARCH_DEPTH: Final = 1000
 front, and reading a whole backlog would slow down every gather."""
 _MAX_NAMED_JOBS: Final = 12
 
-MARK_CHILDREN_AWAITED: Final = Sql.write("""
+MARK_CHILDREN_AWAITED: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET awaited = max(awaited, 1), parent_id = CASE WHEN parent_id = '' THEN ? ELSE parent_id END
-     WHERE job_id IN (SELECT value FROM json_each(?))
+     WHERE {in_list("job_id")}
 """)
 """Marks jobs as awaited, so that each job wakes its waiting parents when it ends. The statement
 also sets the `parent_id` of each job that has no parent yet.
@@ -43,18 +43,18 @@ LOCK_CYCLE_SEARCH: Final = Sql.with_advisory_lock(
     "SELECT length(CAST(? AS TEXT))", key=LockKeySpec(parameter_indexes=(0,), kind="engine")
 )
 """Orders the searches, because two concurrent gathers would not see each other's half of a cycle."""
-_SELECT_AWAITED_TEMPLATE: Final = """
+_SELECT_AWAITED_TEMPLATE: Final = f"""
     SELECT j.job_id, a.job_id, a.subject, m.queue_id, CASE WHEN m.head = 0 THEN m.line END, m.seq
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
      CROSS JOIN mqlite_messages AS m ON m.seq = a.seq
-     WHERE j.job_id IN (SELECT value FROM json_each(?)) AND a.forget_at + 0 = 0 AND {}
+     WHERE {in_list("j.job_id")} AND {no_index("a.forget_at")} = 0 AND {{}}
 """
 SELECT_AWAITED: Final = (
     Sql.no_lock(_SELECT_AWAITED_TEMPLATE.format("j.waiting_for > 0 AND d.place >= 0")),
     Sql.no_lock(
-        _SELECT_AWAITED_TEMPLATE.format(f"""j.phase || '' = 'blocked' AND j.parked_in > 0
+        _SELECT_AWAITED_TEMPLATE.format(f"""{no_text_index("j.phase")} = 'blocked' AND j.parked_in > 0
        AND d.place >= j.parked_in * -{MAX_JOBS_PER_ENQUEUE} AND d.place < (j.parked_in - 1) * -{MAX_JOBS_PER_ENQUEUE}""")
     ),
 )

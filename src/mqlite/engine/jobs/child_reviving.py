@@ -14,7 +14,7 @@ from mqlite.engine import columns
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import redriving
 from mqlite.engine.state.jobs import canceled_dependents, job_ending
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 from mqlite.errors import InvalidArgument
 
@@ -29,24 +29,24 @@ LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
                AND (j.if_failed = 1 OR {_LINKED_PHASE} <> 'completed') LIMIT 1),
            (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL)
       FROM mqlite_jobs AS j
-     WHERE job_id IN (SELECT value FROM json_each(?)) AND phase || '' = 'canceled' AND (
+     WHERE {in_list("job_id")} AND {no_text_index("phase")} = 'canceled' AND (
         SELECT m.seq FROM mqlite_dependencies AS d
          CROSS JOIN mqlite_jobs AS parent ON parent.job_id = d.job_id
          CROSS JOIN mqlite_messages AS m ON m.seq = parent.seq
-         WHERE d.after_id = j.job_id AND d.place + 0 < 0 LIMIT 1) IS NOT NULL
+         WHERE d.after_id = j.job_id AND {no_index("d.place")} < 0 LIMIT 1) IS NOT NULL
 """)
 """Selects a `_CanceledChild` for each given job that has a parent which can still run."""
 SELECT_CANCELED_WITH_PARENT: Final = Sql.no_lock(f"""
     SELECT child.job_id FROM mqlite_dependencies AS d
      CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
-     WHERE d.job_id IN (SELECT value FROM json_each(?)) AND d.place < 0
+     WHERE {in_list("d.job_id")} AND d.place < 0
        AND child.error = '{canceled_dependents.PARENT_CANCELED_ERROR}'
 """)
 KEEP_AS_DEPENDENTS: Final = Sql.write(
-    f"UPDATE mqlite_finished SET queue_id = 0 WHERE {SEQ_IN_LIST}"
+    f"UPDATE mqlite_finished SET queue_id = 0 WHERE {in_list('seq')}"
 )
 END_INTERRUPTION: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET lease_until = 0 WHERE {SEQ_IN_LIST} AND lease_until + 0 > 0 RETURNING queue_name"
+    f"UPDATE mqlite_jobs SET lease_until = 0 WHERE {in_list('seq')} AND {no_index('lease_until')} > 0 RETURNING queue_name"
 )
 INSERT_DEAD_LETTERS: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
@@ -54,7 +54,7 @@ INSERT_DEAD_LETTERS: Final = Sql.write(f"""
         {columns.SENDER_COLUMN_LIST})
     SELECT seq, ?, 'dead_lettered', 1, 0, 0, ?, 0, 0,
            (SELECT j.job_id FROM mqlite_jobs AS j WHERE j.seq = kept.seq), {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_finished AS kept WHERE {SEQ_IN_LIST}
+      FROM mqlite_finished AS kept WHERE {in_list("seq")}
 """)
 
 

@@ -25,12 +25,12 @@ from mqlite.engine.messages import dependents
 from mqlite.engine.messages.dependents import CanceledDependent, RestoreOutcome
 from mqlite.engine.state import fifo, job_transitions, removal
 from mqlite.engine.state.jobs import canceled_dependents, job_propagation
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 
 SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
     SELECT seq, queue_id, former_key FROM mqlite_jobs
-     WHERE {SEQ_IN_LIST} AND former_key <> '' AND debounce_key = ''
+     WHERE {in_list("seq")} AND former_key <> '' AND debounce_key = ''
 """)
 """Selects the unique keys that the given jobs gave up when they ended. Debounced jobs are left out.
 """
@@ -38,7 +38,7 @@ SELECT_UNIQUE_KEY_HOLDER: Final = Sql.no_lock(
     "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
 )
 RETAKE_KEYS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {SEQ_IN_LIST} AND forget_at + 0 = 0"
+    f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {in_list('seq')} AND {no_index('forget_at')} = 0"
 )
 """Gives jobs their unique keys back, if the jobs are unfinished again."""
 
@@ -60,7 +60,7 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
            visible_at, visible_at, enqueued_at, ttl_ms, 0,
            (SELECT job.job_id FROM mqlite_jobs AS job WHERE job.seq = kept.seq),
            {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_finished AS kept WHERE {SEQ_IN_LIST}
+      FROM mqlite_finished AS kept WHERE {in_list("seq")}
     RETURNING state, visible_at
 """)
 """Copies kept messages back into their queue. The parameters are

@@ -21,14 +21,14 @@ from typing import Final
 from mqlite.engine.jobs import checkpoints
 from mqlite.engine.state import delayed
 from mqlite.engine.state.jobs import waits
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GetQueueById,
     OperationSteps,
     Statement,
 )
 
-_IS_FATAL_WAIT_OF_JOBS: Final = "job_id IN (SELECT value FROM json_each(?)) AND fatal = 1"
+_IS_FATAL_WAIT_OF_JOBS: Final = f"{in_list('job_id')} AND fatal = 1"
 DELETE_FATAL_TIMEOUTS: Final = Sql.write(
     f"DELETE FROM mqlite_checkpoints WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'wait' RETURNING job_id, name, saved_at, value"
 )
@@ -36,25 +36,25 @@ RESTART_FATAL_GATHERS: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints SET state = 'waiting', fatal = 0, value = NULL
      WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'gather' RETURNING job_id, id, children
 """)
-SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock("""
+SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.queue_id, child.job_id, child.seq
       FROM mqlite_dependencies AS link
      CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
      WHERE link.job_id = ?1 AND link.place >= ?2 AND link.place < ?3
-       AND child.phase || '' NOT IN ('completed', 'canceled')
+       AND {no_text_index("child.phase")} NOT IN ('completed', 'canceled')
 """)
 """Selects the failed and the unfinished children of one gather.
 
 The column `place` numbers the parent's links, and each gather of that parent has its own range of
 numbers. Parameters: the parent's id, and the start and end of the gather's range.
 """
-LOCK_AWAITING_ATTEMPT: Final = Sql.for_update("""
+LOCK_AWAITING_ATTEMPT: Final = Sql.for_update(f"""
     SELECT job_id, seq, queue_id FROM mqlite_messages AS m
-     WHERE seq IN (SELECT value FROM json_each(?)) AND state || '' NOT IN ('locked', 'dead_lettered')
+     WHERE {in_list("seq")} AND {no_text_index("state")} NOT IN ('locked', 'dead_lettered')
        AND (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id AND c.fatal = 1 LIMIT 1) IS NOT NULL
        AND (SELECT j.seq FROM mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
              WHERE j.seq = m.seq
-               AND (j.phase || '' = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at))) IS NULL
+               AND ({no_text_index("j.phase")} = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at))) IS NULL
      ORDER BY seq
 """)
 """Locks each given job that has a fatal wait, and waits for its next attempt. A parked job is left
@@ -69,9 +69,9 @@ SELECT_CHILDREN_OF_OPEN_GATHERS: Final = Sql.no_lock(f"""
      CROSS JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
      CROSS JOIN mqlite_messages AS cm ON cm.seq = child.seq
-     WHERE j.seq IN (SELECT value FROM json_each(?)) AND m.state || '' NOT IN ('locked', 'dead_lettered')
+     WHERE {in_list("j.seq")} AND {no_text_index("m.state")} NOT IN ('locked', 'dead_lettered')
        AND (c.state = 'waiting' OR c.fatal = 1) AND {waits.IS_LINK_OF_WAIT_SQL}
-       AND (child.phase || '' = 'failed' OR child.parked_in + cm.failure_count > 0)
+       AND ({no_text_index("child.phase")} = 'failed' OR child.parked_in + cm.failure_count > 0)
 """)
 """Selects the children that have failed or may have children themselves, and whether each needs a
 retry or waits for one. A gather is open until its task has handled the outcome."""

@@ -15,7 +15,7 @@ from typing import Final
 
 from mqlite.engine.state import job_transitions
 from mqlite.engine.state.jobs import job_properties
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.serialization.secret_values import mask_secrets
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES, Job
@@ -38,7 +38,7 @@ READ_SIZE_SQL: Final = f"""
 """SQL for the number of bytes that `SELECT_ARGUMENTS` reads. The query must join the job's
 message as `m`."""
 SELECT_ARGUMENTS: Final = Sql.no_lock(
-    f"SELECT j.seq, {STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL} FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))"
+    f"SELECT j.seq, {STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL} FROM mqlite_jobs AS j WHERE {in_list('j.seq')}"
 )
 
 JOBS_PER_RANGE: Final = 10_000

@@ -30,7 +30,7 @@ from mqlite.engine.messages.insertion import PreparedEnqueue
 from mqlite.engine.sizes import metadata_length
 from mqlite.engine.state import superseded
 from mqlite.engine.state.jobs import held_jobs
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
@@ -51,7 +51,7 @@ from mqlite.types.jobs import (
 _get_id: Final = attrgetter("id")
 
 SELECT_CALL_IDS: Final = Sql.no_lock(
-    "SELECT job_id, call_id FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
+    f"SELECT job_id, call_id FROM mqlite_jobs WHERE {in_list('job_id')}"
 )
 
 

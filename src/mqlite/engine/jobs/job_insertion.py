@@ -16,7 +16,7 @@ from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import removal
 from mqlite.engine.state.jobs import job_phases, job_propagation, job_properties
 from mqlite.engine.state.limits import limit_options
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
 from mqlite.errors import InvalidArgument
 from mqlite.types.jobs import DEFAULT_RETAIN_MS, Limit, OutJob
@@ -30,9 +30,9 @@ INSERT_JOB: Final = Sql.write(f"""
         followed, if_failed, expire_running, debounce_key, keep_arguments)
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)
 """)
-SUSPEND_EXPIRY: Final = Sql.write("""
+SUSPEND_EXPIRY: Final = Sql.write(f"""
     UPDATE mqlite_messages SET expires_at = 0
-     WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > 0
+     WHERE {in_list("seq")} AND expires_at > 0
 """)
 """Suspends the expiry of jobs that wait for other jobs. Their time to live starts when they are
 unblocked."""

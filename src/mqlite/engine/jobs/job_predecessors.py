@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_ending, workflows
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import IN_APP_TRANSACTION, OperationSteps, Statement
 from mqlite.types.jobs import OutJob
 
-FLAG_AS_PREDECESSORS: Final = Sql.write("""
-    UPDATE mqlite_jobs SET followed = 1 WHERE job_id IN (SELECT value FROM json_each(?))
+FLAG_AS_PREDECESSORS: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET followed = 1 WHERE {in_list("job_id")}
     RETURNING job_id, phase, workflow, step
 """)
 """Sets the flag `followed`, which means "other jobs run after this one". Only a job with that flag
@@ -26,9 +26,9 @@ starts or cancels those other jobs when it ends. The update also locks the rows.
 
 Each row has a job's id, phase, workflow and depth. (The depth's column is named `step`.)
 """
-PROTECT_PREDECESSORS: Final = Sql.for_key_share("""
+PROTECT_PREDECESSORS: Final = Sql.for_key_share(f"""
     SELECT job_id, phase, workflow, step FROM mqlite_jobs
-     WHERE job_id IN (SELECT value FROM json_each(?))
+     WHERE {in_list("job_id")}
 """)
 """Returns the same rows as `FLAG_AS_PREDECESSORS`, but only protects the jobs from deletion."""
 INSERT_DEPENDENCY: Final = Sql.write("""

@@ -12,7 +12,7 @@ from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.jobs.job_tracking import JOB_COLUMNS, JOBS_WITH_MESSAGES, job_from_row
 from mqlite.engine.names import check_name
 from mqlite.engine.state import job_states
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, operation
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_JOBS_PER_PAGE, MAX_JOBS_PER_PAGE, Job, JobPage
@@ -23,7 +23,7 @@ _MAX_WINDOW_SIZE: Final = 2_000
 
 SELECT_LISTED: Final = Sql.no_lock(f"""
     SELECT {job_arguments.READ_SIZE_SQL}, {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES}
-     WHERE j.seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("j.seq")}
 """)
 
 

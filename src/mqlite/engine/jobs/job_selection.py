@@ -20,12 +20,11 @@ from mqlite.engine.names import check_name
 from mqlite.engine.sizes import split_into_read_batches
 from mqlite.engine.state import job_states
 from mqlite.engine.state.jobs import job_properties
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_NOTE_CHARS
 
 _KEYS_PER_STATEMENT: Final = 2_000
-_IN_LIST: Final = "IN (SELECT value FROM json_each(?))"
 
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT j.seq, j.queue_id, j.queue_name, j.subject, {job_states.state_sql("m.state")}, m.failure_count,
@@ -34,21 +33,21 @@ SELECT_JOBS: Final = Sql.no_lock(f"""
            j.parent_id, j.followed + j.step + j.awaited + j.parked_in > 0, j.parked_in > 0,
            CASE WHEN j.parked_in > 0 THEN m.visible_at = (
                SELECT c.due_at FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in) END
-      FROM {JOBS_WITH_MESSAGES} WHERE j.seq {_IN_LIST}
+      FROM {JOBS_WITH_MESSAGES} WHERE {in_list("j.seq")}
 """)
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT m.seq, m.queue_id, (SELECT q.name FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL),
            substr(m.subject, 1, {MAX_SUBJECT_CHARS}), {job_states.message_state_sql("m.state")}, m.failure_count
-      FROM mqlite_messages AS m WHERE m.seq {_IN_LIST}
+      FROM mqlite_messages AS m WHERE {in_list("m.seq")}
 """)
 SELECT_WITH_DIGESTS: Final = Sql.no_lock(
-    f"SELECT seq FROM mqlite_job_properties WHERE digest {_IN_LIST} AND seq {_IN_LIST}",
+    f"SELECT seq FROM mqlite_job_properties WHERE {in_list('digest')} AND {in_list('seq')}",
 )
 SELECT_PROPERTY_SIZES: Final = Sql.no_lock(
-    f"SELECT seq, length({content.PROPERTIES_SQL}) FROM mqlite_messages WHERE seq {_IN_LIST}"
+    f"SELECT seq, length({content.PROPERTIES_SQL}) FROM mqlite_messages WHERE {in_list('seq')}"
 )
 SELECT_PROPERTIES: Final = Sql.no_lock(
-    f"SELECT seq, {content.PROPERTIES_SQL} FROM mqlite_messages WHERE seq {_IN_LIST}"
+    f"SELECT seq, {content.PROPERTIES_SQL} FROM mqlite_messages WHERE {in_list('seq')}"
 )
 SELECT_NAMED: Final = Sql.no_lock("SELECT seq, workflow FROM mqlite_jobs WHERE job_id = ?")
 SELECT_WORKFLOW: Final = Sql.no_lock(
@@ -58,7 +57,7 @@ SELECT_CREATED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.seq, child.parked_in FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
-     WHERE j.seq {_IN_LIST} AND d.place < 0 AND child.parent_id = j.job_id
+     WHERE {in_list("j.seq")} AND d.place < 0 AND child.parent_id = j.job_id
 """)
 
 

@@ -16,7 +16,7 @@ from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
 from mqlite.engine.state import control_sql, job_states, message_refs, removal, text_truncation
 from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -64,15 +64,15 @@ SELECT_JOB: Final = Sql.no_lock(
     f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS}, {_OPERATOR_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
 SELECT_JOBS: Final = Sql.no_lock(f"""
-    SELECT {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id IN (SELECT value FROM json_each(?))
+    SELECT {JOB_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE {in_list("j.job_id")}
 """)
 SELECT_PREDECESSORS: Final = Sql.no_lock(
     "SELECT after_id FROM mqlite_dependencies WHERE job_id = ? AND place >= 0 ORDER BY place"
 )
 """Selects the ids of a job's predecessors, in order."""
-COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock("""
+COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id = ? AND d.place < 0 AND a.forget_at + 0 = 0
+     WHERE d.job_id = ? AND d.place < 0 AND {no_index("a.forget_at")} = 0
 """)
 LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages
@@ -93,9 +93,9 @@ SELECT_INTERRUPTED: Final = Sql.no_lock("""
 """)
 """Selects a queue's interrupted jobs, which are those that were canceled while running. Their
 `lease_until` is when their lease would have ended; it is 0 for all other jobs."""
-SELECT_INTERRUPTED_IN_QUEUES: Final = Sql.no_lock("""
+SELECT_INTERRUPTED_IN_QUEUES: Final = Sql.no_lock(f"""
     SELECT j.job_id FROM mqlite_queues AS q CROSS JOIN mqlite_jobs AS j ON j.queue_id = q.id
-     WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
+     WHERE {in_list("q.name")} AND q.deleted_at IS NULL
        AND j.lease_until > ? AND j.lease_until > 0
 """)
 SET_PROGRESS: Final = Sql.write(

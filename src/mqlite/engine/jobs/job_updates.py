@@ -16,7 +16,7 @@ from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import delayed, job_transitions, stored_values
 from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.state.limits import admission
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -54,19 +54,19 @@ COPY_ARGUMENTS: Final = Sql.write(f"""
      WHERE seq = ? AND arguments IS NOT NULL
 """)
 SELECT_RECORDS: Final = Sql.no_lock(
-    "SELECT id, kind, name, children FROM mqlite_checkpoints WHERE job_id = ? AND id + 0 > 0"
+    f"SELECT id, kind, name, children FROM mqlite_checkpoints WHERE job_id = ? AND {no_index('id')} > 0"
 )
 LOCK_STATES: Final = Sql.for_update(
-    f"SELECT seq, state, queue_id FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT seq, state, queue_id FROM mqlite_messages WHERE {in_list('seq')} ORDER BY seq"
 )
 SET_MESSAGE_PRIORITY: Final = Sql.write(
-    f"UPDATE mqlite_messages SET priority = ? WHERE {SEQ_IN_LIST}"
+    f"UPDATE mqlite_messages SET priority = ? WHERE {in_list('seq')}"
 )
 SET_JOB_PRIORITY: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET priority = ? WHERE {SEQ_IN_LIST} RETURNING seq, limit_key"
+    f"UPDATE mqlite_jobs SET priority = ? WHERE {in_list('seq')} RETURNING seq, limit_key"
 )
 SET_SLOT_PRIORITY: Final = Sql.write(
-    f"UPDATE mqlite_slots SET priority = ? WHERE {SEQ_IN_LIST} AND seq IS NOT NULL"
+    f"UPDATE mqlite_slots SET priority = ? WHERE {in_list('seq')} AND seq IS NOT NULL"
 )
 
 

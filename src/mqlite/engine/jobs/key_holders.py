@@ -36,7 +36,7 @@ from mqlite.engine.jobs.unique_keys import (
     lock_keys_statement,
 )
 from mqlite.engine.state.jobs import waits
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
     SUPPORTS_COMBINED_WRITES,
@@ -73,7 +73,7 @@ SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
 """Selects the newest job of the queue `?1` that was debounced with the key `?2`."""
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
-     WHERE {SEQ_IN_LIST} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
+     WHERE {in_list("seq")} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}
 """)
 """Takes a list of sequence numbers, and locks the messages of the jobs that have never started.
 

@@ -15,7 +15,7 @@ from mqlite.engine.state.jobs import canceled_dependents, canceled_runs, job_not
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     RUNS_WITHOUT_WRITE_LOCK,
@@ -67,9 +67,7 @@ def forget_duplicates(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
 
 
 SELECT_LOCKS: Final = Sql.skip_locked("SELECT hash FROM mqlite_locks ORDER BY hash LIMIT ?")
-DELETE_LOCKS: Final = Sql.write(
-    "DELETE FROM mqlite_locks WHERE hash IN (SELECT value FROM json_each(?))"
-)
+DELETE_LOCKS: Final = Sql.write(f"DELETE FROM mqlite_locks WHERE {in_list('hash')}")
 
 
 @operation(try_without_write_lock=True)

@@ -31,7 +31,7 @@ from mqlite.engine.messages.redriving import (
 from mqlite.engine.messages.views.queue_stats import COUNT_BY_STATE
 from mqlite.engine.state import chunks, removal
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     Operation,
@@ -66,18 +66,18 @@ COUNT_ENQUEUED_BEFORE: Final = Sql.no_lock("""
     SELECT count(*) FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ?
 """)
-COUNT_CHOSEN: Final = Sql.no_lock("""
+COUNT_CHOSEN: Final = Sql.no_lock(f"""
     SELECT count(*) FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ?
 """)
 SELECT_DEAD_JOBS: Final = Sql.no_lock("""
     SELECT job_id FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ? ORDER BY seq LIMIT ?
 """)
-SELECT_CHOSEN_DEAD_JOBS: Final = Sql.no_lock("""
+SELECT_CHOSEN_DEAD_JOBS: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ? ORDER BY +seq LIMIT ?
 """)
 """The unary plus in `+seq` keeps the query planner from choosing an index just for the ORDER BY."""

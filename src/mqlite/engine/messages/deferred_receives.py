@@ -27,7 +27,7 @@ from mqlite.engine.sizes import (
 )
 from mqlite.engine.state import fifo, lease_tokens
 from mqlite.engine.state.jobs import job_phases
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_PROCESS_MARK,
     GET_TIME,
@@ -41,7 +41,7 @@ from mqlite.types.limits import MAX_DEFERRED_BATCH, ReserveMemory
 
 SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {MESSAGE_SIZE_SQL}, line, head FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'deferred'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_phases.JOB_PHASE_SQL}, 'open') = 'open'
        AND (SELECT h.task FROM mqlite_held_jobs AS h
              WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
@@ -55,7 +55,7 @@ not held by a pause.
 """
 SELECT_IN_BUSY_GROUP: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages AS m
-     WHERE seq IN (SELECT value FROM json_each(?)) AND ({fifo.overtaken_seq_sql("m")} IS NOT NULL OR (
+     WHERE {in_list("seq")} AND ({fifo.overtaken_seq_sql("m")} IS NOT NULL OR (
         SELECT h.state FROM mqlite_messages AS h WHERE h.queue_id = m.queue_id AND h.line = m.line
          ORDER BY h.seq LIMIT 1) = 'locked')
 """)

@@ -33,7 +33,7 @@ from mqlite.engine.state import (
     text_truncation,
 )
 from mqlite.engine.state.message_refs import MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Row, Statement, operation
 from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
 from mqlite.types.limits import ReserveMemory
@@ -44,7 +44,7 @@ DEFAULT_ERROR: Final = "delivery negatively acknowledged"
 
 SELECT_HELD: Final = Sql.for_update(f"""
     SELECT message_id, lock_token, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
-     WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
+     WHERE {in_list("message_id")} AND {HAS_UUID_LENGTH}
        AND queue_id = ? AND state = 'locked' AND locked_until > ?
 """)
 """Selects and locks the rows of the leased messages with the given stored ids. Expired leases do
@@ -61,7 +61,7 @@ EXTEND_LEASE: Final = Sql.write(
 lock token and the current time."""
 SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
     SELECT message_id, max(seq) FROM mqlite_messages
-     WHERE message_id IN (SELECT value FROM json_each(?)) AND {HAS_UUID_LENGTH}
+     WHERE {in_list("message_id")} AND {HAS_UUID_LENGTH}
        AND queue_id = ? GROUP BY message_id
 """)
 """Selects the sequence number for each of the given stored ids. If several messages have the same

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
 _DEPENDENT_ERROR_PREFIX: Final = "it comes after job "
@@ -37,8 +37,8 @@ _HAS_DEPENDENT_OR_PREDECESSOR: Final = "job.followed + job.step > 0"
 """`followed` is 1 if the job has a dependent, and `step` is above 0 if it has a predecessor. The
 index on `workflow` contains only such jobs, so a query needs this condition to use the index."""
 _IS_CANCELED_IN_WORKFLOWS: Final = f"""
-    job.workflow IN (SELECT value FROM json_each(?)) AND {_HAS_DEPENDENT_OR_PREDECESSOR}
-    AND job.phase || '' = 'canceled'
+    {in_list("job.workflow")} AND {_HAS_DEPENDENT_OR_PREDECESSOR}
+    AND {no_text_index("job.phase")} = 'canceled'
 """
 """The SQL condition that `job` is canceled and belongs to one of the given workflows."""
 
@@ -48,12 +48,12 @@ def _kept_message_sql(column: str) -> str:
     messages are the rows of `mqlite_finished` with the reserved queue id 0."""
     return (
         f"(SELECT kept.{column} FROM mqlite_finished AS kept"
-        " WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0)"
+        f" WHERE kept.seq = job.seq AND {no_index('kept.queue_id')} = 0)"
     )
 
 
-SELECT_WORKFLOWS: Final = Sql.no_lock("""
-    SELECT workflow FROM mqlite_jobs AS job WHERE job_id IN (SELECT value FROM json_each(?)) AND (
+SELECT_WORKFLOWS: Final = Sql.no_lock(f"""
+    SELECT workflow FROM mqlite_jobs AS job WHERE {in_list("job_id")} AND (
         phase = 'canceled' OR (
             SELECT link.job_id FROM mqlite_dependencies AS link
              WHERE link.after_id = job.job_id LIMIT 1) IS NOT NULL)
@@ -81,13 +81,13 @@ SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
 workflows."""
 SELECT_REPLACED: Final = Sql.no_lock(f"""
     SELECT job.job_id FROM mqlite_jobs AS job
-     WHERE job.seq IN (SELECT value FROM json_each(?)) AND (
+     WHERE {in_list("job.seq")} AND (
         SELECT new_job.seq FROM mqlite_dependencies AS link
          CROSS JOIN mqlite_dependencies AS new_link ON new_link.after_id = link.after_id
          CROSS JOIN mqlite_jobs AS new_job ON new_job.job_id = new_link.job_id
          WHERE link.job_id = job.job_id
-           AND new_job.seq + 0 > {_kept_message_sql("redriven_after")}
-           AND new_job.queue_id + 0 = job.queue_id
+           AND {no_index("new_job.seq")} > {_kept_message_sql("redriven_after")}
+           AND {no_index("new_job.queue_id")} = job.queue_id
            AND new_job.subject = job.subject
            AND new_job.if_failed = job.if_failed
          LIMIT 1) IS NOT NULL
@@ -97,9 +97,9 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
 The joins find the jobs that share a predecessor with `job`. The column `subject` is a job's task,
 and `if_failed` is 1 for a job that runs only when a predecessor fails.
 """
-MARK_LEFT_CANCELED: Final = Sql.write("""
+MARK_LEFT_CANCELED: Final = Sql.write(f"""
     UPDATE mqlite_finished SET redriven_after = (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id + 0 = 0
+     WHERE {in_list("seq")} AND {no_index("queue_id")} = 0
 """)
 """Records a redrive in the kept messages of the given dependents."""
 

@@ -15,7 +15,7 @@ from typing import Final
 
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.text_truncation import MAX_BYTES_ON_FULL_DISK
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.errors import Unavailable
 
@@ -26,7 +26,7 @@ results would make the statement slow."""
 STORE_RESULT: Final = Sql.write("UPDATE mqlite_jobs SET result = ? WHERE seq = ? AND forget_at = 0")
 SELECT_FREED_BYTES: Final = Sql.no_lock(f"""
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
-     WHERE {SEQ_IN_LIST} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
+     WHERE {in_list("seq")} AND 0 = (SELECT retain_completed_ms FROM mqlite_queues WHERE id = queue_id)
 """)
 """Selects how many bytes of message bodies are deleted when the given messages are completed.
 Messages do not count if their queue keeps completed messages."""

@@ -19,7 +19,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.restoring import DeletedMessage
 from mqlite.engine.names import possible_index_keys
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list
 from mqlite.engine.steps import OperationSteps, Row, Statement
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease, MessageData, ReceiveMode
@@ -41,7 +41,7 @@ mqlite's own transactions take this lock, and never an application's transaction
 """
 SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
     SELECT {columns.CLAIM_COLUMNS} FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'locked'
        AND locked_until > ?
 """)
 UPSERT_ATTEMPT: Final = Sql.write("""

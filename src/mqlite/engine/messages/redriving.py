@@ -20,12 +20,12 @@ from mqlite.engine.state import failure_history, fifo, first_due, removal, super
 from mqlite.engine.state.jobs import job_notes, job_phases, job_properties
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 
 LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
     SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'dead_lettered'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'dead_lettered'
 """)
 """Locks each given message that is a dead letter of the queue, and selects the fields of
 `LockedDeadLetter`."""
@@ -38,7 +38,7 @@ LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
 #
 # In both statements, `? = 1` tests whether the queue is a strict FIFO queue.
 
-REDRIVE_IN_PLACE: Final = Sql.write("""
+REDRIVE_IN_PLACE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = 'active', line = CASE WHEN ? = 1 THEN '' ELSE group_id END,
            head = CASE WHEN ? = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
@@ -46,7 +46,7 @@ REDRIVE_IN_PLACE: Final = Sql.write("""
            expires_at = CASE WHEN expires_at > 0 AND expires_at <= ? THEN ? + ttl_ms
                              ELSE expires_at END,
            dead_letter_reason = NULL, dead_letter_description = NULL
-     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
+     WHERE {in_list("seq")} AND state = 'dead_lettered'
     RETURNING head, expires_at
 """)
 """Makes dead letters active in their own queue, and restarts a time to live that has run out."""
@@ -58,7 +58,7 @@ COPY_TO_QUEUE: Final = Sql.write(f"""
            CASE WHEN ? = 1 THEN '' ELSE group_id END, ?, ?, ?, 0, 0,
            job_id, {columns.SENDER_COLUMN_LIST}
       FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'dead_lettered'
+     WHERE {in_list("seq")} AND state = 'dead_lettered'
      ORDER BY seq
     RETURNING job_id, seq
 """)

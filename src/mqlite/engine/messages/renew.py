@@ -13,7 +13,7 @@ from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state.jobs import canceled_runs
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.worker_leases import is_worker_token, lease_is_live_sql
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
 from mqlite.types.limits import MAX_RENEW_BATCH
@@ -46,7 +46,7 @@ RENEW_BATCH: Final = Sql.write(
          WHERE m.seq = ANY (ARRAY(SELECT (jsonb_array_elements($2::text::jsonb) ->> 0)::bigint))
            AND ((m.seq, m.lock_token) IN (
                 SELECT (value ->> 0)::bigint, value ->> 1 FROM jsonb_array_elements($2::text::jsonb))) IS TRUE
-           AND m.queue_id = $3 AND m.state || '' = 'locked' AND {lease_is_live_sql("$4", "m.")}),
+           AND m.queue_id = $3 AND {no_text_index("m.state")} = 'locked' AND {lease_is_live_sql("$4", "m.")}),
     free AS MATERIALIZED (
         SELECT seq AS place FROM mqlite_messages
          WHERE seq = ANY (ARRAY(SELECT place FROM held))
@@ -71,9 +71,9 @@ locked rows. That version has three stages:
 2. `free` locks the rows of these leases, but skips any row that another transaction has locked.
 3. `renewed` extends the leases in `free`. A skipped lease is returned with its old deadline.
 """
-SELECT_TOKENS: Final = Sql.no_lock("""
+SELECT_TOKENS: Final = Sql.no_lock(f"""
     SELECT seq, lock_token, locked_until FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'locked'
 """)
 """Selects the lock token and deadline of each given message that is currently leased."""
 

@@ -27,7 +27,7 @@ from mqlite.engine.state.lease_release import release
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.worker_leases import lease_is_live_sql
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     DeleteWithReceipts,
@@ -61,7 +61,7 @@ DELETE_SIMPLE_MESSAGES: Final = Sql.write(
         DELETE FROM mqlite_messages
          WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys($1::text::jsonb)::bigint))
            AND lock_token = (SELECT $1::text::jsonb) ->> seq::text AND queue_id = $2
-           AND state || '' = 'locked' AND {lease_is_live_sql("$3")} AND {IS_SIMPLE_MESSAGE}
+           AND {no_text_index("state")} = 'locked' AND {lease_is_live_sql("$3")} AND {IS_SIMPLE_MESSAGE}
         RETURNING seq, convert_to(queue_id || ' ' || lock_token, 'UTF8') AS digest),
     new_receipts AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
@@ -72,8 +72,7 @@ DELETE_SIMPLE_MESSAGES: Final = Sql.write(
 """Completes simple messages by deleting their rows.
 
 On PostgreSQL, the same statement also inserts the receipts, because another transaction could
-change the messages between two separate statements. `state || ''` has the same value as `state`,
-but stops PostgreSQL from choosing a slow scan of the index of all locked messages.
+change the messages between two separate statements.
 """
 INSERT_COMPLETION_RECEIPTS: Final = Sql.write(
     f"""
@@ -86,7 +85,7 @@ INSERT_COMPLETION_RECEIPTS: Final = Sql.write(
 nothing."""
 SELECT_LEASED: Final = Sql.for_update(f"""
     SELECT lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'locked'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'locked'
        AND {lease_is_live_sql()} ORDER BY seq
 """)
 """Selects and locks those of the given messages that are still leased. The caller compares the

@@ -31,7 +31,7 @@ from mqlite.engine.messages.restoring import DeletedMessage
 from mqlite.engine.names import check_nonempty_text, possible_index_keys
 from mqlite.engine.sizes import size_of
 from mqlite.engine.state import lease_release, lease_tokens, receipts
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     GetQueueById,
@@ -43,8 +43,8 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease
 
-SELECT_EXISTING: Final = Sql.no_lock("""
-    SELECT seq FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+SELECT_EXISTING: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages WHERE {in_list("seq")}
 """)
 
 

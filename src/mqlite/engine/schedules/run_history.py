@@ -22,7 +22,7 @@ from mqlite.engine.schedules import schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.state import text_truncation
 from mqlite.engine.state.jobs import job_retention
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     RUNS_WITHOUT_WRITE_LOCK,
@@ -87,7 +87,7 @@ SELECT_RUNNING: Final = Sql.no_lock("""
 COMPLETE_ENDED_RUNS: Final = Sql.write(f"""
     UPDATE mqlite_runs AS r
        SET status = 'completed', finished_at = coalesce(nullif({_MESSAGE_FINISHED_AT}, 0), ?)
-     WHERE id IN (SELECT value FROM json_each(?)) AND status || '' = 'running' AND NOT {_MESSAGE_IS_UNFINISHED}
+     WHERE {in_list("id")} AND {no_text_index("status")} = 'running' AND NOT {_MESSAGE_IS_UNFINISHED}
     RETURNING message_id
 """)
 """Marks each given run as completed if its message has finished. Parameters: the time to record if

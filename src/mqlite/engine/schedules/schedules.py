@@ -23,7 +23,7 @@ from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import count_rows_fitting_response
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
 from mqlite.serialization.unknown_fields import decode_known_fields
@@ -81,7 +81,7 @@ SELECT_SIZES_OF_TARGET: Final = Sql.no_lock("""
 """)
 SELECT_BY_IDS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules
-     WHERE id IN (SELECT value FROM json_each(?)) ORDER BY target, name
+     WHERE {in_list("id")} ORDER BY target, name
 """)
 INSERT_SCHEDULE: Final = Sql.write(f"""
     INSERT INTO mqlite_schedules (target, created_at, {_CONFIG_COLUMNS})

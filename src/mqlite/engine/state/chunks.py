@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import Operation, OperationSteps, Statement, TransactionPlan
 from mqlite.errors import Unavailable
 
@@ -36,14 +36,12 @@ _JOBS_WITH_CHECKPOINTS: Final = (
 
 
 def _too_many_bytes_sql(size: str, tables: str) -> str:
-    return (
-        f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {SEQ_IN_LIST}) > {MAX_CHUNK_BYTES}"
-    )
+    return f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {in_list('seq')}) > {MAX_CHUNK_BYTES}"
 
 
 def _too_many_rows_sql(tables: str) -> str:
     return (
-        f"(SELECT 1 FROM {tables} WHERE {SEQ_IN_LIST} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
+        f"(SELECT 1 FROM {tables} WHERE {in_list('seq')} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
         " IS NOT NULL"
     )
 

@@ -17,7 +17,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.names import MAX_INDEXED_CHARS, index_key_of
 from mqlite.engine.state.json_batches import split_into_json_safe_batches
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.messages import OutMessage
@@ -31,9 +31,9 @@ SELECT_STORED_KEY: Final = Sql.with_advisory_lock(
 """Finds a key that was sent after the given time. On PostgreSQL, it first takes a lock named after
 the queue id and the key, so that two senders cannot both find the key unused."""
 SELECT_STORED_KEYS: Final = Sql.with_advisory_lock(
-    """
+    f"""
     SELECT key, body_digest, seq FROM mqlite_dedup
-     WHERE queue_id = ? AND key IN (SELECT value FROM json_each(?)) AND seen_at > ?
+     WHERE queue_id = ? AND {in_list("key")} AND seen_at > ?
     """,
     key=LockKeySpec(parameter_indexes=(0,), json_list_index=1, kind="dedup"),
 )

@@ -17,7 +17,7 @@ from mqlite.engine.effects import (
 )
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_phases
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
 CHUNK_ROWS: Final = 500
@@ -30,15 +30,15 @@ SELECT_DUE: Final = Sql.skip_locked("""
 SELECT_NEXT_DUE_TIME: Final = Sql.no_lock("""
     SELECT visible_at FROM mqlite_messages WHERE state = 'scheduled' ORDER BY visible_at LIMIT 1
 """)
-LOCK_SCHEDULED: Final = Sql.for_update("""
+LOCK_SCHEDULED: Final = Sql.for_update(f"""
     SELECT seq, head, job_id FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND queue_id = ? AND state = 'scheduled'
+     WHERE {in_list("seq")} AND queue_id = ? AND state = 'scheduled'
 """)
-DELIVER_NOW: Final = Sql.write("""
+DELIVER_NOW: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET state = 'active', visible_at = ?, sort_at = ?,
            expires_at = CASE WHEN expires_at > 0 THEN min(expires_at, ? + ttl_ms) ELSE 0 END
-     WHERE seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("seq")}
     RETURNING expires_at
 """)
 """Makes messages active ahead of time, and restarts their time to live. Parameters: the current

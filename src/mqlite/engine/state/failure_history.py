@@ -17,7 +17,7 @@ from mqlite.engine.state.text_truncation import (
     truncate_for_storage,
     truncate_to_fit_disk,
 )
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.errors import NotFound
 from mqlite.types.activity import MAX_TRACEBACK_BYTES, AttemptReport
@@ -72,7 +72,7 @@ IS_ORPHANED_SQL: Final = """
 """The SQL condition that a failure can be deleted: its live message, finished message and job are
 all gone."""
 DELETE_FAILURES: Final = Sql.write(f"""
-    DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?)) AND {IS_ORPHANED_SQL}
+    DELETE FROM mqlite_failures WHERE {in_list("seq")} AND {IS_ORPHANED_SQL}
 """)
 
 

@@ -17,7 +17,7 @@ from mqlite.engine import columns, content
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import chunks, failure_history
 from mqlite.engine.state.message_refs import MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 
 CHUNK_ROWS: Final = 1000
@@ -35,7 +35,7 @@ avoids EXISTS, because newer versions of SQLite turn it into a join that can sca
 with a payload."""
 SELECT_WITH_IDEMPOTENCY_KEY: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND {HAS_IDEMPOTENCY_KEY}
+     WHERE {in_list("seq")} AND {HAS_IDEMPOTENCY_KEY}
 """)
 
 RETAIN: Final = Sql.write(
@@ -46,7 +46,7 @@ RETAIN: Final = Sql.write(
     SELECT seq, queue_id, ?, nullif(?, ''), ?, lock_token, delivery_count, failure_count,
            enqueued_at, visible_at,
            {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+      FROM mqlite_messages WHERE {in_list("seq")}
     """,
     stores_error_text=True,
 )

@@ -11,7 +11,7 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps
 
 FIRST_DUE_SQL: Final = """coalesce(
@@ -22,7 +22,7 @@ IS_ORPHANED_SQL: Final = (
 )
 SAVE: Final = Sql.write(f"""
     INSERT INTO mqlite_first_due (id, due_at)
-    SELECT seq, visible_at FROM mqlite_messages WHERE {SEQ_IN_LIST} AND job_id = ''
+    SELECT seq, visible_at FROM mqlite_messages WHERE {in_list("seq")} AND job_id = ''
         ON CONFLICT (id) DO NOTHING
 """)
 

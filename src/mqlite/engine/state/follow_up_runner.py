@@ -18,7 +18,7 @@ from mqlite.engine.state.jobs import (
     workflows,
 )
 from mqlite.engine.state.limits import admission, shares
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 
 MAX_FOLLOW_UPS_PER_TRANSACTION: Final = 500
@@ -28,9 +28,9 @@ SELECT_EARLIEST: Final = Sql.no_lock("""
      WHERE due_at >= 0 ORDER BY due_at LIMIT ?
 """)
 LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
-    """
+    f"""
     DELETE FROM mqlite_follow_ups
-     WHERE id IN (SELECT value FROM json_each(?)) AND length(CAST(? AS TEXT)) > 0
+     WHERE {in_list("id")} AND length(CAST(? AS TEXT)) > 0
     RETURNING kind, queue_id, name
     """,
     key=LockKeySpec(parameter_indexes=(), json_list_index=1, kind="named"),

@@ -9,30 +9,30 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import control_sql
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
 # An unfinished job moves between "open", "blocked" and "limited".
 
-_IS_PAUSED: Final = control_sql.task_is_paused("mqlite_jobs.subject || ''")
-"""Without the `|| ''`, SQLite scans the paused tasks in a RETURNING clause."""
-_HAS_SHARES: Final = control_sql.has_shares("mqlite_jobs.limit_key || ''")
+_IS_PAUSED: Final = control_sql.task_is_paused(no_text_index("mqlite_jobs.subject"))
+"""With the plain column, SQLite scans the paused tasks in a RETURNING clause."""
+_HAS_SHARES: Final = control_sql.has_shares(no_text_index("mqlite_jobs.limit_key"))
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
                         WHEN limit_key <> '' AND NOT ({_IS_PAUSED}) THEN 'limited' ELSE 'open' END
-     WHERE {SEQ_IN_LIST} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END,
+     WHERE {in_list("seq")} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END,
            CASE WHEN phase = 'limited' THEN {_HAS_SHARES} END
 """)
 """Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
 can run. `limit_key` names the job's limit, and is empty if it has none. The fourth column names the
 job's task if that is paused; such a job does not compete for a slot."""
-SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {SEQ_IN_LIST}")
+SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {in_list('seq')}")
 """Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
 `missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is
 then reserved."""
 STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET phase = 'open' WHERE {SEQ_IN_LIST}
+    UPDATE mqlite_jobs SET phase = 'open' WHERE {in_list("seq")}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
               (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq)
@@ -116,8 +116,8 @@ _END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
     result=f"CAST({_JSON_ENTRY_OF_JOB} AS BLOB)",
     attempt_summary=_JSON_ENTRY_OF_JOB,
 )
-HAS_CANCEL_CALL_SQL: Final = """(
-    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL"""
+HAS_CANCEL_CALL_SQL: Final = f"""(
+    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = {no_text_index("mqlite_jobs.job_id")} LIMIT 1) IS NOT NULL"""
 _MAY_CONCERN_CANCEL_CALL: Final = f"""CASE WHEN phase <> 'canceled' THEN 0 WHEN {HAS_CANCEL_CALL_SQL} THEN 1
     WHEN lease_until > 0 AND awaited > 0 AND (
         SELECT call_key FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key LIMIT 1) IS NOT NULL THEN 1
@@ -125,7 +125,7 @@ _MAY_CONCERN_CANCEL_CALL: Final = f"""CASE WHEN phase <> 'canceled' THEN 0 WHEN 
 END_JOBS: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
-     WHERE {SEQ_IN_LIST} AND forget_at = 0
+     WHERE {in_list("seq")} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
               keep_arguments, call_id >= 0, {_MAY_CONCERN_CANCEL_CALL}
     """,
@@ -152,7 +152,7 @@ RESTORE_JOBS: Final = Sql.write(f"""
            waiting_for = (
                 SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
-     WHERE {SEQ_IN_LIST}
+     WHERE {in_list("seq")}
 """)
 """Makes canceled dependents unfinished again. A job gets the phase 'blocked' (waiting for its
 predecessors), or 'open' if its message must first wait for its due time.

@@ -17,14 +17,14 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, FinalStatement, OperationSteps, Row, Statement
 
 RECEIPT_LIFETIME_MS: Final = 30 * 60 * 1000
 
-SELECT_RECEIPTS: Final = Sql.no_lock("""
+SELECT_RECEIPTS: Final = Sql.no_lock(f"""
     SELECT digest, seq FROM mqlite_receipts
-     WHERE seq IN (SELECT value FROM json_each(?)) AND expires_at > ?
+     WHERE {in_list("seq")} AND expires_at > ?
 """)
 SELECT_RECEIPT: Final = Sql.no_lock("""
     SELECT 1 FROM mqlite_receipts WHERE seq = ? AND digest = ? AND expires_at > ?

@@ -22,7 +22,7 @@ from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import failure_history, fifo, finished, text_truncation
 from mqlite.engine.state.jobs import canceled_dependents, job_ending, job_propagation
 from mqlite.engine.state.message_refs import MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
 from mqlite.types.activity import AttemptReport
 
@@ -50,8 +50,8 @@ The parameters are the number of failures to add, the reason, the description, t
 sequence number. A NULL description keeps the old description.
 """
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
-DELETE_SEVERAL: Final = Sql.write("""
-    DELETE FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+DELETE_SEVERAL: Final = Sql.write(f"""
+    DELETE FROM mqlite_messages WHERE {in_list("seq")}
 """)
 
 

@@ -17,7 +17,7 @@ from urllib.parse import quote, unquote
 
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list
 from mqlite.engine.steps import GET_TIME, Operation, OperationSteps, Statement, operation
 from mqlite.errors import MessageTooLarge, VersionConflict
 from mqlite.types.integers import MAX_INT64
@@ -32,12 +32,12 @@ _NEVER: Final = MAX_INT64
 _ANY_CHANGE: Final = WakeWaiters.for_name("values")
 """A reader can wait for a key to change. Every set or append sends this wake-up after its commit,
 for the readers that wait for several keys."""
-_KEY_IN_LIST: Final = "key IN (SELECT value FROM json_each(?))"
 _LOCK_EACH_KEY: Final = LockKeySpec(parameter_indexes=(), json_list_index=0)
 """On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
 
 SELECT_FOR_WRITE: Final = Sql.with_advisory_lock(
-    f"SELECT version, expires_at, items FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
+    f"SELECT version, expires_at, items FROM mqlite_values WHERE {in_list('key')}",
+    key=_LOCK_EACH_KEY,
 )
 _UPSERT: Final = """
     INSERT INTO mqlite_values (key, version, expires_at, items, data) VALUES (?, ?, ?, ?, ?)
@@ -47,19 +47,19 @@ _UPSERT: Final = """
 UPSERT_KEEPING_DATA: Final = Sql.write(_UPSERT)
 UPSERT: Final = Sql.write(f"{_UPSERT}, data = excluded.data")
 SELECT_SIZES: Final = Sql.no_lock(
-    f"SELECT key, version, length(data), expires_at FROM mqlite_values WHERE {_KEY_IN_LIST}"
+    f"SELECT key, version, length(data), expires_at FROM mqlite_values WHERE {in_list('key')}"
 )
 SELECT_VALUES: Final = Sql.no_lock(
-    f"SELECT key, version, data, items, expires_at FROM mqlite_values WHERE {_KEY_IN_LIST}"
+    f"SELECT key, version, data, items, expires_at FROM mqlite_values WHERE {in_list('key')}"
 )
 SELECT_EXPIRED: Final = Sql.skip_locked(
     "SELECT key FROM mqlite_values WHERE expires_at <= ? ORDER BY expires_at LIMIT ?"
 )
 DELETE_VALUES: Final = Sql.with_advisory_lock(
-    f"DELETE FROM mqlite_values WHERE {_KEY_IN_LIST}", key=_LOCK_EACH_KEY
+    f"DELETE FROM mqlite_values WHERE {in_list('key')}", key=_LOCK_EACH_KEY
 )
-DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {_KEY_IN_LIST}")
-DELETE_ITEMS: Final = Sql.write(f"DELETE FROM mqlite_value_items WHERE {_KEY_IN_LIST}")
+DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {in_list('key')}")
+DELETE_ITEMS: Final = Sql.write(f"DELETE FROM mqlite_value_items WHERE {in_list('key')}")
 SELECT_POSITION: Final = Sql.no_lock(
     "SELECT place FROM mqlite_value_items WHERE key = ? AND item_id = ?"
 )

@@ -20,17 +20,17 @@ from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import follow_ups, removal
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import IN_APP_TRANSACTION, GetQueueById, OperationSteps, Statement
 
-SELECT_SUCCESSORS: Final = Sql.no_lock("""
+SELECT_SUCCESSORS: Final = Sql.no_lock(f"""
     SELECT j.job_id, (
         SELECT n.job_id FROM mqlite_jobs AS n
          WHERE n.debounce_key = CASE WHEN j.debounce_key = '' THEN j.unique_key ELSE j.debounce_key END
            AND n.debounce_key <> '' AND n.queue_id = j.queue_id AND n.seq > j.seq
          ORDER BY n.seq LIMIT 1)
       FROM mqlite_jobs AS j
-     WHERE j.seq IN (SELECT value FROM json_each(?)) AND j.debounce_key || j.unique_key <> ''
+     WHERE {in_list("j.seq")} AND j.debounce_key || j.unique_key <> ''
 """)
 """Selects the id of each given job `j`, and the id of its successor `n` (NULL if there is none).
 
@@ -38,15 +38,15 @@ The successor is the next job in the same queue whose `debounce_key` equals the 
 key is `j.debounce_key`, or `j.unique_key` if `j` is not debounced: a debounced job replaces both
 kinds of job. The last condition skips jobs that have neither key.
 """
-SELECT_UNFINISHED: Final = Sql.no_lock("""
+SELECT_UNFINISHED: Final = Sql.no_lock(f"""
     SELECT seq, job_id FROM mqlite_jobs
-     WHERE job_id IN (SELECT value FROM json_each(?)) AND forget_at + 0 = 0
+     WHERE {in_list("job_id")} AND {no_index("forget_at")} = 0
 """)
 _HAS_RUN: Final = f"delivery_count > 0 OR {waits.HAS_CHECKPOINTS_SQL}"
 """SQL for whether a message's job has been delivered, or has saved progress in an earlier run."""
 LOCK_MESSAGES: Final = Sql.skip_locked(f"""
     SELECT queue_id, state, {_HAS_RUN}, {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("seq")}
 """)
 
 

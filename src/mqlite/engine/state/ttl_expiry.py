@@ -14,7 +14,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.state import chunks, follow_ups, removal
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 
 CHUNK_ROWS: Final = 500
@@ -43,9 +43,9 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     lock_fifo_groups=True,
 )
 """Like `SELECT_EXPIRED_ACTIVE`, but for all queues, and for every state except dead letters."""
-POSTPONE_IF_RUNNING: Final = Sql.write("""
+POSTPONE_IF_RUNNING: Final = Sql.write(f"""
     UPDATE mqlite_messages SET expires_at = ?
-     WHERE seq IN (SELECT value FROM json_each(?)) AND state = 'locked'
+     WHERE {in_list("seq")} AND state = 'locked'
        AND 0 = (SELECT j.expire_running FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
     RETURNING seq
 """)

@@ -35,7 +35,7 @@ from mqlite.engine.sizes import (
 from mqlite.engine.state import failure_causes, fifo, removal
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.state_ranges import index_ranges
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     BlockingCall,
@@ -68,7 +68,7 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
                   AND h.head = 1) END,
            dead_lettered_at,
            (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
-      FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+      FROM mqlite_messages WHERE {in_list("seq")}
 """)
 """Selects messages, with further columns that explain each message's state.
 
@@ -81,7 +81,7 @@ The further columns are:
 """
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.CAUSE_COLUMNS} FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
-     WHERE m.seq IN (SELECT value FROM json_each(?))
+     WHERE {in_list("m.seq")}
 """)
 """Selects the sequence number and the latest failure of each given message."""
 

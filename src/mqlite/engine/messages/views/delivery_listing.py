@@ -13,14 +13,14 @@ from mqlite.engine.messages.delivery_lookup import (
 )
 from mqlite.engine.messages.views.paging import find_seqs, read_page
 from mqlite.engine.state import failure_history, state_ranges
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, operation
 from mqlite.types.limits import ReserveMemory
 from mqlite.types.messages import Failure, MessageData
 
 SELECT_LISTED: Final = Sql.no_lock(f"""
     SELECT {columns.PEEK_COLUMNS}, coalesce(lock_token, ''), {DEAD_LETTERED_AT_SQL} FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) ORDER BY seq DESC
+     WHERE {in_list("seq")} ORDER BY seq DESC
 """)
 """Selects the fields of `DeliveryListEntry` for the given sequence numbers."""
 

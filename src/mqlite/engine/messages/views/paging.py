@@ -22,7 +22,7 @@ from mqlite.engine.sizes import (
     split_into_read_batches,
 )
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     OperationSteps,
     Row,
@@ -105,7 +105,7 @@ SELECT_EARLIEST_OF_SEVERAL: Final = Sql.no_lock(_union_of(SELECT_EARLIEST))
 SELECT_LATEST_OF_SEVERAL: Final = Sql.no_lock(_union_of(SELECT_LATEST))
 
 SELECT_SIZES: Final = Sql.no_lock(f"""
-    SELECT seq, {SIZE_WITH_DEAD_LETTER_TEXT_SQL} FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+    SELECT seq, {SIZE_WITH_DEAD_LETTER_TEXT_SQL} FROM mqlite_messages WHERE {in_list("seq")}
 """)
 
 

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.names import check_nonempty_text, check_range
 from mqlite.engine.state import control_sql, fifo
 from mqlite.engine.state.jobs import held_jobs
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument
 from mqlite.types.integers import MAX_INT64
@@ -25,14 +25,14 @@ SELECT_NEXT: Final = Sql.no_lock(f"""
                AND (m.expires_at = 0 OR m.expires_at > ?)
              ORDER BY m.priority DESC, m.sort_at, m.seq LIMIT 1)
       FROM mqlite_queues AS q
-     WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL
+     WHERE {in_list("q.name")} AND q.deleted_at IS NULL
 """)
 """Selects each named queue, whether it or its topic is paused, and its next ready message as
 "<sequence number>.<delivery count>". Parameters: the current time and the names.
 """
 SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
     SELECT q.id FROM mqlite_queues AS q
-     WHERE q.name IN (SELECT value FROM json_each(?)) AND q.deleted_at IS NULL AND q.paused = 0
+     WHERE {in_list("q.name")} AND q.deleted_at IS NULL AND q.paused = 0
        AND coalesce((SELECT t.paused FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
                       WHERE s.queue_id = q.id), 0) = 0
        AND coalesce(
@@ -40,12 +40,12 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
           ORDER BY priority DESC, sort_at, seq LIMIT 1),
         (SELECT seq FROM mqlite_messages WHERE state = 'locked' AND locked_until > 0 AND queue_id = q.id
           ORDER BY locked_until LIMIT 1),
-        (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= ? AND queue_id + 0 = q.id
+        (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= ? AND {no_index("queue_id")} = q.id
           ORDER BY visible_at LIMIT 1),
-        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id
+        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND {no_index("j.queue_id")} = q.id
             AND {control_sql.paused_until("j.limit_key")} <= ? AND NOT ({control_sql.task_is_paused("j.subject")}) LIMIT 1),
         (SELECT id FROM mqlite_schedules
-          WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= ? AND target || '' = q.name LIMIT 1),
+          WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= ? AND {no_text_index("target")} = q.name LIMIT 1),
         (SELECT 1 FROM mqlite_cancel_calls WHERE status IN ('stopping', 'ready') AND queue_name = q.name LIMIT 1),
         (SELECT id FROM mqlite_follow_ups WHERE due_at <= ? ORDER BY due_at LIMIT 1)) IS NOT NULL
      LIMIT 1

@@ -20,7 +20,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import follow_ups, job_states
 from mqlite.engine.state.jobs import job_notes, waits
 from mqlite.engine.state.jobs.canceled_dependents import PARENT_CANCELED_ERROR
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
@@ -33,44 +33,43 @@ _AUTOMATIC_REASON: Final = re.compile(
 """The errors with which every version cancels a job without a request."""
 _CANCELED_PREDECESSOR: Final = re.compile("it comes after job (.+), which was canceled")
 
-_IN_LIST: Final = "IN (SELECT value FROM json_each(?))"
 SELECT_KEYS: Final = Sql.no_lock(
-    f"SELECT call_key, step_id FROM mqlite_cancel_steps WHERE step_id {_IN_LIST}"
+    f"SELECT call_key, step_id FROM mqlite_cancel_steps WHERE {in_list('step_id')}"
 )
 SELECT_NEXT_KEYS: Final = Sql.no_lock(
     "SELECT call_key FROM mqlite_cancel_steps WHERE call_key > ? ORDER BY call_key LIMIT ?"
 )
 LOCK_CALLS: Final = Sql.skip_locked(
-    f"SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key {_IN_LIST}"
+    f"SELECT call_key, status FROM mqlite_cancel_calls WHERE {in_list('call_key')}"
 )
 SELECT_STEPS: Final = Sql.no_lock(f"""
     SELECT s.call_key, s.step_id, s.canceled_at, j.phase, j.finished_at, j.retain_ms, coalesce(
             (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = j.seq),
-            (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq AND f.queue_id + 0 <= 0)) IS NOT NULL
+            (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq AND {no_index("f.queue_id")} <= 0)) IS NOT NULL
       FROM mqlite_cancel_steps AS s
       LEFT JOIN mqlite_jobs AS j ON j.job_id = s.step_id AND abs(j.call_id) = s.enqueued_by
-     WHERE s.call_key {_IN_LIST}
+     WHERE {in_list("s.call_key")}
 """)
 SELECT_REASONS: Final = Sql.no_lock(f"""
     SELECT j.job_id, j.seq, j.enqueued_at, j.error, j.parent_id,
            {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
       FROM mqlite_jobs AS j
-     WHERE j.job_id {_IN_LIST} AND j.phase || '' = 'canceled' AND j.retain_ms <> {job_states.ERASED_RETAIN_MS}
+     WHERE {in_list("j.job_id")} AND {no_text_index("j.phase")} = 'canceled' AND j.retain_ms <> {job_states.ERASED_RETAIN_MS}
 """)
 SELECT_RUNS: Final = Sql.no_lock(f"""
     SELECT j.job_id, j.parked_in,
            coalesce((SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = j.seq), j.lease_until)
-      FROM mqlite_jobs AS j WHERE j.job_id {_IN_LIST} AND j.forget_at + 0 > 0
+      FROM mqlite_jobs AS j WHERE {in_list("j.job_id")} AND {no_index("j.forget_at")} > 0
 """)
 SELECT_CHILDREN: Final = Sql.no_lock(
-    f"SELECT after_id FROM mqlite_dependencies WHERE job_id {_IN_LIST} AND place < 0"
+    f"SELECT after_id FROM mqlite_dependencies WHERE {in_list('job_id')} AND place < 0"
 )
 SET_CANCELED_AT: Final = Sql.write(
     "UPDATE mqlite_cancel_steps SET canceled_at = ? WHERE call_key = ? AND step_id = ?"
 )
 SET_STATUS: Final = Sql.write("UPDATE mqlite_cancel_calls SET status = ? WHERE call_key = ?")
-DELETE_CALLS: Final = Sql.write(f"DELETE FROM mqlite_cancel_calls WHERE call_key {_IN_LIST}")
-DELETE_STEPS: Final = Sql.write(f"DELETE FROM mqlite_cancel_steps WHERE call_key {_IN_LIST}")
+DELETE_CALLS: Final = Sql.write(f"DELETE FROM mqlite_cancel_calls WHERE {in_list('call_key')}")
+DELETE_STEPS: Final = Sql.write(f"DELETE FROM mqlite_cancel_steps WHERE {in_list('call_key')}")
 
 
 class ChainStep(NamedTuple):

@@ -22,7 +22,7 @@ from typing import Final
 
 from mqlite.engine import columns, content
 from mqlite.engine.state.jobs import job_ending
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 
 PARENT_CANCELED_ERROR: Final = "its parent was canceled"
@@ -40,18 +40,18 @@ index on the `workflow` column covers only such jobs, so a query needs this cond
 def _is_kept_sql(job_alias: str) -> str:
     """Returns the SQL condition that the message of this job is kept."""
     return f"""
-    (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = {job_alias}.seq AND f.queue_id + 0 = 0) IS NOT NULL
+    (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = {job_alias}.seq AND {no_index("f.queue_id")} = 0) IS NOT NULL
 """
 
 
-_IS_REVIVABLE_CHILD: Final = """(a.phase || '' = 'canceled' AND a.awaited > 0
+_IS_REVIVABLE_CHILD: Final = f"""({no_text_index("a.phase")} = 'canceled' AND a.awaited > 0
     AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq) IS NOT NULL)"""
 SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE_CHILD} THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE j.{SEQ_IN_LIST} AND {_IS_PREDECESSOR_LINK} AND a.phase || '' IN ('failed', 'canceled')
+     WHERE {in_list("j.seq")} AND {_IS_PREDECESSOR_LINK} AND {no_text_index("a.phase")} IN ('failed', 'canceled')
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
@@ -63,7 +63,7 @@ KEEP_MESSAGES: Final = Sql.write(f"""
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         ttl_ms, {columns.SENDER_COLUMN_LIST})
     SELECT seq, ?, 'canceled', ?, 0, 0, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST}
-      FROM mqlite_messages WHERE {SEQ_IN_LIST}
+      FROM mqlite_messages WHERE {in_list("seq")}
 """)
 """Copies messages to `mqlite_finished`. Parameters: the queue id, the time and the sequence numbers.
 
@@ -72,19 +72,19 @@ would not look in a new table, and so would delete a copy's separately stored la
 """
 SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq FROM mqlite_jobs AS j
-     WHERE j.{SEQ_IN_LIST} AND j.awaited > 0 AND j.keep_arguments = ?
-       AND (j.forget_at + 0 = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
+     WHERE {in_list("j.seq")} AND j.awaited > 0 AND j.keep_arguments = ?
+       AND ({no_index("j.forget_at")} = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
        AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
        AND (SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.job_id
-             WHERE d.after_id = j.job_id AND d.place + 0 < 0
-               AND (a.phase || '' NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
+             WHERE d.after_id = j.job_id AND {no_index("d.place")} < 0
+               AND ({no_text_index("a.phase")} NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
 """)
 DELETE_KEPT_MESSAGES: Final = Sql.write(
-    f"DELETE FROM mqlite_finished WHERE {SEQ_IN_LIST} AND queue_id + 0 <= 0 RETURNING payload_id"
+    f"DELETE FROM mqlite_finished WHERE {in_list('seq')} AND {no_index('queue_id')} <= 0 RETURNING payload_id"
 )
 SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j
-     WHERE job_id IN (SELECT value FROM json_each(?)) AND ({_is_kept_sql("j")} OR (
+     WHERE {in_list("job_id")} AND ({_is_kept_sql("j")} OR (
         SELECT n.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS n ON n.job_id = d.job_id
          WHERE d.after_id = j.job_id AND {_is_kept_sql("n")} LIMIT 1) IS NOT NULL)
 """)

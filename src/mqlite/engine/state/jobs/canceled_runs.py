@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from mqlite.engine.state import follow_ups, receipts
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 
 IS_ORPHANED_SQL: Final = (
@@ -19,7 +19,7 @@ IS_ORPHANED_SQL: Final = (
 )
 INSERT: Final = Sql.write(f"""
     INSERT INTO mqlite_canceled_runs (id, job_id, lock_token, runs_until)
-    SELECT seq, job_id, lock_token, locked_until FROM mqlite_messages WHERE {SEQ_IN_LIST}
+    SELECT seq, job_id, lock_token, locked_until FROM mqlite_messages WHERE {in_list("seq")}
     ON CONFLICT (id) DO UPDATE SET lock_token = excluded.lock_token, runs_until = excluded.runs_until
     RETURNING id, lock_token
 """)

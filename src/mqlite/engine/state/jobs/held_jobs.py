@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import control_sql
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.limits import job_limits, shares
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     ExecuteMany,
     OperationSteps,
@@ -22,12 +22,11 @@ from mqlite.engine.steps import (
 )
 
 CHUNK_ROWS: Final = 500
-_IN_LIST: Final = "IN (SELECT value FROM json_each(?))"
 
-LOCK_MESSAGES: Final = Sql.skip_locked(f"SELECT seq FROM mqlite_messages WHERE seq {_IN_LIST}")
+LOCK_MESSAGES: Final = Sql.skip_locked(f"SELECT seq FROM mqlite_messages WHERE {in_list('seq')}")
 SELECT_STATES: Final = Sql.no_lock(f"""
     SELECT j.seq, j.limit_key, j.phase, m.state
-      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq {_IN_LIST}
+      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE {in_list("j.seq")}
 """)
 SELECT_NEXT_FOR_SLOTS: Final = Sql.no_lock(f"""
     SELECT seq, {control_sql.task_is_paused("j.subject")} FROM mqlite_jobs AS j

@@ -11,7 +11,7 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
 
 STEP_ERROR: Final = "error"
@@ -25,10 +25,12 @@ SAVE: Final = Sql.write("""
     VALUES (?, ?, ?, 'completed', ?, ?)
     ON CONFLICT (job_id, name, kind) DO UPDATE SET value = excluded.value
 """)
-HIDE: Final = Sql.write(f"UPDATE mqlite_checkpoints SET id = -id WHERE {_HAS_KEY} AND id + 0 > 0")
+HIDE: Final = Sql.write(
+    f"UPDATE mqlite_checkpoints SET id = -id WHERE {_HAS_KEY} AND {no_index('id')} > 0"
+)
 DELETE: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_HAS_KEY}")
 DELETE_ALL: Final = Sql.write(
-    "DELETE FROM mqlite_checkpoints WHERE job_id IN (SELECT value FROM json_each(?)) AND id + 0 < 0"
+    f"DELETE FROM mqlite_checkpoints WHERE {in_list('job_id')} AND {no_index('id')} < 0"
 )
 
 

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import OperationSteps, Row, Statement
 
 DependentKinds = tuple[int, int]
@@ -30,21 +30,21 @@ ORDINARY_DEPENDENTS: Final[DependentKinds] = (0, 0)
 FAILURE_HANDLERS: Final[DependentKinds] = (1, 1)
 ALL_DEPENDENTS: Final[DependentKinds] = (0, 1)
 
-SELECT_DEPENDENTS: Final = Sql.no_lock("""
+SELECT_DEPENDENTS: Final = Sql.no_lock(f"""
     SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
-     WHERE d.after_id IN (SELECT value FROM json_each(?)) AND j.waiting_for > 0
+     WHERE {in_list("d.after_id")} AND j.waiting_for > 0
        AND j.if_failed BETWEEN ? AND ?
 """)
 """Selects the waiting dependents of the given jobs. Each row has the `seq` of a dependent, and
 the id of the given job that it depends on."""
 SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
-    SELECT seq FROM mqlite_jobs WHERE {SEQ_IN_LIST} AND (
+    SELECT seq FROM mqlite_jobs WHERE {in_list("seq")} AND (
         SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-         WHERE d.job_id = mqlite_jobs.job_id AND a.phase || '' = 'failed' LIMIT 1) IS NULL
+         WHERE d.job_id = mqlite_jobs.job_id AND {no_text_index("a.phase")} = 'failed' LIMIT 1) IS NULL
 """)
 """Selects those of the given failure handlers that have no failed predecessor."""
 SELECT_WORKFLOWS: Final = Sql.no_lock(
-    "SELECT DISTINCT workflow FROM mqlite_jobs WHERE job_id IN (SELECT value FROM json_each(?))"
+    f"SELECT DISTINCT workflow FROM mqlite_jobs WHERE {in_list('job_id')}"
 )
 _IS_IN_WORKFLOW: Final = "j.followed + j.step > 0"
 """True if the job `j` has a dependent or a predecessor. `followed` is 1 if the job has a dependent.
@@ -55,13 +55,13 @@ The index on `workflow` contains only such jobs. A query must include this condi
 SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
      CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     WHERE j.workflow IN (SELECT value FROM json_each(?))
+     WHERE {in_list("j.workflow")}
        AND {_IS_IN_WORKFLOW} AND j.waiting_for > 0 AND j.if_failed = 0
 """)
 """Selects a pair (predecessor's id, dependent's id) for each dependency of a waiting job in the
 given workflows. Dependents that are failure handlers are left out."""
 LOCK_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {in_list('seq')} ORDER BY seq"
 )
 _FROM_PREDECESSORS: Final = """
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
@@ -69,14 +69,14 @@ _FROM_PREDECESSORS: Final = """
 """
 """Joins the predecessors `a` of the outer query's job."""
 _UNFINISHED_PREDECESSOR_COUNT: Final = (
-    f"(SELECT count(*) {_FROM_PREDECESSORS} AND a.forget_at + 0 = 0)"
+    f"(SELECT count(*) {_FROM_PREDECESSORS} AND {no_index('a.forget_at')} = 0)"
 )
 SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
     SELECT seq, waiting_for - {_UNFINISHED_PREDECESSOR_COUNT},
            CASE WHEN if_failed = 0 THEN (
-                SELECT a.phase || ' ' || a.job_id {_FROM_PREDECESSORS} AND a.phase || '' IN ('failed', 'canceled')
+                SELECT a.phase || ' ' || a.job_id {_FROM_PREDECESSORS} AND {no_text_index("a.phase")} IN ('failed', 'canceled')
                  ORDER BY d.place LIMIT 1) END
-      FROM mqlite_jobs WHERE {SEQ_IN_LIST} AND waiting_for > 0
+      FROM mqlite_jobs WHERE {in_list("seq")} AND waiting_for > 0
 """)
 """Compares waiting jobs with the current state of their predecessors. The columns are:
 
@@ -87,10 +87,10 @@ SELECT_PREDECESSOR_STATES: Final = Sql.no_lock(f"""
    It is always NULL for a failure handler, which such a predecessor does not keep from running.
 """
 SELECT_WAITING: Final = Sql.no_lock(
-    f"SELECT seq FROM mqlite_jobs WHERE {SEQ_IN_LIST} AND waiting_for > 0"
+    f"SELECT seq FROM mqlite_jobs WHERE {in_list('seq')} AND waiting_for > 0"
 )
 SUBTRACT_FROM_WAITING_FOR: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {SEQ_IN_LIST}
+    UPDATE mqlite_jobs SET waiting_for = waiting_for - ? WHERE {in_list("seq")}
     RETURNING seq, waiting_for, phase, if_failed
 """)
 

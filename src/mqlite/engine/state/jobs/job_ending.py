@@ -26,7 +26,7 @@ from mqlite.engine.state.jobs import (
     job_properties,
     waits,
 )
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps, Statement
 from mqlite.types.activity import AttemptReport
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
@@ -51,7 +51,7 @@ FINAL_PHASES: Final = get_args(Ending)
 COPY_ATTEMPTS: Final = Sql.write("UPDATE mqlite_jobs SET attempts = ?, arguments = ? WHERE seq = ?")
 """Saves the delivery count and arguments of a job whose message is deleted before the job ends."""
 SET_ERROR: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET error = ? WHERE {SEQ_IN_LIST}", stores_error_text=True
+    f"UPDATE mqlite_jobs SET error = ? WHERE {in_list('seq')}", stores_error_text=True
 )
 EXTEND_RETENTION: Final = Sql.write(
     "UPDATE mqlite_jobs SET forget_at = max(forget_at, ?) WHERE seq = ?"

@@ -9,7 +9,7 @@ from typing import Final, Literal
 import msgspec
 
 from mqlite.engine.state.failure_history import MAX_FAILURES_PER_MESSAGE
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
@@ -27,13 +27,11 @@ INSERT: Final = Sql.write("""
         SELECT id FROM mqlite_failures WHERE seq = ?1 ORDER BY id DESC LIMIT 1), 0), ?3, ?4)
 """)
 """A run has no id until it ends, so a note identifies it by the history row that precedes it."""
-KEEP_NEWEST: Final = Sql.write("""
-    DELETE FROM mqlite_job_notes WHERE seq = ?1 AND kind = ?2 AND id + 0 <= (
+KEEP_NEWEST: Final = Sql.write(f"""
+    DELETE FROM mqlite_job_notes WHERE seq = ?1 AND kind = ?2 AND {no_index("id")} <= (
         SELECT id FROM mqlite_job_notes WHERE seq = ?1 AND kind = ?2 ORDER BY id DESC LIMIT 1 OFFSET ?3)
 """)
-DELETE: Final = Sql.write(
-    "DELETE FROM mqlite_job_notes WHERE seq IN (SELECT value FROM json_each(?))"
-)
+DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_notes WHERE {in_list('seq')}")
 
 
 def latest_sql(kind: NoteKind, column: str = "data") -> str:

@@ -33,14 +33,14 @@ from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
 from mqlite.engine.state import control_sql, follow_ups, job_transitions
 from mqlite.engine.state.jobs import job_dependents, waits
 from mqlite.engine.state.limits import admission, job_limits, slot_changes
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
 """SQL for the phase of a message's job, or NULL if the message has no job or has outlived it."""
 ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active' WHERE {SEQ_IN_LIST} AND state = 'deferred'
+    UPDATE mqlite_messages SET state = 'active' WHERE {in_list("seq")} AND state = 'deferred'
     RETURNING queue_id, head
 """)
 """Makes deferred messages active."""
@@ -49,32 +49,32 @@ RECORD_HELD: Final = Sql.write(
 )
 RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
-    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {SEQ_IN_LIST} RETURNING seq, limit_key
+    UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {in_list("seq")} RETURNING seq, limit_key
     """,
     stores_error_text=True,
 )
 """Clears the progress of jobs whose attempt has failed, and stores the error."""
 CLEAR_PROGRESS: Final = Sql.write(f"""
-    UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {SEQ_IN_LIST}
+    UPDATE mqlite_jobs SET progress = 0, note = '' WHERE {in_list("seq")}
     RETURNING limit_key, CASE WHEN limit_key <> '' THEN (
         SELECT slot.seq FROM mqlite_slots AS slot
-         WHERE slot.seq = mqlite_jobs.seq + 0 AND slot.seq IS NOT NULL AND slot.kept_until < 0
+         WHERE slot.seq = {no_index("mqlite_jobs.seq")} AND slot.seq IS NOT NULL AND slot.kept_until < 0
            AND {control_sql.override_column("rate", "slot.limit_key")} IS NULL) END
 """)
 """The second column is the job's `seq` if its slot dates from an override that has been removed."""
 CLEAR_PROGRESS_OF_ONE: Final = Sql.write(
     "UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = ? RETURNING seq, limit_key"
 )
-REOPEN_RUNS: Final = Sql.write("""
+REOPEN_RUNS: Final = Sql.write(f"""
     UPDATE mqlite_runs SET status = 'running', finished_at = 0, error = ''
-     WHERE mqlite_runs.message_id IN (SELECT value FROM json_each(?))
+     WHERE {in_list("mqlite_runs.message_id")}
 """)
 """Makes the schedules that enqueued these jobs treat them as unfinished runs again."""
 RESTART_AGE: Final = Sql.write(f"""
     UPDATE mqlite_messages
        SET enqueued_at = ?, sort_at = max(sort_at, ?),
            expires_at = CASE WHEN ttl_ms > 0 THEN max(visible_at, ?) + ttl_ms ELSE 0 END
-     WHERE {SEQ_IN_LIST} RETURNING expires_at
+     WHERE {in_list("seq")} RETURNING expires_at
 """)
 """Treats messages as if they were enqueued now, so that a job does not expire because of the time
 that it spent blocked. The statement resets each message's age, its position in the queue

@@ -17,7 +17,7 @@ from json.encoder import encode_basestring_ascii as quote
 from typing import Final
 
 from mqlite.engine import content
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, operation
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import TRACE_PROPERTIES
@@ -49,16 +49,14 @@ INSERT: Final = Sql.write(
     "INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES (?, ?, ?, ?)"
     " ON CONFLICT DO NOTHING"
 )
-DELETE: Final = Sql.write(
-    "DELETE FROM mqlite_job_properties WHERE seq IN (SELECT value FROM json_each(?))"
-)
+DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_properties WHERE {in_list('seq')}")
 MOVE: Final = Sql.write("UPDATE mqlite_job_properties SET seq = ? WHERE seq = ?")
 SELECT_OF_MESSAGE: Final = Sql.no_lock(
     f"SELECT {OF_MESSAGE_SQL}, {SHOWN_SQL}, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = ?"
 )
 SELECT_ENDED: Final = Sql.no_lock(f"""
     SELECT j.seq, j.job_id, j.keep_arguments, j.parent_id, {OF_MESSAGE_SQL}
-      FROM mqlite_jobs AS j WHERE j.seq IN (SELECT value FROM json_each(?))
+      FROM mqlite_jobs AS j WHERE {in_list("j.seq")}
 """)
 SET_SHOWN: Final = Sql.write(
     "UPDATE mqlite_job_properties SET properties = ? WHERE seq = ? AND properties <> ''"
@@ -67,8 +65,8 @@ SELECT_WITH_OWNERS: Final = Sql.no_lock("""
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > ? ORDER BY own.seq LIMIT ?
 """)
-MARK_UNINDEXED: Final = Sql.write("""
-    UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id IN (SELECT value FROM json_each(?)) AND (
+MARK_UNINDEXED: Final = Sql.write(f"""
+    UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE {in_list("job_id")} AND (
         SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL
 """)
 """Marks those of the given jobs that have no rows."""

@@ -19,7 +19,7 @@ from mqlite.engine.state.jobs import (
     job_properties,
 )
 from mqlite.engine.state.limits import limit_options
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.types.jobs import DELETED_ERROR
 from mqlite.types.limits import MAX_WAIT_MS
@@ -32,7 +32,6 @@ SELECT_EXPIRED: Final = Sql.skip_locked("""
     SELECT seq, job_id FROM mqlite_jobs
      WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
 """)
-_ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
 _HAS_MESSAGE: Final = (
     "(SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL"
 )
@@ -46,23 +45,23 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = """(
 _RUNS_UNTIL: Final = (
     "(SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = mqlite_jobs.seq)"
 )
-_DELAYS_CANCEL_CALL: Final = f"""phase || '' = 'canceled' AND ({_RUNS_UNTIL} > ? OR (
+_DELAYS_CANCEL_CALL: Final = f"""{no_text_index("phase")} = 'canceled' AND ({_RUNS_UNTIL} > ? OR (
         SELECT s.step_id FROM mqlite_cancel_steps AS s
          WHERE s.step_id IN (mqlite_jobs.job_id, mqlite_jobs.parent_id) AND s.canceled_at > 0 LIMIT 1) IS NOT NULL)"""
 SELECT_NEEDED: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_jobs
-     WHERE {_ID_IN_LIST} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE} OR ({_DELAYS_CANCEL_CALL}))
+     WHERE {in_list("job_id")} AND ({_HAS_MESSAGE} OR {_HAS_DEPENDENT_WITH_MESSAGE} OR ({_DELAYS_CANCEL_CALL}))
 """)
-SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {_ID_IN_LIST}")
+SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {in_list('job_id')}")
 LOCK_FINISHED: Final = Sql.skip_locked(f"""
-    SELECT job_id, lease_until, {HAS_CANCEL_CALL_SQL} FROM mqlite_jobs WHERE {_ID_IN_LIST} AND forget_at + 0 > 0
+    SELECT job_id, lease_until, {HAS_CANCEL_CALL_SQL} FROM mqlite_jobs WHERE {in_list("job_id")} AND {no_index("forget_at")} > 0
 """)
 """Locks those of the given jobs that are finished.
 
 A job that was canceled while running is not deleted until `lease_until`, when its lease would have
 ended. Until then, its worker may still read the job's row to learn of the cancellation.
 """
-DELETE_CHECKPOINTS: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST}")
+DELETE_CHECKPOINTS: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {in_list('job_id')}")
 _JOB_OF_RUN: Final = "FROM mqlite_jobs AS j WHERE j.job_id = mqlite_runs.message_id"
 COPY_OUTCOMES_TO_RUNS: Final = Sql.write(f"""
     UPDATE mqlite_runs
@@ -70,15 +69,15 @@ COPY_OUTCOMES_TO_RUNS: Final = Sql.write(f"""
            error = (SELECT CASE j.phase WHEN 'completed' THEN '' WHEN 'failed' THEN 'its job failed'
                                         ELSE 'its job was canceled' END {_JOB_OF_RUN}),
            finished_at = (SELECT j.finished_at {_JOB_OF_RUN})
-     WHERE mqlite_runs.message_id IN (SELECT value FROM json_each(?)) AND 0 < (SELECT j.forget_at {_JOB_OF_RUN})
+     WHERE {in_list("mqlite_runs.message_id")} AND 0 < (SELECT j.forget_at {_JOB_OF_RUN})
 """)
 """Stores the outcomes of finished jobs in the schedule runs that enqueued them, which last longer.
 A job's error is not copied, because deleting the job must erase it."""
 DELETE_JOB_ROWS: Final = (
     Sql.write(
-        f"DELETE FROM mqlite_jobs WHERE {_ID_IN_LIST} RETURNING seq, step + awaited, limit_key"
+        f"DELETE FROM mqlite_jobs WHERE {in_list('job_id')} RETURNING seq, step + awaited, limit_key"
     ),
-    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {_ID_IN_LIST}"),
+    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {in_list('job_id')}"),
     DELETE_CHECKPOINTS,
 )
 """Deletes jobs, their dependencies and their checkpoints (saved progress). The second returned
@@ -88,13 +87,11 @@ ERASE_CANCELED: Final = Sql.write(f"""
        SET retain_ms = {job_states.ERASED_RETAIN_MS}, forget_at = lease_until + {MAX_WAIT_MS}, keep_arguments = 0,
            arguments = NULL, result = NULL, last_attempt = NULL, error = '{DELETED_ERROR}', note = '',
            former_key = '', debounce_key = '', limit_key = ''
-     WHERE {_ID_IN_LIST} AND phase || '' = 'canceled' RETURNING seq, job_id, lease_until
+     WHERE {in_list("job_id")} AND {no_text_index("phase")} = 'canceled' RETURNING seq, job_id, lease_until
 """)
-DELETE_FAILURES: Final = Sql.write(
-    "DELETE FROM mqlite_failures WHERE seq IN (SELECT value FROM json_each(?))"
-)
+DELETE_FAILURES: Final = Sql.write(f"DELETE FROM mqlite_failures WHERE {in_list('seq')}")
 DELETE_RETAINED: Final = Sql.write(
-    "DELETE FROM mqlite_finished WHERE seq IN (SELECT value FROM json_each(?)) RETURNING payload_id"
+    f"DELETE FROM mqlite_finished WHERE {in_list('seq')} RETURNING payload_id"
 )
 
 

@@ -23,13 +23,12 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 
 # The alias `c` is a row of `mqlite_checkpoints`.
-_ID_IN_LIST: Final = "job_id IN (SELECT value FROM json_each(?))"
-_IS_UNFINISHED: Final = "forget_at + 0 = 0"
+_IS_UNFINISHED: Final = f"{no_index('forget_at')} = 0"
 
 _FIRST_CHILD_PLACE: Final = f"c.id * -{MAX_JOBS_PER_ENQUEUE}"
 """SQL for the `place` of the first child of the wait `c`. Its other children follow consecutively.
@@ -67,17 +66,17 @@ HAS_CHECKPOINTS_SQL: Final = """(
 proves that the job has started. A signal does not, because it comes from outside the job."""
 
 SELECT_UNFINISHED: Final = Sql.no_lock(
-    f"SELECT seq, job_id FROM mqlite_jobs WHERE {_ID_IN_LIST} AND {_IS_UNFINISHED}"
+    f"SELECT seq, job_id FROM mqlite_jobs WHERE {in_list('job_id')} AND {_IS_UNFINISHED}"
 )
 LOCK_MESSAGES: Final = Sql.skip_locked(
-    f"SELECT queue_id, expires_at, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {SEQ_IN_LIST} ORDER BY seq"
+    f"SELECT queue_id, expires_at, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {in_list('seq')} ORDER BY seq"
 )
 SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
     SELECT job.seq FROM mqlite_jobs AS job
      CROSS JOIN mqlite_messages AS message ON message.seq = job.seq
      CROSS JOIN mqlite_checkpoints AS c ON c.id = job.parked_in
-     WHERE job.{SEQ_IN_LIST}
-       AND (job.phase = 'blocked' OR (message.state || '' = 'scheduled' AND message.visible_at = c.due_at))
+     WHERE {in_list("job.seq")}
+       AND (job.phase = 'blocked' OR ({no_text_index("message.state")} = 'scheduled' AND message.visible_at = c.due_at))
        AND {WAIT_IS_OVER_SQL}
 """)
 """Selects each given job that is still parked, although its wait is over.
@@ -90,7 +89,7 @@ The query checks for one of these instead:
   because a job that waits for a retry has a scheduled message too.
 """
 DEFER_RESUMED_MESSAGES: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {SEQ_IN_LIST}"
+    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {in_list('seq')}"
 )
 """The first step of resuming: gives messages the state "deferred", which a blocked job's message
 has, and makes them due. `job_phases.unblock_jobs` can then treat the jobs like any blocked job.
@@ -100,24 +99,24 @@ Messages are delivered in the order of their `sort_at` time, which may still be 
 Resetting it keeps a job that resumes early from being placed behind newer messages.
 """
 CLEAR_TTL: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {SEQ_IN_LIST} AND {HAS_CHECKPOINTS_SQL}
+    UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {in_list("seq")} AND {HAS_CHECKPOINTS_SQL}
 """)
 """Clears the time to live of jobs that have stored a checkpoint, so that they do not expire when
 their work is partly done."""
-SELECT_PARENTS: Final = Sql.no_lock("""
+SELECT_PARENTS: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_dependencies
-     WHERE after_id IN (SELECT value FROM json_each(?)) AND place + 0 < 0
+     WHERE {in_list("after_id")} AND {no_index("place")} < 0
 """)
 _OTHER_UNFINISHED_PARENT: Final = f"""(
         SELECT other_parent.seq FROM mqlite_dependencies AS other_link
          CROSS JOIN mqlite_jobs AS other_parent ON other_parent.job_id = other_link.job_id
-         WHERE other_link.after_id = child.job_id AND other_link.place + 0 < 0 AND other_parent.{_IS_UNFINISHED} LIMIT 1)"""
+         WHERE other_link.after_id = child.job_id AND {no_index("other_link.place")} < 0 AND other_parent.{_IS_UNFINISHED} LIMIT 1)"""
 """SQL that selects an unfinished parent of the job `child`, or NULL if there is none."""
 SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
     SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent
      CROSS JOIN mqlite_dependencies AS link ON link.job_id = parent.job_id
      CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
-     WHERE parent.job_id IN (SELECT value FROM json_each(?)) AND parent.phase || '' = 'canceled' AND link.place < 0
+     WHERE {in_list("parent.job_id")} AND {no_text_index("parent.phase")} = 'canceled' AND link.place < 0
        AND child.{_IS_UNFINISHED} AND child.parent_id <> '' AND {_OTHER_UNFINISHED_PARENT} IS NULL
 """)
 """Selects the unfinished children of each given job that is canceled.
@@ -130,7 +129,7 @@ parent is canceled. So the query leaves out:
 - a child that has another unfinished parent.
 """
 DELETE_ORPHANED_CHECKPOINTS: Final = Sql.write(f"""
-    DELETE FROM mqlite_checkpoints WHERE {_ID_IN_LIST} AND (
+    DELETE FROM mqlite_checkpoints WHERE {in_list("job_id")} AND (
         SELECT job.seq FROM mqlite_jobs AS job WHERE job.job_id = mqlite_checkpoints.job_id) IS NULL
 """)
 

@@ -13,12 +13,10 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_propagation
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
-_IS_IN_LISTED_WORKFLOW: Final = (
-    "workflow IN (SELECT value FROM json_each(?)) AND followed + step > 0"
-)
+_IS_IN_LISTED_WORKFLOW: Final = f"{in_list('workflow')} AND followed + step > 0"
 """The SQL condition that a job is in one of the given workflows.
 
 `followed + step > 0` means that the job is connected to another job: `followed` is 1 if the job is
@@ -26,18 +24,18 @@ a predecessor, and `step` is above 0 if the job has a predecessor. The index on 
 only connected jobs, and the database uses that index only if the query repeats this condition.
 """
 
-SELECT_DEPENDENCIES: Final = Sql.no_lock("""
+SELECT_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.job_id, j.seq, a.seq FROM mqlite_dependencies AS d
      CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     WHERE d.job_id IN (SELECT value FROM json_each(?)) AND d.place >= 0
+     WHERE {in_list("d.job_id")} AND d.place >= 0
 """)
 """Selects one row for each predecessor of the given jobs."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(
-    f"SELECT seq, workflow FROM mqlite_jobs WHERE {SEQ_IN_LIST}"
+    f"SELECT seq, workflow FROM mqlite_jobs WHERE {in_list('seq')}"
 )
 MARK_HAS_DEPENDENTS: Final = Sql.write(
-    f"UPDATE mqlite_jobs SET followed = 1 WHERE {SEQ_IN_LIST} AND followed = 0"
+    f"UPDATE mqlite_jobs SET followed = 1 WHERE {in_list('seq')} AND followed = 0"
 )
 LOCK_MEMBERS: Final = Sql.skip_locked_no_delete(
     f"SELECT seq FROM mqlite_jobs WHERE {_IS_IN_LISTED_WORKFLOW}"

@@ -26,7 +26,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from mqlite.engine.state.limits.slot_queries import LOCK_DEFERRED_OR_ACTIVE, select_each
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -56,7 +56,7 @@ SELECT_AT_POSITION: Final = Sql.no_lock("""
      ORDER BY seq LIMIT 10000
 """)
 MOVE_AHEAD: Final = Sql.write(
-    "UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq IN (SELECT value FROM json_each(?))"
+    f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {in_list('seq')}"
 )
 """Moves the given messages one millisecond toward the front of their queue."""
 

@@ -30,14 +30,14 @@ from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.state import follow_ups, receipts
 from mqlite.engine.state.limits import admission, used_rates
 from mqlite.engine.state.worker_leases import held_by_worker_sql
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.errors import InvalidArgument
 
 CHUNK_ROWS: Final = 100
 """The most expired slots that one transaction handles."""
 
-_SLOT_OF_LISTED_JOB: Final = "seq IN (SELECT value FROM json_each(?)) AND seq IS NOT NULL"
+_SLOT_OF_LISTED_JOB: Final = f"{in_list('seq')} AND seq IS NOT NULL"
 """`seq IS NOT NULL` looks redundant, but lets the query planner use the partial index on `seq`."""
 VACATE_SLOTS: Final = Sql.write(f"""
     UPDATE mqlite_slots SET seq = NULL, free_at = ? + CASE WHEN attempts = (
@@ -66,12 +66,11 @@ PUT_SLOTS_ON_HOLD: Final = Sql.write(f"""
 """Puts the slot of each given job on hold, if a worker is running that job. The hold ends when the
 worker's lock on the job's message would have ended (`locked_until`). The slot expires one period
 later."""
-SELECT_LEASES: Final = Sql.no_lock("""
-    SELECT queue_id, seq, lock_token FROM mqlite_messages WHERE seq IN (SELECT value FROM json_each(?))
+SELECT_LEASES: Final = Sql.no_lock(f"""
+    SELECT queue_id, seq, lock_token FROM mqlite_messages WHERE {in_list("seq")}
 """)
-_IS_ON_HOLD: Final = "free_at + 0 > 0"
-"""A slot that has a job is on hold if its `free_at` is set. The `+ 0` keeps the query planner from
-using the index on `free_at`, so that it looks the rows up by `seq`."""
+_IS_ON_HOLD: Final = f"{no_index('free_at')} > 0"
+"""A slot that has a job is on hold if its `free_at` is set."""
 EXTEND_HOLD: Final = Sql.write(
     f"UPDATE mqlite_slots SET free_at = ? + per_ms WHERE {_SLOT_OF_LISTED_JOB} AND {_IS_ON_HOLD}"
 )

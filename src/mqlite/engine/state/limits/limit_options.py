@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.state.limits import admission, shares, used_rates
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, TransactionPlan, operation
 from mqlite.types.jobs import OutJob
 
@@ -17,7 +17,7 @@ INSERT: Final = Sql.write("""
     INSERT INTO mqlite_job_limits (seq, limit_key, share, counts_starts, started_slot) VALUES (?, ?, ?, ?, 0)
 """)
 MOVE: Final = Sql.write("UPDATE mqlite_job_limits SET seq = ? WHERE seq = ?")
-DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_limits WHERE {SEQ_IN_LIST}")
+DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_limits WHERE {in_list('seq')}")
 SELECT_CHUNK: Final = {
     table: Sql.no_lock(f"""
     SELECT seq, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.retain_ms >= 0)

@@ -19,7 +19,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import control_sql
 from mqlite.engine.state.limits import slot_queries
 from mqlite.engine.state.limits.slot_queries import select_each
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Row, Statement
 
 _ALL_QUEUES: Final = 0
@@ -35,15 +35,15 @@ _IN_SHARE: Final = {
 
 SELECT_CURRENT: Final = Sql.no_lock(f"""
     SELECT seq, limit_key, queue_id, priority, {_SHARE_OF_JOB}
-      FROM mqlite_jobs AS j WHERE {SEQ_IN_LIST} AND phase || '' = 'limited'
+      FROM mqlite_jobs AS j WHERE {in_list("seq")} AND {no_text_index("phase")} = 'limited'
 """)
 SELECT_ENTRIES: Final = Sql.no_lock(
-    f"SELECT seq, limit_key, queue_id, priority, share FROM mqlite_share_jobs WHERE {SEQ_IN_LIST}"
+    f"SELECT seq, limit_key, queue_id, priority, share FROM mqlite_share_jobs WHERE {in_list('seq')}"
 )
 INSERT_ENTRY: Final = Sql.write(
     "INSERT INTO mqlite_share_jobs (seq, limit_key, queue_id, priority, share) VALUES (?, ?, ?, ?, ?)"
 )
-DELETE_ENTRIES: Final = Sql.write(f"DELETE FROM mqlite_share_jobs WHERE {SEQ_IN_LIST}")
+DELETE_ENTRIES: Final = Sql.write(f"DELETE FROM mqlite_share_jobs WHERE {in_list('seq')}")
 SELECT_TURN_RANGE: Final = Sql.no_lock(f"""
     SELECT (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn LIMIT 1),
            (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn DESC LIMIT 1)
@@ -67,16 +67,16 @@ SELECT_OF_SHARE: Final = {
     for scope, condition in _IN_SHARE.items()
 }
 SELECT_JOBS: Final = Sql.no_lock(
-    f"SELECT {slot_queries.WAITING_COLUMNS} FROM mqlite_jobs WHERE {SEQ_IN_LIST}"
+    f"SELECT {slot_queries.WAITING_COLUMNS} FROM mqlite_jobs WHERE {in_list('seq')}"
 )
-SELECT_NEWEST_HOLDERS: Final = Sql.no_lock("""
+SELECT_NEWEST_HOLDERS: Final = Sql.no_lock(f"""
     SELECT m.seq, m.queue_id, m.priority, m.sort_at
       FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
-     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND m.state || '' = 'active' ORDER BY s.id + 0 DESC LIMIT ?2
+     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active' ORDER BY {no_index("s.id")} DESC LIMIT ?2
 """)
 SELECT_ENTRIES_OF_HOLDERS: Final = Sql.no_lock(f"""
     SELECT seq, limit_key, queue_id, priority, {_SHARE_OF_JOB} FROM mqlite_jobs AS j
-     WHERE {SEQ_IN_LIST} AND {control_sql.has_shares("j.limit_key")}
+     WHERE {in_list("seq")} AND {control_sql.has_shares("j.limit_key")}
      ORDER BY (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL) DESC
 """)
 """Selects the entries that these jobs had before they got their slots, the latest first."""

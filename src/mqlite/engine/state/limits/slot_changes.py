@@ -28,7 +28,7 @@ from mqlite.engine.state.limits.slot_queries import (
     UnstartedJob,
     WaitingJob,
 )
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 SLOT_RESERVATION_MS: Final = 1000
@@ -52,18 +52,18 @@ _TURN_UNUSED: Final = -1
 reserved, so a queue without a free worker delays the others only once."""
 
 ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {SEQ_IN_LIST}
+    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {in_list("seq")}
 """)
 """Makes messages active. Messages of equal priority are delivered in the order of their `sort_at`
 time, so raising that time moves a message toward the end of the queue. Parameters: the `standby`
 flag, the lowest allowed `sort_at`, and the sequence numbers."""
-SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {SEQ_IN_LIST}")
+SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {in_list('seq')}")
 FLAG_IF_COUNTING_STARTS: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET standby = 1 WHERE {SEQ_IN_LIST}
+    UPDATE mqlite_messages SET standby = 1 WHERE {in_list("seq")}
        AND (SELECT o.counts_starts FROM mqlite_job_limits AS o WHERE o.seq = mqlite_messages.seq) = 1
 """)
 DEFER: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {SEQ_IN_LIST}"
+    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {in_list('seq')}"
 )
 INSERT_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
@@ -76,7 +76,9 @@ INSERT_SLOT: Final = Sql.write("""
 - `kept_until` is the end of the slot's reservation, or 0 for none. It is negated, and at most -1, if
   the slot was given under the key's current override, or was held when its last one was removed.
 """
-DELETE_SLOTS: Final = Sql.write(f"DELETE FROM mqlite_slots WHERE {SEQ_IN_LIST} AND seq IS NOT NULL")
+DELETE_SLOTS: Final = Sql.write(
+    f"DELETE FROM mqlite_slots WHERE {in_list('seq')} AND seq IS NOT NULL"
+)
 
 
 class _LockedMessage(NamedTuple):

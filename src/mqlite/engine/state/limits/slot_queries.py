@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.state import control_sql
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
@@ -52,8 +52,8 @@ def _first_waiting_in_next_queue_sql(after_queue_id: str) -> str:
 
 
 DELETE_EXPIRED_SLOTS: Final = Sql.with_advisory_lock(
-    """
-    DELETE FROM mqlite_slots WHERE limit_key IN (SELECT value FROM json_each(?)) AND free_at <= ?
+    f"""
+    DELETE FROM mqlite_slots WHERE {in_list("limit_key")} AND free_at <= ?
     """,
     key=LockKeySpec((), json_list_index=0, kind="named"),
 )
@@ -96,9 +96,9 @@ whether any job of the key counts starts, and whether any has a share.
 To save round trips, the PostgreSQL version reads ahead if a job waits. It adds the columns of
 `SELECT_USAGE`, and the `seq` of the second waiting job.
 """
-SELECT_STARTED: Final = Sql.no_lock("""
+SELECT_STARTED: Final = Sql.no_lock(f"""
     SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = ?1 AND s.per_ms = 0
-       AND s.id + 0 = (SELECT o.started_slot FROM mqlite_job_limits AS o WHERE o.seq = s.seq)
+       AND {no_index("s.id")} = (SELECT o.started_slot FROM mqlite_job_limits AS o WHERE o.seq = s.seq)
 """)
 """Selects the holders whose start another row counts; see `starts.py`."""
 SELECT_WAITING: Final = Sql.no_lock(
@@ -125,22 +125,22 @@ The PostgreSQL version steps from one queue to the next by recursion. The SQLite
 run on Turso, a SQLite-compatible database without recursive queries. It therefore returns only the
 job of the next queue, and the caller repeats the query.
 """
-SELECT_UNSTARTED: Final = Sql.no_lock("""
+SELECT_UNSTARTED: Final = Sql.no_lock(f"""
     SELECT job.priority, -job.seq, job.queue_id, job.queue_name, abs(slot.kept_until),
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
       FROM mqlite_slots AS slot CROSS JOIN mqlite_jobs AS job ON job.seq = slot.seq
-     WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND job.forget_at + 0 = 0 AND slot.attempts = (
+     WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND {no_index("job.forget_at")} = 0 AND slot.attempts = (
         SELECT message.delivery_count FROM mqlite_messages AS message
-         WHERE message.seq = slot.seq AND message.state || '' = 'active')
+         WHERE message.seq = slot.seq AND {no_text_index("message.state")} = 'active')
 """)
 """Selects a key's unstarted jobs, as the fields of `UnstartedJob`.
 
 When a job gets a slot, its message's delivery count is copied to the slot's `attempts`. A claim
 increments the delivery count. So the job is unstarted while the two numbers are equal.
 """
-LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked("""
+LOCK_DEFERRED_OR_ACTIVE: Final = Sql.skip_locked(f"""
     SELECT seq, state, sort_at, delivery_count FROM mqlite_messages
-     WHERE seq IN (SELECT value FROM json_each(?)) AND state || '' IN ('deferred', 'active')
+     WHERE {in_list("seq")} AND {no_text_index("state")} IN ('deferred', 'active')
 """)
 """Locks the messages of jobs that are about to gain or lose a slot. A message is "deferred" while
 its job waits for a slot, and "active" once a worker can claim it. Skips any message that another

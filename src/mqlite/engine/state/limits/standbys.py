@@ -25,11 +25,11 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.limits import admission, shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
 
 SELECT_LIMIT_KEYS: Final = Sql.no_lock(
-    "SELECT seq, limit_key, phase FROM mqlite_jobs WHERE seq IN (SELECT value FROM json_each(?))"
+    f"SELECT seq, limit_key, phase FROM mqlite_jobs WHERE {in_list('seq')}"
 )
 
 

@@ -15,10 +15,10 @@ from typing import Final
 
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.state.limits import slot_changes, used_rates
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
-_OF_HOLDERS: Final = f"{SEQ_IN_LIST} AND seq IS NOT NULL"
+_OF_HOLDERS: Final = f"{in_list('seq')} AND seq IS NOT NULL"
 INSERT_STARTS: Final = Sql.write(f"""
     INSERT INTO mqlite_slots (limit_key, attempts, per_ms, free_at)
     SELECT limit_key, attempts, per_ms, ? + per_ms FROM mqlite_slots AS held WHERE {_OF_HOLDERS}
@@ -28,7 +28,7 @@ CLEAR_PERIODS: Final = Sql.write(f"UPDATE mqlite_slots SET per_ms = 0 WHERE {_OF
 MARK_STARTED: Final = Sql.write(f"""
     UPDATE mqlite_job_limits SET started_slot = coalesce((
         SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
-     WHERE {SEQ_IN_LIST}
+     WHERE {in_list("seq")}
 """)
 
 

@@ -11,11 +11,13 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine.state import control_sql
-from mqlite.engine.statements import SEQ_IN_LIST, Sql
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 
-_OVERRIDDEN_PERIOD: Final = control_sql.override_column("per_ms", "mqlite_slots.limit_key || ''")
+_OVERRIDDEN_PERIOD: Final = control_sql.override_column(
+    "per_ms", no_text_index("mqlite_slots.limit_key")
+)
 COUNTED_COLUMNS: Final = (
     f"free_at, id, limit_key, CASE WHEN per_ms > 0 AND {_OVERRIDDEN_PERIOD} > 0 THEN per_ms END"
 )
@@ -26,14 +28,14 @@ _INSERT: Final = (
 INSERT: Final = Sql.write(f"{_INSERT} VALUES (?, ?, ?, ?, ?) ON CONFLICT (slot_id) DO NOTHING")
 REMEMBER_ENDED: Final = Sql.write(f"""
     {_INSERT} SELECT id, limit_key, free_at - per_ms, per_ms, free_at FROM mqlite_slots
-     WHERE limit_key = ? AND free_at > 0 AND seq + 0 IS NULL ON CONFLICT (slot_id) DO NOTHING
+     WHERE limit_key = ? AND free_at > 0 AND {no_index("seq")} IS NULL ON CONFLICT (slot_id) DO NOTHING
 """)
 SELECT_OWN_PERIODS: Final = Sql.no_lock(
-    f"SELECT limit_key, per_ms FROM mqlite_jobs WHERE {SEQ_IN_LIST}"
+    f"SELECT limit_key, per_ms FROM mqlite_jobs WHERE {in_list('seq')}"
 )
 SELECT_NEWEST: Final = Sql.no_lock(f"""
     SELECT slot_id, counted_at, own_per_ms FROM mqlite_used_rates
-     WHERE limit_key = ? AND forget_at + 0 > ? ORDER BY counted_at DESC LIMIT {MAX_CONCURRENCY_OR_RATE}
+     WHERE limit_key = ? AND {no_index("forget_at")} > ? ORDER BY counted_at DESC LIMIT {MAX_CONCURRENCY_OR_RATE}
 """)
 RESTORE_SLOT: Final = Sql.write("""
     INSERT INTO mqlite_slots (id, limit_key, attempts, per_ms, free_at) VALUES (?, ?, 0, ?, ?)
@@ -42,9 +44,7 @@ RESTORE_SLOT: Final = Sql.write("""
 SELECT_EXPIRED: Final = Sql.no_lock(
     "SELECT slot_id FROM mqlite_used_rates WHERE forget_at <= ? ORDER BY forget_at LIMIT 1000"
 )
-DELETE: Final = Sql.write(
-    "DELETE FROM mqlite_used_rates WHERE slot_id IN (SELECT value FROM json_each(?))"
-)
+DELETE: Final = Sql.write(f"DELETE FROM mqlite_used_rates WHERE {in_list('slot_id')}")
 
 
 def remember_if_overridden(slots: Sequence[Row], job_seqs: Sequence[int]) -> OperationSteps[None]:
