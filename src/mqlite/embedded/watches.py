@@ -7,7 +7,7 @@ again.
 from __future__ import annotations
 
 import _thread
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from mqlite.embedded.long_poll_stopper import LongPollStopper
@@ -27,6 +27,7 @@ from mqlite.requests.values import GetValues
 from mqlite.runtime.interrupts import run_in_new_thread
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
+from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
 
 _NO_QUEUE: Final = 0
@@ -35,25 +36,50 @@ receiving messages. It also serves as a dummy channel."""
 
 
 class _Condition:
-    """What a long poll waits for: a result of `query` for which `check_result` returns True."""
+    """What a long poll waits for: a result of `query` for which `check_result` returns True.
 
-    def __init__(
-        self,
-        query: Operation[Any],
-        wake_on: Iterable[WakeWaiters],
-        check_result: Callable[[Any], bool],
-    ) -> None:
+    Subclasses override that method. A stored callback would refer back to the condition, and every
+    poll would leave a reference cycle behind.
+    """
+
+    def __init__(self, query: Operation[Any], wake_on: Iterable[WakeWaiters]) -> None:
         self.query = query
         self.channels = [event.channel for event in wake_on]
         """The channels on which a commit announces that the result may have changed. An empty list
         means that the channels are not known yet."""
-        self.check_result = check_result
         self.has_waited = False
         """Whether the long poll has slept at least once."""
+
+    def check_result(self, result: Any, /) -> bool:
+        return bool(result)
 
     def to_response(self, result: Any) -> Any:
         """Converts the query's result to the request's response."""
         return result
+
+
+class _JobEndCondition(_Condition):
+    def check_result(self, job: Job, /) -> bool:
+        return job.finished
+
+
+class _CancelCondition(_Condition):
+    """Waits for a change in the ids of the jobs that were canceled while they were running."""
+
+    def __init__(self, request: CanceledJobs) -> None:
+        if request.queues:
+            query = job_tracking.interrupted_in(request.queues)
+        else:
+            query = job_tracking.interrupted(request.queue)
+        signals = map(job_ending.running_job_canceled_signal, request.queues or [request.queue])
+        super().__init__(query, wake_on=signals)
+        self._known = set(request.known)
+
+    def check_result(self, canceled_ids: list[str], /) -> bool:
+        # A wake-up without a new id means that a retry has revived a canceled job.
+        if self.has_waited:
+            return self._known != {*canceled_ids}
+        return not self._known.issuperset(canceled_ids)
 
 
 class _QueueCondition(_Condition):
@@ -64,11 +90,10 @@ class _QueueCondition(_Condition):
     """
 
     def __init__(self, request: WaitForMessages) -> None:
-        query = readiness.queue_states(request.queues)
-        super().__init__(query, wake_on=(), check_result=self._update_channels_and_check)
+        super().__init__(readiness.queue_states(request.queues), wake_on=())
         self._request = request
 
-    def _update_channels_and_check(self, states: list[readiness.QueueState]) -> bool:
+    def check_result(self, states: list[readiness.QueueState], /) -> bool:
         """Sets `channels` from the queues' ids, and returns whether there is news for the client.
 
         The client calls in a loop, and each request repeats what the previous response said:
@@ -102,43 +127,26 @@ class _QueueCondition(_Condition):
 
 def _condition_of(request: WatchRequest[Any]) -> _Condition:
     if isinstance(request, GetJob):
-        return _Condition(
+        return _JobEndCondition(
             # `is_outermost=True` lets the query end its own transaction, which saves a round trip.
             query=job_tracking.get_job(request.id, is_outermost=True),
             wake_on=[job_ending.job_ended_signal(request.id)],
-            check_result=lambda job: job.finished,
         )
     if isinstance(request, GetStack):
         return _Condition(
             query=job_inspection.read_stack(request.id, request.after),
             wake_on=[job_ending.job_ended_signal(request.id)],
-            check_result=bool,
         )
     if isinstance(request, GetValues):
         return _Condition(
+            # The query returns only the values that have changed.
             query=stored_values.get_values(request.keys, request.known),
             wake_on=[stored_values.change_signal_for_keys(request.keys)],
-            check_result=bool,  # The query returns only the values that have changed.
         )
     if isinstance(request, WaitForMessages):
         return _QueueCondition(request)
     assert isinstance(request, CanceledJobs)
-    # Both queries return the ids of the jobs that were canceled while they were running.
-    if request.queues:
-        query = job_tracking.interrupted_in(request.queues)
-    else:
-        query = job_tracking.interrupted(request.queue)
-    known = set(request.known)
-
-    def has_changed(canceled_ids: list[str]) -> bool:
-        # A wake-up without a new id means that a retry has revived a canceled job.
-        return (
-            known != {*canceled_ids} if condition.has_waited else not known.issuperset(canceled_ids)
-        )
-
-    signals = map(job_ending.running_job_canceled_signal, request.queues or [request.queue])
-    condition: _Condition = _Condition(query, wake_on=signals, check_result=has_changed)
-    return condition
+    return _CancelCondition(request)
 
 
 def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper) -> Any:

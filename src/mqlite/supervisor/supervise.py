@@ -236,6 +236,6 @@ class Supervisor:
 def _collect_garbage_less_often() -> None:
     """Makes the garbage collector run rarely. With the default settings, garbage collection takes
     about a sixth of a busy supervisor's time. The change is safe, because the supervisor holds only
-    mqlite's own objects, which form few reference cycles."""
+    mqlite's own objects, and a job leaves no reference cycle among them."""
     gc.freeze()
     gc.set_threshold(_GC_THRESHOLD)
