@@ -221,7 +221,7 @@ def test_a_slow_second_header_times_out_after_the_first_response(mq: Embedded) -
 def test_silent_connections_are_closed(mq: Embedded, timeouts: Timeouts) -> None:
     with serving(mq, tokens=[TOKEN], timeouts=timeouts) as url, connect(url) as connection:
         if timeouts.idle < 1:
-            connection.sendall(b"GET /healthz HTTP/1.1\r\n\r\n")
+            connection.sendall(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
             assert read_all(connection).startswith(b"HTTP/1.1 200")
         else:
             assert read_all(connection) == b""

@@ -1,4 +1,4 @@
-"""One HTTP connection: parses its requests and starts them.
+"""The tuned HTTP connection: parses its requests and starts them.
 
 This extends uvicorn's protocol class to fix three shortcomings: uvicorn has no limit on header
 size, stops reading while a pipelined request waits, and creates a task for every request.
@@ -15,9 +15,7 @@ A request is handled in one of three ways, from the slowest to the fastest:
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections import deque
-from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import unquote
 
@@ -65,7 +63,6 @@ class HttpConnection(LimitedConnection):
     """Pauses and resumes reading, and holds the data that has not been parsed yet."""
     task_start_pending = False
     """Whether the task for `running_cycle` has yet to be started."""
-    request_began_at = 0.0
     header_bytes = 0
     """The estimated size of the header that is being read, or of the *trailer*: the extra header
     fields that may follow a chunked body."""
@@ -93,15 +90,7 @@ class HttpConnection(LimitedConnection):
         """The body of the fast-path request that is being read, as far as it has arrived."""
         self.cached_headers: deque[FastPathHeader] = deque(maxlen=_MAX_CACHED_HEADERS)
         """The headers of recent fast-path requests, newest first."""
-        # `response_writer` needs to know when the operating system has accepted a whole response.
-        # With a limit of 0, asyncio calls `resume_writing` only once its buffer is empty.
-        transport.set_write_buffer_limits(0)
-        self.deadline = self.loop.time() + self.timeouts.header
-        client_socket = transport.get_extra_info("socket")
-        if client_socket is not None:
-            # Some responses take two writes, and Nagle's algorithm would delay the second.
-            with suppress(OSError):
-                client_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.register(self.loop.time())
 
     def data_received(self, data: bytes) -> None:
         if self.ignoring_input:
@@ -313,9 +302,7 @@ class HttpConnection(LimitedConnection):
 
     def _should_keep_alive(self) -> bool:
         """Whether the connection stays open after the response."""
-        # A stopping server turns keep-alive off on its existing connections. But this connection
-        # may have been accepted just afterwards, so check here too.
-        if self.config.closing_connections or self.config.broker.stopping or not self.is_lasting:
+        if self.must_close_after_response():
             return False
         return self.parser.get_http_version() != "1.0" and self.parser.should_keep_alive()
 

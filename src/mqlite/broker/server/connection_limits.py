@@ -12,50 +12,16 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from uvicorn.config import Config
 from uvicorn.protocols.http.flow_control import FlowControl
-from uvicorn.protocols.http.httptools_impl import (
-    STATUS_LINE,
-    HttpToolsProtocol,
-    RequestResponseCycle,
-)
-from uvicorn.server import ServerState
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 
-from mqlite.broker.app import Broker
-from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header
-from mqlite.broker.limits import Timeouts
-from mqlite.errors import InvalidArgument
+from mqlite.broker.server.base_connection import BaseConnection, BrokerConfig
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.wire.codec import encode
-from mqlite.wire.responses import ErrorBody
 
 _LINGER_SECONDS: Final = 2.0
 """After its last response, a connection may linger: it stays open while the client is still
 sending. It closes once the client has sent nothing for this long."""
 _LOGGER: Final = get_logger("mqlite.broker")
-
-
-class BrokerConfig(Config):
-    """uvicorn's configuration, plus the state that the broker's connections share."""
-
-    broker: Broker
-    timeouts: Timeouts
-    free_lasting_connections: int
-    """How many more connections may stay open, given the limit on open files."""
-    closing_connections = False
-    """Whether the server is about to stop, so that each response closes its connection."""
-    _cached_default_headers: list[Header] | None = None
-    _cached_default_lines = b""
-
-    def default_header_lines(self, state: ServerState) -> bytes:
-        """Returns the encoded headers that every response has. They are cached until uvicorn
-        replaces the list, which it does every second."""
-        if state.default_headers is not self._cached_default_headers:
-            self._cached_default_headers = state.default_headers
-            self._cached_default_lines = b"".join(
-                b"%s: %s\r\n" % each for each in self._cached_default_headers
-            )
-        return self._cached_default_lines
 
 
 class Backpressure(FlowControl):
@@ -83,22 +49,13 @@ class Backpressure(FlowControl):
             super().resume_reading()
 
 
-class LimitedConnection(HttpToolsProtocol):
-    """uvicorn's protocol with deadlines and orderly closing. Use it only on the event loop.
-
-    A deadline has no timer of its own. Instead, the server calls `enforce_deadlines` periodically.
-    """
+class LimitedConnection(BaseConnection, HttpToolsProtocol):
+    """uvicorn's protocol with deadlines and orderly closing. Use it only on the event loop."""
 
     config: BrokerConfig
     running_cycle: RequestResponseCycle | None = None
     """The request being handled. uvicorn's `cycle` is the newest request, which differs when
     requests are pipelined."""
-    is_lasting = False
-    """Whether the connection may wait in a long poll, and stay open after a response."""
-    deadline = 0.0
-    """The loop time at which the connection times out, or 0 if it has no deadline."""
-    reading_header = False
-    """Whether a request has begun whose header is not complete yet."""
     ignoring_input = False
     """Whether incoming data is discarded, because a request was refused or the connection
     lingers."""
@@ -110,11 +67,6 @@ class LimitedConnection(HttpToolsProtocol):
     sending."""
     linger_ends_by = 0.0
     """The loop time at which lingering ends even if the client is still sending."""
-    unsent_bytes = 0
-    """The size of the write buffer when `enforce_deadlines` last ran."""
-    last_write_progress_at = 0.0
-    """The loop time at which the client was last seen to be reading, or to have nothing to read.
-    The stall timeout counts from this time."""
 
     def __init__(self, config: BrokerConfig, **state: Any) -> None:
         super().__init__(config, **state)
@@ -122,15 +74,8 @@ class LimitedConnection(HttpToolsProtocol):
         self.logger = _LOGGER
         self.timeouts = config.timeouts
 
-    def try_to_become_lasting(self) -> bool:
-        if not self.is_lasting and self.config.free_lasting_connections > 0:
-            self.config.free_lasting_connections -= 1
-            self.is_lasting = True
-        return self.is_lasting
-
     def connection_lost(self, exc: Exception | None) -> None:
-        if self.is_lasting:
-            self.config.free_lasting_connections += 1
+        self.unregister()
         if self.running_cycle is not None:
             signal_disconnect(self.running_cycle)
         super().connection_lost(exc)
@@ -142,21 +87,7 @@ class LimitedConnection(HttpToolsProtocol):
         if self.lingering:
             self.transport.close()
 
-    def enforce_deadlines(self, now: float) -> None:
-        """Ends the connection if a deadline has passed or the client has stopped reading."""
-        if self.deadline and now >= self.deadline:
-            self._handle_deadline(now)
-        # Abort the connection if the client has stopped reading. This check also runs after
-        # `transport.close`, which would otherwise wait forever to send the buffered data.
-        previously_unsent = self.unsent_bytes
-        self.unsent_bytes = self.transport.get_write_buffer_size()
-        if not previously_unsent or self.unsent_bytes < previously_unsent:
-            self.last_write_progress_at = now
-        elif now - self.last_write_progress_at >= self.timeouts.stall:
-            self.transport.abort()
-
-    def _handle_deadline(self, now: float) -> None:
-        """Handles a deadline that has passed, according to what the connection was waiting for."""
+    def handle_deadline(self, now: float) -> None:
         if self.lingering:
             self.transport.close()
         elif self.pipeline:
@@ -176,7 +107,8 @@ class LimitedConnection(HttpToolsProtocol):
             return
         self.ignoring_input = True
         self.deadline = 0.0
-        self.pending_error_response = self._encode_error_response(status, message)
+        defaults = self.config.default_header_lines(self.server_state.default_headers)
+        self.pending_error_response = self.encode_error_response(status, message, defaults)
         cycle = self.cycle
         # If parsing has stopped inside the newest request's body, that request cannot finish.
         if cycle is not None and not self.reading_header and cycle.more_body:
@@ -228,18 +160,6 @@ class LimitedConnection(HttpToolsProtocol):
         """Extends the deadline of a lingering connection whose client is still sending."""
         if self.lingering:
             self.deadline = min(self.loop.time() + _LINGER_SECONDS, self.linger_ends_by)
-
-    def _encode_error_response(self, status: int, message: str) -> bytes:
-        body = encode(ErrorBody(InvalidArgument.code, message))
-        headers = (
-            JSON_CONTENT_TYPE,
-            (b"content-length", b"%d" % len(body)),
-            (b"connection", b"close"),
-            *self.config.broker.cors.headers,
-        )
-        lines = b"".join(b"%s: %s\r\n" % header for header in headers)
-        defaults = self.config.default_header_lines(self.server_state)
-        return STATUS_LINE[status] + defaults + lines + b"\r\n" + body
 
 
 def signal_disconnect(cycle: RequestResponseCycle) -> None:

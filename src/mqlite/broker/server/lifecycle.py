@@ -9,22 +9,26 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import itertools
+import re
 import signal
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.util import find_spec
 from types import FrameType
-from typing import Final
+from typing import Any, Final
 
 import uvicorn
 
 from mqlite.broker.app import LOGGER, Broker
 from mqlite.broker.limits import Timeouts
-from mqlite.broker.server.connection import HttpConnection
-from mqlite.broker.server.connection_limits import BrokerConfig
+from mqlite.broker.server.base_connection import BrokerConfig
 from mqlite.errors import InvalidArgument
 from mqlite.runtime import open_files
 
+_FIRST_UNTESTED_UVICORN: Final = (0, 59)
+"""The tuned connection builds on uvicorn's internals, which any release may change. Raise this
+together with the bound in pyproject.toml's `dev` group, once `tests/broker` passes."""
 _BACKLOG: Final = 2048
 _ACCEPTS_PER_ITERATION: Final = 16
 """asyncio accepts as many connections at a time as its `backlog` says. A larger burst could use up
@@ -156,19 +160,43 @@ class BrokerServer(uvicorn.Server):
             now = loop.time()
             if self.force_exit:
                 self._abort_all()
-            for connection in list(self.server_state.connections):
-                if isinstance(connection, HttpConnection):
-                    connection.enforce_deadlines(now)
+            for connection in list(self.config.open_connections):
+                connection.enforce_deadlines(now)
 
     def _abort_all(self) -> None:
-        for connection in list(self.server_state.connections):
+        for connection in list(self.config.open_connections):
             connection.transport.abort()
+
+
+def _connection_options(broker: Broker, timeouts: Timeouts) -> dict[str, Any]:
+    """Chooses the connection class. Imports only that one, because the other might not load."""
+    version = tuple(map(int, re.findall(r"\d+", uvicorn.__version__)))
+    if version < _FIRST_UNTESTED_UVICORN:
+        from mqlite.broker.server.connection import HttpConnection
+
+        return {"app": broker, "http": HttpConnection}
+    from mqlite.broker.server import plain_connection
+
+    LOGGER.warning(
+        "uvicorn %s is newer than this mqlite, so requests take a slower path; for full speed, "
+        "upgrade mqlite or install 'uvicorn<%d.%d'",
+        uvicorn.__version__,
+        *_FIRST_UNTESTED_UVICORN,
+    )
+    return {
+        "app": plain_connection.serve_request,
+        "http": plain_connection.PlainConnection,
+        "h11_max_incomplete_event_size": plain_connection.MAX_PLAIN_HEADER_BYTES,
+        "timeout_keep_alive": timeouts.idle,
+        "access_log": False,
+    }
 
 
 def _build_config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
     config = BrokerConfig(
-        broker,
-        http=HttpConnection,
+        **_connection_options(broker, timeouts),
+        # With "auto", uvicorn would prefer other event loops, which the broker was not tested on.
+        loop="uvloop" if find_spec("uvloop") else "asyncio",
         ws="none",
         lifespan="off",
         interface="asgi3",
@@ -180,6 +208,7 @@ def _build_config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
     )
     config.broker = broker
     config.timeouts = timeouts
+    config.open_connections = set()
     config.free_lasting_connections = open_files.max_lasting_connections()
     return config
 

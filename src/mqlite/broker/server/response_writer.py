@@ -44,7 +44,9 @@ class ResponseWriter:
             signal_disconnect(cycle)
             return False
 
-        default_lines = connection.config.default_header_lines(connection.server_state)
+        default_lines = connection.config.default_header_lines(
+            connection.server_state.default_headers
+        )
         parts = [STATUS_LINE[status], default_lines]
         for name, value in headers:
             parts += (name, b": ", value, b"\r\n")
