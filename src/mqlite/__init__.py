@@ -1,4 +1,13 @@
-"""A durable message and job queue on SQLite, PostgreSQL or libSQL, as a library or a broker."""
+"""A durable message and job queue on SQLite, PostgreSQL or libSQL, as a library or a broker.
+
+The public names are those of this module, `mqlite.testing`, `mqlite.integrations` and
+`mqlite.expr`, and a few that the manual imports from `mqlite.clock`, `mqlite.diagnostics`,
+`mqlite.broker.limits` and `mqlite.observation.decoding`. The three-line modules here, such as
+`jobs.py`, only keep released import paths. Everything else is internal.
+
+To read the source, start with `queue.py` for messages and `tasks/app.py` for tasks. `requests/`
+defines each operation, and `engine/` runs it. `docs/architecture.md` follows a message through them.
+"""
 
 from importlib import import_module as _import_module
 

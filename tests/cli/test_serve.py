@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,9 +15,10 @@ from pathlib import Path
 import psutil
 import pytest
 
+import mqlite
 from broker.support import Api
 from mqlite import Client
-from mqlite.cli import serve
+from mqlite.cli import main, serve
 from mqlite.cli.environment import dlq_limits_from_env
 from mqlite.cli.streams import CommandError
 from support.patience import PATIENCE_S, eventually, start
@@ -344,3 +346,27 @@ def test_an_invalid_address_is_a_one_line_error(cli: Run) -> None:
     assert result.code == 1
     assert result.err.startswith("error: ")
     assert result.err.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "is_kept"),
+    [("", "", True), ("MQLITE_DLQ_MAX_AGE", "19d", False), ("MQLITE_DLQ_RETENTION", "on", False)],
+)
+def test_a_read_only_broker_deletes_dead_letters_only_on_request(
+    variable, value, is_kept, tmp_path, monkeypatch
+):
+    def maintain_and_stop(mq, *_):
+        mq.maintain()
+        remaining.append(mq.stats("q").dead_lettered)
+
+    path, remaining = str(tmp_path / "jobs.db"), []
+    then = mqlite.ManualClock(time.time_ns() // 1_000_000 - 20 * 86_400_000)
+    with mqlite.open(path, clock=then) as mq:
+        mq.create_queue("q")
+        mq.enqueue("q")
+        mq.receive("q")[0].reject()
+    if variable:
+        monkeypatch.setenv(variable, value)
+    monkeypatch.setattr(serve, "_run_broker", maintain_and_stop)
+    assert main(["serve", "--db", path, "--read-only"]) == 0
+    assert remaining == [is_kept]

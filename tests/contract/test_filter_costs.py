@@ -7,6 +7,7 @@ import os
 import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
+from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -167,3 +168,11 @@ def test_filters_that_need_a_thread_do_not_hang_after_a_fork(tmp_path: Path) -> 
                 os._exit(status)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
         runner.run(opened.__aexit__(None, None, None))
+
+
+def test_waiting_for_a_processor_does_not_count_against_a_call(monkeypatch):
+    wall_time = count(step=30)
+    monkeypatch.setattr(routing, "monotonic", lambda: next(wall_time))
+    with mqlite.open(":memory:") as mq:
+        mq.subscribe("t", "a", expr="body_text contains 'a'")
+        assert all(mq.send_batch("t", [LARGE] * 20))

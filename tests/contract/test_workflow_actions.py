@@ -1,5 +1,7 @@
 """Retries, updates and deletes that reach beyond one job."""
 
+from uuid import NAMESPACE_OID, uuid5
+
 import pytest
 
 import mqlite
@@ -180,3 +182,34 @@ def test_hints_name_what_exists(mq, caplog):
     assert caplog.messages[-1].endswith("has no jobs")
     with pytest.raises(mqlite.NotFound, match="did you mean 'kids'"):
         mq.send("kid", "x")
+
+
+def test_a_missing_queue_has_a_hint_among_many_generated_names(mq):
+    for number in range(60):
+        mq.create_queue(f"replies-{uuid5(NAMESPACE_OID, str(number))}")
+    meant = f"replies-{uuid5(NAMESPACE_OID, '7')}"
+    for typed, hint in ("kid", "kids"), (meant[:20] + meant[21:], meant):
+        with pytest.raises(mqlite.NotFound, match=f"did you mean '{hint}'"):
+            mq.send(typed, "x")
+    with pytest.raises(mqlite.NotFound, match=r"does not exist$"):
+        mq.send(f"replies-{uuid5(NAMESPACE_OID, 'gone')}", "x")
+
+
+def test_errors_about_oversized_input_are_short(mq):
+    with pytest.raises(mqlite.NotFound) as raised:
+        mq.send("x" * 100_000, "x")
+    assert len(str(raised.value)) < 1100
+    with pytest.raises(mqlite.InvalidArgument, match="too many digits"):
+        mq.enqueue("q", properties={"tenant": 10**5000})
+
+
+@pytest.mark.parametrize("is_canceled", [True, False])
+def test_a_restore_leaves_out_the_child_of_a_canceled_parent(mq, is_canceled):
+    mq.enqueue("kids", id="outside")
+    mq.enqueue("q", id="top")
+    gather(mq, "q", job("kids", id="child", after=["outside"]))
+    one(mq, "kids").reject()
+    if is_canceled:
+        mq.cancel_job("top")
+    mq.retry_job("outside")
+    assert mq.get_job("child").state == ("canceled" if is_canceled else "blocked")

@@ -1073,7 +1073,14 @@ SELECT seq FROM mqlite_jobs WHERE queue_id = $1 AND unique_key = $2 AND unique_k
     job.workflow = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job.followed + job.step > 0
     AND job.phase || '' = 'canceled'
  AND ((SELECT kept.seq FROM mqlite_finished AS kept WHERE kept.seq = job.seq AND kept.queue_id + 0 = 0) IS NOT NULL
-            OR (job.attempts = 0 AND job.error LIKE 'it comes after job %'));
+            OR (job.attempts = 0 AND job.error LIKE 'it comes after job %'))
+       AND NOT (job.parent_id <> ''
+    AND (SELECT parent.seq FROM mqlite_jobs AS parent
+          WHERE parent.job_id = job.parent_id AND parent.phase || '' = 'canceled') IS NOT NULL
+    AND (SELECT other.seq FROM mqlite_dependencies AS link
+          JOIN mqlite_jobs AS other ON other.job_id = link.job_id
+          WHERE link.after_id = job.job_id AND link.place + 0 < 0
+            AND other.phase || '' <> 'canceled' LIMIT 1) IS NULL);
 
 -- dependents.SELECT_PREDECESSORS (no_lock, uses_jobs_table)
     SELECT job.job_id, link.after_id FROM mqlite_jobs AS job
@@ -1193,10 +1200,7 @@ SELECT $1::text, $2::bigint;
          WHERE p.fingerprint IS NOT NULL AND length(m.message_id) <> 36 LIMIT 6;
 
 -- doctor.CHECKS[a payload belongs to no message] (no_lock)
-        SELECT id FROM mqlite_payloads WHERE
-    NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.payload_id = mqlite_payloads.id)
-    AND NOT EXISTS (SELECT 1 FROM mqlite_finished AS f WHERE f.payload_id = mqlite_payloads.id)
- LIMIT 6;
+SELECT WHERE false;
 
 -- doctor.CHECKS[a payload is missing] (no_lock)
         SELECT seq FROM mqlite_messages AS m WHERE payload_id IS NOT NULL
@@ -2718,16 +2722,16 @@ SELECT DISTINCT task FROM mqlite_paused_tasks WHERE task >= $1 ORDER BY task ASC
 SELECT DISTINCT task FROM mqlite_paused_tasks WHERE task < $1 ORDER BY task DESC LIMIT 200;
 
 -- name_hints.SELECT_NEIGHBOURS[queue ASC] (no_lock)
-SELECT DISTINCT name FROM mqlite_queues WHERE deleted_at IS NULL AND name >= $1 ORDER BY name ASC LIMIT 200;
+SELECT DISTINCT name FROM mqlite_queues WHERE deleted_at IS NULL AND name >= $1 ORDER BY name ASC LIMIT 50;
 
 -- name_hints.SELECT_NEIGHBOURS[queue DESC] (no_lock)
-SELECT DISTINCT name FROM mqlite_queues WHERE deleted_at IS NULL AND name < $1 ORDER BY name DESC LIMIT 200;
+SELECT DISTINCT name FROM mqlite_queues WHERE deleted_at IS NULL AND name < $1 ORDER BY name DESC LIMIT 50;
 
 -- name_hints.SELECT_NEIGHBOURS[schedule ASC] (no_lock)
-SELECT DISTINCT name FROM mqlite_schedules WHERE name >= $1 ORDER BY name ASC LIMIT 200;
+SELECT DISTINCT name FROM mqlite_schedules WHERE name >= $1 ORDER BY name ASC LIMIT 50;
 
 -- name_hints.SELECT_NEIGHBOURS[schedule DESC] (no_lock)
-SELECT DISTINCT name FROM mqlite_schedules WHERE name < $1 ORDER BY name DESC LIMIT 200;
+SELECT DISTINCT name FROM mqlite_schedules WHERE name < $1 ORDER BY name DESC LIMIT 50;
 
 -- name_hints.SELECT_NEIGHBOURS[slot ASC] (no_lock)
 SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key >= $1 ORDER BY limit_key ASC LIMIT 200;
@@ -2736,10 +2740,10 @@ SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key >= $1 ORDER BY limit
 SELECT DISTINCT limit_key FROM mqlite_slots WHERE limit_key < $1 ORDER BY limit_key DESC LIMIT 200;
 
 -- name_hints.SELECT_NEIGHBOURS[topic ASC] (no_lock)
-SELECT DISTINCT name FROM mqlite_topics WHERE name >= $1 ORDER BY name ASC LIMIT 200;
+SELECT DISTINCT name FROM mqlite_topics WHERE name >= $1 ORDER BY name ASC LIMIT 50;
 
 -- name_hints.SELECT_NEIGHBOURS[topic DESC] (no_lock)
-SELECT DISTINCT name FROM mqlite_topics WHERE name < $1 ORDER BY name DESC LIMIT 200;
+SELECT DISTINCT name FROM mqlite_topics WHERE name < $1 ORDER BY name DESC LIMIT 50;
 
 -- name_hints.SELECT_NEXT_TASK (no_lock, uses_jobs_table)
 SELECT subject FROM mqlite_jobs WHERE subject > $1 ORDER BY subject LIMIT 1;

@@ -3,16 +3,34 @@
 from __future__ import annotations
 
 import re
+import sqlite3
+from contextlib import closing
 
 from mqlite.stores.postgres import scan_floors, statements, translation
+from mqlite.stores.sqlite.file.migration_ledger import apply_missing_migrations
 
-from . import snapshot
+from . import schema, snapshot
 from .statements import declared, migrations
 
 
 def test_the_snapshot_is_current() -> None:
     current = snapshot.FILE.read_text(encoding="utf-8") == snapshot.rendered()
     assert current, "run `make sql`, and review the changes in tests/plans/postgres.sql"
+
+
+def test_the_schema_file_is_current_and_builds_the_same_columns() -> None:
+    text = schema.FILE.read_text(encoding="utf-8")
+    assert text == schema.rendered(), "run `make sql`"
+    columns = (
+        "SELECT t.name, c.* FROM sqlite_master AS t, pragma_table_info(t.name) AS c ORDER BY 1, 2"
+    )
+    with (
+        closing(sqlite3.connect(":memory:")) as from_file,
+        closing(sqlite3.connect(":memory:", isolation_level=None)) as migrated,
+    ):
+        from_file.executescript(text)
+        apply_missing_migrations(migrated, now=0)
+        assert from_file.execute(columns).fetchall() == migrated.execute(columns).fetchall()
 
 
 def unused(rules, texts) -> list[str]:

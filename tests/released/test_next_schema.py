@@ -161,3 +161,17 @@ def test_a_client_ignores_later_fields_and_requests_stay_strict(monkeypatch):
         with refused.value as response:
             error = json.load(response)
     assert "unknown field `later`" in error["message"]
+
+
+def test_an_on_cancel_job_with_later_fields_is_enqueued(tmp_path):
+    path = str(tmp_path / "mq.db")
+    with mqlite.open(path, clock=mqlite.ManualClock()) as mq:
+        mq.create_queue("q")
+        undo = mqlite.job("q", "refund", limit=mqlite.limit("k", concurrency=1))
+        [first] = mq.enqueue_batch(mqlite.chain(mqlite.job("q"), on_cancel=undo))
+        [(stored,)] = rows(path, "SELECT job FROM mqlite_cancel_calls")
+        later = json.dumps(add_later_fields(undo, json.loads(stored))).encode()
+        rows(path, f"UPDATE mqlite_cancel_calls SET job = x'{later.hex()}'")
+        mq.cancel_job(first)
+        mq.maintain()
+        assert [each.text for each in mq.receive("q")] == ["refund"]

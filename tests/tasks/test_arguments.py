@@ -196,3 +196,52 @@ def test_a_result_that_is_not_of_the_return_type_is_reported(app):
 
     with pytest.raises(mqlite.InvalidArgument, match="not of its return type"):
         wrong.enqueue().result()
+
+
+@dataclass
+class Statistics:
+    mean: float
+
+
+NAN = float("nan")
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (float, NAN),
+        (float, float("-inf")),
+        (list[float], [1.0, NAN]),
+        (dict[str, Statistics], {"a": Statistics(NAN)}),
+        (int, "one"),
+    ],
+)
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_result_that_no_caller_could_read_fails_its_job(app, annotation, value, is_async):
+    async def async_function():
+        return value
+
+    function = async_function if is_async else lambda: value
+    function.__annotations__["return"] = annotation
+    job = app.task(function, name="mean").enqueue()
+    with pytest.raises(mqlite.JobFailed, match=r"InvalidResult.*mean is not of its return type"):
+        job.result()
+    assert (job.status().state, job.status().attempts) == ("failed", 1)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "result"),
+    [
+        (float | None, NAN, None),
+        (Any, [NAN], [None]),
+        (float, 1, 1.0),
+        (bool, None, None),
+        (None, 200, 200),
+    ],
+)
+def test_every_other_result_is_readable(app, annotation, value, result):
+    def function():
+        return value
+
+    function.__annotations__["return"] = annotation
+    assert app.task(function, name="mean").enqueue().result() == result

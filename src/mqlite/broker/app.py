@@ -17,6 +17,8 @@ from functools import partial
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec.structs import replace
+
 from mqlite.broker import console, discovery, rpc
 from mqlite.broker.asgi import (
     RESPOND_SCOPE_KEY,
@@ -58,6 +60,7 @@ from mqlite.errors import Closed, MqliteError, NotFound, PermissionDenied, Unsup
 from mqlite.requests.checks import validate_bool
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.types.times import Duration
+from mqlite.wire.contract import PERMISSIONS_HEADER, RPC_BY_PATH
 from mqlite.wire.responses import NO_SUCH_PATH
 
 if TYPE_CHECKING:
@@ -282,7 +285,7 @@ class Broker:
         delivered = False
         try:
             try:
-                response = await pending_response
+                response = _with_permissions(await pending_response, call)
                 self.move_budget_to_response(response, call)
             except Exception as error:
                 response = self.handle_error(error, call)
@@ -325,7 +328,8 @@ class Broker:
             call.log_fields += _client_log_fields(error, call)
         call.error_code = error.code
         call.log_fields += ("code", error.code)
-        return self.api_for_path(call.path).error_response(error, call.path)
+        response = self.api_for_path(call.path).error_response(error, call.path)
+        return _with_permissions(response, call)
 
     def record_finished_request(self, response: HttpResponse, call: ServerCall) -> None:
         """Adds a finished request to the request log and the metrics."""
@@ -375,6 +379,15 @@ class Broker:
         if response.status != NO_CONTENT:
             headers.append((b"content-length", b"%d" % len(response.body)))
         return [*headers, *self.cors.headers, *response.headers]
+
+
+def _with_permissions(response: HttpResponse, call: ServerCall) -> HttpResponse:
+    """Lets the client of a restricted token leave out the requests for hints that it may not make."""
+    if "manage" in call.permissions or not call.permissions or call.path not in RPC_BY_PATH:
+        return response
+    granted = ", ".join(each for each in ("send", "listen", "observe") if each in call.permissions)
+    header = (PERMISSIONS_HEADER.encode(), granted.encode())
+    return replace(response, headers=(*response.headers, header))
 
 
 def _client_log_fields(error: MqliteError, call: ServerCall) -> LogFields:

@@ -33,7 +33,7 @@ from mqlite.embedded.receiving import set_visible_times
 from mqlite.engine.activity import workers
 from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.send import SequenceNumbers
-from mqlite.errors import Closed, DedupConflict, MqliteError
+from mqlite.errors import Closed, DedupConflict, MqliteError, PermissionDenied
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.bulk import BulkStep
@@ -45,20 +45,44 @@ from mqlite.requests.resumable import SaveCheckpoint, SaveCountedCheckpoint
 from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
 from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
-from mqlite.requests.values import SetValue
+from mqlite.requests.values import AppendItem, DeleteValues, SetValue
 from mqlite.stores.tickets import ResultSink
 from mqlite.types.activity import HeartbeatReply
 from mqlite.types.jobs import Job
 from mqlite.types.messages import MoveResult
+from mqlite.types.values import DROPPED_MESSAGES_KEY, RESULT_WAIT_PREFIX, TASK_FACTS_PREFIX
 from mqlite.wire import responses
 from mqlite.wire.codec import decode, encode
 from mqlite.wire.contract import PREFIX, READ, RPCS, Rpc
 
+_WORKER_WRITES_BY_OWN_PREFIX: Final[dict[str, tuple[type, ...]]] = {
+    TASK_FACTS_PREFIX: (SetValue,),
+    RESULT_WAIT_PREFIX: (SetValue, DeleteValues),
+    DROPPED_MESSAGES_KEY: (),
+}
+
 
 def _restrict(request: Request[Any], call: ServerCall) -> Request[Any]:
-    if type(request) is SaveCheckpoint and "manage" not in call.permissions:
+    """Returns the request as a client may run it. Raises PermissionDenied."""
+    if "manage" in call.permissions:
+        return request
+    if type(request) is SaveCheckpoint:
         return SaveCountedCheckpoint(**msgspec.structs.asdict(request))
+    if isinstance(request, SetValue | AppendItem | DeleteValues):
+        for key in request.keys if isinstance(request, DeleteValues) else [request.key]:
+            _check_write_to_own_value(key, type(request), call)
     return request
+
+
+def _check_write_to_own_value(key: str, request_type: type, call: ServerCall) -> None:
+    for prefix, writes_of_workers in _WORKER_WRITES_BY_OWN_PREFIX.items():
+        if key.startswith(prefix):
+            needed = "listen" if request_type in writes_of_workers else "manage"
+            if needed not in call.permissions:
+                raise PermissionDenied(
+                    f"the key {key[:255]!r} is reserved for mqlite; this write needs the"
+                    f" permission {needed}"
+                )
 
 
 async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msgspec.Struct:

@@ -89,14 +89,17 @@ def max_result_bytes_from_env() -> int:
     return _parse_env_var("MQLITE_MAX_RESULT_BYTES", DEFAULT_MAX_RESULT_BYTES, _parse_positive)
 
 
-def dlq_limits_from_env() -> OpenOptions:
+def dlq_limits_from_env(*, with_defaults: bool = True) -> OpenOptions:
     """Returns a broker's limits on its dead-letter queues, from the MQLITE_DLQ_* variables. Zero or
-    a negative value means no limit."""
-    if (read_env_var("MQLITE_DLQ_RETENTION") or "").lower() == "off":
+    a negative value means no limit. MQLITE_DLQ_RETENTION=on requests the defaults in any case."""
+    retention = (read_env_var("MQLITE_DLQ_RETENTION") or "").lower()
+    if retention == "off":
         return {}
+    with_defaults = with_defaults or retention == "on"
+    age, count = (DEFAULT_DLQ_AGE, DEFAULT_DLQ_COUNT) if with_defaults else (None, None)
     return {
-        "dlq_max_age": _parse_env_var("MQLITE_DLQ_MAX_AGE", DEFAULT_DLQ_AGE, _parse_age_limit),
-        "dlq_max_count": _parse_env_var("MQLITE_DLQ_MAX_COUNT", DEFAULT_DLQ_COUNT, _parse_limit),
+        "dlq_max_age": _parse_env_var("MQLITE_DLQ_MAX_AGE", age, _parse_age_limit),
+        "dlq_max_count": _parse_env_var("MQLITE_DLQ_MAX_COUNT", count, _parse_limit),
         "dlq_max_bytes": _parse_env_var("MQLITE_DLQ_MAX_BYTES", None, _parse_limit),
     }
 

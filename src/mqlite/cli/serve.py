@@ -104,14 +104,13 @@ def serve(
             insecure_allow_remote=bool(insecure_allow_remote),
             **config_file.serve_options,
         )
+        dlq_limits = dlq_limits_from_env(with_defaults=not read_only)
         config_file.configure_logging()
         open_files.raise_soft_limit()
         with ExitStack() as stack:
             _stop_on_hang_up(stack)
             _open_diagnostic_log(stack, diagnostic_log)
-            mq = stack.enter_context(
-                embedded_handle(**(dlq_limits_from_env() | config_file.open_options))
-            )
+            mq = stack.enter_context(embedded_handle(**(dlq_limits | config_file.open_options)))
             _run_broker(mq, address, auth, options, config_file.path)
         logging.getLogger("mqlite.broker").info("database closed")
 

@@ -119,6 +119,7 @@ class AsyncClient(BaseBrokerClient, AsyncMQ):
             config.broker_description,
             config.unknown_fields,
             config.proxy_policy,
+            config.permissions,
         )
         step_result: Any = None
         try:

@@ -29,11 +29,18 @@ from mqlite.client.error_responses import (
     not_a_broker_error,
 )
 from mqlite.clock import Clock
-from mqlite.errors import Closed, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import (
+    Closed,
+    MessageTooLarge,
+    MqliteError,
+    OutcomeUnknown,
+    PermissionDenied,
+    Unavailable,
+)
 from mqlite.requests.jobs import GetJob
 from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
-from mqlite.wire.contract import RetrySafety
+from mqlite.wire.contract import PERMISSIONS_HEADER, RetrySafety, Rpc
 from mqlite.wire.lease_deadlines import ResponseTiming
 
 T = TypeVar("T")
@@ -81,6 +88,25 @@ class ProxyPolicy:
         return self.serves_worker and self.has_reached_broker
 
 
+class KnownPermissions:
+    """What the broker's responses have shown of the token's permissions."""
+
+    def __init__(self) -> None:
+        self._header: str | None = None
+        self._denied_paths: set[str] = set()
+        """A broker before 0.6 sends no header, so only a denial shows what it refuses."""
+
+    def note(self, rpc: Rpc, response: Response) -> None:
+        self._header = response.headers.get(PERMISSIONS_HEADER, self._header)
+        if response.status == PermissionDenied.status and is_broker_error(response):
+            self._denied_paths.add(rpc.path)
+
+    def exclude(self, rpc: Rpc) -> bool:
+        if self._header is None:
+            return rpc.path in self._denied_paths
+        return {*self._header.split(", ")}.isdisjoint(rpc.permission.split(" or "))
+
+
 class Attempt(msgspec.Struct, frozen=True):
     """Tells the client to send this HTTP request, and to pass back an `AttemptResult`."""
 
@@ -109,6 +135,7 @@ def plan_attempts(
     broker_description: str,
     unknown_fields: set[str],
     proxy_policy: ProxyPolicy | None = None,
+    permissions: KnownPermissions | None = None,
 ) -> CallSteps[T]:
     """Yields the attempts and pauses of one call, and returns the call's result.
 
@@ -133,6 +160,9 @@ def plan_attempts(
         outcome: AttemptResult = yield Attempt(
             call.rpc.path, body, timeout_s, call.is_aborted_by_close
         )
+
+        if permissions and isinstance(outcome, Response):
+            permissions.note(call.rpc, outcome)
 
         pause_limit_s, max_attempts = LONGEST_PAUSE_S, MAX_ATTEMPTS_AFTER_LOSS
         if isinstance(outcome, Response) and outcome.status == 200:

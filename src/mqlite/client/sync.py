@@ -109,6 +109,7 @@ class Client(BaseBrokerClient, MQ):
             config.broker_description,
             config.unknown_fields,
             config.proxy_policy,
+            config.permissions,
         )
         step_result: Any = None
         try:

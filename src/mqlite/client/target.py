@@ -7,19 +7,21 @@ is also called the client's *target*, because it says which broker to call.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Any, Final, TypedDict
 from urllib.parse import urlsplit
 
 from mqlite import __version__
-from mqlite.client.retries import ClientTimeouts, ProxyPolicy
+from mqlite.client.retries import ClientTimeouts, KnownPermissions, ProxyPolicy
 from mqlite.clock import Clock, SystemClock
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.requests import checks
+from mqlite.requests.base import Request
 from mqlite.runtime.text_input import is_unexpanded_variable, strip_quotes_and_whitespace
 from mqlite.transport.endpoint import parse_endpoint, without_credentials
 from mqlite.transport.http import Origin
 from mqlite.types.times import Duration
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 
 if TYPE_CHECKING:
     import ssl
@@ -62,6 +64,7 @@ class ClientConfig:
         """The optional request fields that the broker has rejected because it does not know them.
         The client omits these fields from later requests."""
         self.proxy_policy = ProxyPolicy()
+        self.permissions = KnownPermissions()
         self.clock = options.get("clock") or SystemClock()
         with_defaults = _DEFAULTS | options
         self.timeouts = ClientTimeouts(
@@ -102,6 +105,9 @@ class BaseBrokerClient:
     def base_url(self) -> str:
         """The broker's address, without a credential."""
         return self._target.base_url
+
+    def _is_known_to_deny(self, request: Request[Any]) -> bool:
+        return self._target.permissions.exclude(RPC_BY_REQUEST_TYPE[type(request)])
 
     def _serve_worker(self, *, has_reached_broker: bool = False) -> None:
         policy = self._target.proxy_policy

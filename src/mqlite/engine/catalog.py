@@ -15,6 +15,7 @@ from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GetQueueById, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
 SETTING_NAMES: Final = tuple(SETTING_TYPES)
@@ -206,7 +207,7 @@ def require_topic(name: str) -> OperationSteps[Topic]:
 def topic_not_found_error(name: str, queue: Queue | None) -> NotFound:
     """The error for a missing topic, with a hint if a queue has that name."""
     hint = f"; it is a {queue.kind}: use send" if queue else ""
-    return NotFound(f"topic {name!r} does not exist{hint}")
+    return NotFound(f"topic {quote_name(name)} does not exist{hint}")
 
 
 def require_backing_queue(topic: str, name: str) -> OperationSteps[Queue]:
@@ -219,7 +220,7 @@ def require_backing_queue(topic: str, name: str) -> OperationSteps[Queue]:
             # read.
             if queue is not None:
                 return queue
-    raise NotFound(f"topic {topic!r} has no subscription {name!r}")
+    raise NotFound(f"topic {quote_name(topic)} has no subscription {quote_name(name)}")
 
 
 def require_queue(name: str, field: str = "queue") -> OperationSteps[Queue]:
@@ -228,7 +229,9 @@ def require_queue(name: str, field: str = "queue") -> OperationSteps[Queue]:
     check_nonempty_text(name, field)
     target: Queue | Topic | None = yield ResolveName(name)
     if isinstance(target, Topic):
-        raise NotFound(f"queue {name!r} does not exist; it is a topic: name a subscription of it")
+        raise NotFound(
+            f"queue {quote_name(name)} does not exist; it is a topic: name a subscription of it"
+        )
     if target is None:
         raise queue_not_found_error(name)
     return target

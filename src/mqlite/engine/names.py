@@ -6,6 +6,7 @@ from typing import Final
 
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.runtime.lazy_imports import hashlib
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import MAX_NAME_BYTES
 
 MAX_INDEXED_CHARS: Final = 255
@@ -73,4 +74,4 @@ def check_range(field: str, value: int, low: int, high: int) -> None:
 
 
 def queue_not_found_error(name: str) -> NotFound:
-    return NotFound(f"queue {name!r} does not exist")
+    return NotFound(f"queue {quote_name(name)} does not exist")

@@ -9,6 +9,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
+import msgspec
+
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Handler, Outcome
 
@@ -34,8 +36,10 @@ class Route(NamedTuple):
     omit_attempt_logs: bool = False
     """Whether to omit the log lines for the start and end of the attempt."""
     keep_logs: bool = False
-    strict_steps: bool = False
     """Whether to store what each attempt logs."""
+    strict_steps: bool = False
+    check_result: Callable[[msgspec.Raw], None] | None = None
+    """Takes a job's encoded result, and raises InvalidArgument if callers could not read it."""
 
 
 Router = Callable[[BaseMessage], Route]

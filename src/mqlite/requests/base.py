@@ -19,7 +19,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVa
 import msgspec
 
 from mqlite.clock import Clock
-from mqlite.errors import MqliteError, NotFound
+from mqlite.errors import MqliteError, NotFound, PermissionDenied
 from mqlite.requests import hooks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.types.integers import Int64
@@ -69,7 +69,20 @@ class PollPause(msgspec.Struct):
     seconds: float
 
 
-RequestGenerator = Generator[Request[Any] | ReadClock | PollPause, Any, T]
+class ForHint(msgspec.Struct):
+    """A `RequestGenerator` yields this for a request that only serves a hint or a warning. If the
+    broker is known to deny it, it raises PermissionDenied unsent, because denials cause alerts."""
+
+    request: Request[Any]
+
+    def unless_denied(self, mq: object) -> Request[Any]:
+        is_denied = getattr(mq, "_is_known_to_deny", None)  # Only a broker's client has it.
+        if is_denied and is_denied(self.request):
+            raise PermissionDenied("this key may not make the request")
+        return self.request
+
+
+RequestGenerator = Generator[Request[Any] | ForHint | ReadClock | PollPause, Any, T]
 """A generator for an operation that needs several requests, or the current time. The generator
 yields each request, is sent that request's result, and finally returns a `T`."""
 
@@ -164,13 +177,14 @@ def add_similar_names(mq: object, error: NotFound) -> RequestGenerator[None]:
     if is_handle and (match := _MISSING_NAME.fullmatch(str(error))):
         kind, name = filter(None, match.groups())
         with suppress(MqliteError):
-            if hint := (yield CheckName(kind=kind, name=name)):
+            if hint := (yield ForHint(CheckName(kind=kind, name=name))):
                 error.args = (f"{error}; {hint}",)
 
 
 def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T]) -> T:
     """Runs a request, or all requests of a generator, and returns the final result. A request's
     exception is raised inside the generator, which may handle it."""
+    handle = mq
     if hooks.installed_hooks:
         mq = _TracedRunner(mq)
     if isinstance(request_or_generator, Request):
@@ -182,6 +196,8 @@ def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T])
                 time.sleep(step.seconds)
                 step = READ_CLOCK
             try:
+                if isinstance(step, ForHint):
+                    step = step.unless_denied(handle)
                 value = mq.clock.now() if isinstance(step, ReadClock) else mq.do(step)
             except Exception as error:
                 step = request_or_generator.throw(error)
@@ -196,6 +212,7 @@ async def run_requests_async(
     mq: AsyncRequestRunner, request_or_generator: RequestOrGenerator[T]
 ) -> T:
     """The async version of `run_requests`."""
+    handle = mq
     if hooks.installed_hooks:
         mq = _AsyncTracedRunner(mq)
     if isinstance(request_or_generator, Request):
@@ -207,6 +224,8 @@ async def run_requests_async(
                 await asyncio.sleep(step.seconds)
                 step = READ_CLOCK
             try:
+                if isinstance(step, ForHint):
+                    step = step.unless_denied(handle)
                 value = mq.clock.now() if isinstance(step, ReadClock) else await mq.do(step)
             except Exception as error:
                 step = request_or_generator.throw(error)

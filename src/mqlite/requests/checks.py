@@ -367,7 +367,10 @@ def validate_properties(properties: dict[str, str]) -> dict[str, str]:
 
 def id_to_text(value: Any) -> Any:
     """Converts an integer or `UUID`, such as a tenant's id, and leaves other values as they are."""
-    return str(value) if type(value) is int or is_uuid(value) else value
+    try:
+        return str(value) if type(value) is int or is_uuid(value) else value
+    except ValueError:  # Python refuses to convert thousands of digits.
+        raise InvalidArgument("an integer id has too many digits") from None
 
 
 def validate_job_properties(properties: Any) -> dict[str, str]:

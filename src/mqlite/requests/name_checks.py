@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from mqlite.errors import MqliteError
-from mqlite.requests.base import CheckName, RequestGenerator
+from mqlite.requests.base import CheckName, ForHint, RequestGenerator
 from mqlite.runtime.safe_logging import get_logger
 
 HINT_LOGGER: Final = get_logger("mqlite.hints")
@@ -20,7 +20,7 @@ _MAX_CHECKED_PROPERTIES: Final = 8
 def get_hint(kind: str, name: str, value: str = "") -> RequestGenerator[str]:
     """Never fails the call that it explains, whatever the broker's version or the key's permissions."""
     try:
-        hint: str = yield CheckName(kind=kind, name=name, value=value)
+        hint: str = yield ForHint(CheckName(kind=kind, name=name, value=value))
     except MqliteError:
         return ""
     return hint

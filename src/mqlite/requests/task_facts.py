@@ -26,9 +26,7 @@ def store(names: Iterable[str]) -> RequestGenerator[None]:
     """Brings the stored facts of these declared tasks up to date. Most tasks have none."""
     facts_by_key = {TaskFacts.key_of(name): DECLARED[name]() for name in names}
     all_keys = [*facts_by_key]
-    with suppress(
-        MqliteError
-    ):  # A worker must start even if the disk is full, or its broker is old.
+    with suppress(MqliteError):  # A worker must start even if the disk is full.
         for start in range(0, len(all_keys), MAX_KEYS):
             keys = all_keys[start : start + MAX_KEYS]
             stored = yield from values.get_values(keys)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from typing import Final
 
 _UNSAFE_BUT_VALID_IN_JSON = re.compile(r"[\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 _ESCAPES = {
     '"': '\\"', "\\": "\\\\", "\a": "\\a", "\b": "\\b", "\f": "\\f",
     "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v": "\\v",
 }  # fmt: skip
+_MAX_NAME_CHARS: Final = 1024
 
 
 def quote(text: str) -> str:
@@ -40,3 +42,8 @@ def safe_json(encoded: bytes) -> str:
     """Returns the same JSON, with escapes for the control characters, line separators and direction
     overrides that JSON allows unescaped."""
     return _UNSAFE_BUT_VALID_IN_JSON.sub(lambda match: f"\\u{ord(match[0]):04x}", encoded.decode())
+
+
+def quote_name(name: str) -> str:
+    """Returns a name's `repr` for an error. A text that is too long to be a name is cut."""
+    return repr(name[:_MAX_NAME_CHARS]) + ("..." if len(name) > _MAX_NAME_CHARS else "")

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from heapq import nsmallest
 from typing import Final
 
 _MAX_SUGGESTIONS: Final = 3
 _MAX_COMPARED_CHARS: Final = 100
+_ALWAYS_COMPARED_NAMES: Final = 8
+_MAX_COMPARED_PAIRS: Final = 2_000
+_PAIRS_LOST_BY_TYPOS: Final = 6
 _MIN_SIMILARITY: Final = 0.66
 _MAX_GAP_TO_BEST: Final = 0.05
 
@@ -37,6 +40,20 @@ def find_similar(name: str, existing: Iterable[str]) -> list[str]:
     lowest = max(_MIN_SIMILARITY, max(scores.values(), default=0) - _MAX_GAP_TO_BEST)
     near = (each for each, score in scores.items() if score >= lowest)
     return nsmallest(_MAX_SUGGESTIONS, near, key=lambda each: (-scores[each], each))
+
+
+def preselect(name: str, existing: Collection[str]) -> Collection[str]:
+    """Bounds the cost of `find_similar`, which grows with the square of a name's length. Of many
+    names, it keeps those that have most of the name's pairs of letters."""
+    word = name[-_MAX_COMPARED_CHARS:].casefold()
+    count = max(_MAX_COMPARED_PAIRS // max(len(word), 8) ** 2, _MAX_SUGGESTIONS)
+    if len(existing) <= max(count, _ALWAYS_COMPARED_NAMES):
+        return existing
+    pairs = [word[start : start + 2] for start in range(len(word) - 1)]
+    shared = {each: sum(map(each.casefold().__contains__, pairs)) for each in existing}
+    fewest = len(pairs) * _MIN_SIMILARITY - _PAIRS_LOST_BY_TYPOS
+    near = (each for each in existing if shared[each] >= fewest)
+    return nsmallest(count, near, key=lambda each: (-shared[each], len(each), each))
 
 
 def find_misspelled(word: str, known: Iterable[str], min_similarity: float) -> str | None:

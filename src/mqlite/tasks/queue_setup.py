@@ -11,7 +11,7 @@ from mqlite.errors import PermissionDenied
 from mqlite.receiver import reconciler
 from mqlite.receiver.reports import log
 from mqlite.requests import queues
-from mqlite.requests.base import RequestGenerator
+from mqlite.requests.base import ForHint, RequestGenerator
 from mqlite.requests.settings import ConfigFields
 from mqlite.tasks.rules import TaskRules
 from mqlite.types.queues import TASK_QUEUE_SETTINGS, UNLIMITED_DELIVERIES, describe_task_cutoffs
@@ -48,7 +48,7 @@ def warn_of_cutoffs(tasks_by_queue: Mapping[str, Collection[TaskRules]]) -> Requ
     """Warns of each queue whose settings can end a job that its task would continue. If a
     queue's tasks are not known, any limit counts."""
     with suppress(PermissionDenied):
-        for queue in (yield queues.list_queues()):
+        for queue in (yield ForHint(queues.list_queues())):
             if queue.name not in tasks_by_queue:
                 continue
             attempts, name = max(

@@ -24,6 +24,7 @@ from mqlite.runtime.lazy_imports import hashlib
 from mqlite.tasks.context import current_task
 from mqlite.types.activity import WorkerInfo, served_queues
 from mqlite.types.jobs import Job
+from mqlite.types.values import RESULT_WAIT_PREFIX
 
 _CHECK_INTERVAL_S: Final = 1
 _MARKER_TTL_S: Final = 5
@@ -142,4 +143,4 @@ def _awaited_by_slot_holders(
 
 
 def _marker_key(job_id: str) -> str:
-    return f"mqlite.waits-for-result.{hashlib.sha256(job_id.encode()).hexdigest()[:32]}"
+    return f"{RESULT_WAIT_PREFIX}{hashlib.sha256(job_id.encode()).hexdigest()[:32]}"

@@ -13,7 +13,7 @@ from typing import Final
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, queues, receiving
-from mqlite.requests.base import RequestGenerator
+from mqlite.requests.base import ForHint, RequestGenerator
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.types.activity import WorkerInfo, served_queues
 
@@ -25,9 +25,8 @@ def warn_of_unserved_queues(own_queues: Collection[str]) -> RequestGenerator[Non
 
     A task queue is recognized by its `max_delivery_count`, which apps set to `MAX_ATTEMPTS`.
     """
-    # The access key may lack the permission, or an older broker may not support the request.
-    with suppress(MqliteError):
-        all_queues = yield queues.list_queues()
+    with suppress(MqliteError):  # The access key may lack the permission.
+        all_queues = yield ForHint(queues.list_queues())
         task_queues = {
             queue.name for queue in all_queues if queue.config.max_delivery_count == MAX_ATTEMPTS
         }
@@ -59,6 +58,6 @@ def list_live_workers() -> RequestGenerator[list[WorkerInfo]]:
 
     return [
         each
-        for each in (yield activity.list_workers())
+        for each in (yield ForHint(activity.list_workers()))
         if not (each.process_mark and has_process_ended(each.pid, each.process_mark))
     ]

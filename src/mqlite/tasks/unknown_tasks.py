@@ -108,7 +108,7 @@ def _wait_start_ms(message: Any, now_ms: int) -> int:
             ended_attempts = [each for each in sync_mq.do(request) if each.outcome != "running"]
     except Unavailable:  # an outage must not get the job rejected
         return now_ms
-    except MqliteError:  # for example, an older broker does not support the request
+    except MqliteError:
         return int(message.enqueued_at_ms)
     if not ended_attempts:
         return now_ms

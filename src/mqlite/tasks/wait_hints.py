@@ -12,7 +12,7 @@ from mqlite.durations import MAX_MS, to_ms
 from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs
-from mqlite.requests.base import READ_CLOCK, RequestGenerator
+from mqlite.requests.base import READ_CLOCK, ForHint, RequestGenerator
 from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.tasks.unattended import list_live_workers
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
@@ -99,7 +99,7 @@ def _was_unknown(job: Job) -> bool:
 def _is_still_unknown(job: Job) -> RequestGenerator[bool]:
     """A job can keep that error after a newer worker has run it, so its latest run decides."""
     with suppress(MqliteError):
-        attempts = yield activity.ListAttempts(id=job.id, uncounted=True)
+        attempts = yield ForHint(activity.ListAttempts(id=job.id, uncounted=True))
         if attempts and job.state != "running":
             return bool(attempts[-1].error.startswith(UNKNOWN_TASK_REASON_PREFIX))
     return False

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from mqlite.runtime.lazy_imports import hashlib
-from mqlite.types.values import StoredValue
+from mqlite.types.values import TASK_FACTS_PREFIX, StoredValue
 
 LIMITS_PER_PAGE: Final = 200
 
@@ -30,7 +30,7 @@ class TaskFacts(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @staticmethod
     def key_of(name: str) -> str:
-        return f"mqlite.task:{hashlib.sha256(name.encode()).hexdigest()[:32]}"
+        return f"{TASK_FACTS_PREFIX}{hashlib.sha256(name.encode()).hexdigest()[:32]}"
 
     @classmethod
     def decode(cls, found: list[StoredValue]) -> TaskFacts:

@@ -13,6 +13,11 @@ PAGE_ITEMS: Final = 1000
 PAGE_BYTES: Final = 2 * 1024 * 1024
 """A response ends with the value or item that reaches this size."""
 
+# The keys of mqlite's own values. A broker protects them from keys without `manage`.
+TASK_FACTS_PREFIX: Final = "mqlite.task:"
+RESULT_WAIT_PREFIX: Final = "mqlite.waits-for-result."
+DROPPED_MESSAGES_KEY: Final = "mqlite/dropped"
+
 
 class StoredValue(msgspec.Struct, frozen=True, omit_defaults=True):
     """The value of a key. `version` increases with each write. `item_count` is the length of the

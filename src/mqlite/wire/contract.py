@@ -351,5 +351,7 @@ RPCS: Final = (
 )
 """The RPCs, in the order in which `GET /` lists them."""
 
+PERMISSIONS_HEADER: Final = "mqlite-permissions"
+"""The response header that lists the permissions of a token without `manage`."""
 RPC_BY_REQUEST_TYPE: Final = {rpc.request_type: rpc for rpc in RPCS}
 RPC_BY_PATH: Final = {rpc.path: rpc for rpc in RPCS}

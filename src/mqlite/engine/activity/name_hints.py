@@ -16,16 +16,20 @@ from mqlite.engine.schedules import schedules
 from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import BlockingCall, OperationSteps, Statement, TransactionPlan, operation
-from mqlite.runtime.similar_names import describe_similar
+from mqlite.runtime.similar_names import describe_similar, preselect
 from mqlite.types.limits import MAX_NAME_BYTES
 
 _MAX_NAMES: Final = 200
+_KINDS_OF_ERRORS: Final = ("queue", "topic", "subscription", "schedule")
+"""A NotFound requests these hints, and a program may ignore that error in a loop. So they are cheap."""
+_MAX_NAMES_FOR_ERROR: Final = 50
 _MAX_RECENT_ROWS: Final = 2_000
 _FIRST_JOB: Final = WindowRange(0, 1, newest_first=False)
 
 SELECT_NEIGHBOURS: Final = {
     f"{kind} {order}": Sql.no_lock(
-        f"SELECT DISTINCT {column} FROM {rows} {column} {beyond} ? ORDER BY {column} {order} LIMIT {_MAX_NAMES}"
+        f"SELECT DISTINCT {column} FROM {rows} {column} {beyond} ? ORDER BY {column} {order}"
+        f" LIMIT {_MAX_NAMES_FOR_ERROR if kind in _KINDS_OF_ERRORS else _MAX_NAMES}"
     )
     for kind, (column, rows) in {
         "queue": ("name", "mqlite_queues WHERE deleted_at IS NULL AND"),
@@ -59,7 +63,11 @@ def get_hint(kind: str, name: str, value: str) -> TransactionPlan[str]:
     if (finding := (yield _check_name_in_use(kind, name, value))) is None:
         return ""
     problem, word, existing = finding
-    similar: str = yield BlockingCall(partial(describe_similar, word, existing))
+    if kind in _KINDS_OF_ERRORS:
+        existing = preselect(word, [*existing])
+    similar: str = (
+        (yield BlockingCall(partial(describe_similar, word, existing))) if existing else ""
+    )
     return "; ".join(filter(None, (problem, similar)))
 
 

@@ -22,6 +22,7 @@ from mqlite.engine.state import failure_history, removal, text_truncation
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 from mqlite.errors import InvalidArgument, NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.activity import AttemptOutcome, AttemptReport, JobAttempt
 
 _AUTOMATIC_DEAD_LETTER_REASONS: Final = (removal.REASON_MAX_DELIVERIES, removal.REASON_TTL_EXPIRED)
@@ -132,7 +133,7 @@ def attempts(
         Statement(SELECT_NOTES, (seq,)),
     )
     if job is None and not message_rows:
-        raise NotFound(f"queue {queue_name!r} has no message {seq}")
+        raise NotFound(f"queue {quote_name(queue_name)} has no message {seq}")
     history = [_HistoryRow(*row) for row in history_rows]
 
     timeline = AttemptTimeline(queue, _initial_max_attempts(queue, job, history))

@@ -31,6 +31,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, MessageTooLarge, NotFound, PermissionDenied
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.activity import (
     MAX_LISTED_WORKERS,
     MAX_RUNNING_JOBS_PER_HEARTBEAT,
@@ -252,7 +253,7 @@ def drain_worker(worker_id: str) -> OperationSteps[None]:
     yield MARK_SAFE_TO_RETRY
     now: int = yield GET_TIME
     if not (yield Statement(REQUEST_DRAIN, (worker_id, now - WORKER_REMOVED_AFTER_MS))):
-        raise NotFound(f"worker {worker_id!r} does not exist")
+        raise NotFound(f"worker {quote_name(worker_id)} does not exist")
 
 
 @operation()

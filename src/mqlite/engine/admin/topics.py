@@ -42,6 +42,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
 from mqlite.types.queues import QueueConfig, SubscriptionInfo, TopicInfo
 
@@ -213,7 +214,7 @@ def unsubscribe(
     check_nonempty_text(queue_name, "name")
     queue = yield from resolve_queue(queue_name)
     if queue is None or (yield from find_topic_of_queue(queue)) != topic:
-        raise NotFound(f"topic {topic!r} has no subscription {queue_name!r}")
+        raise NotFound(f"topic {quote_name(topic)} has no subscription {quote_name(queue_name)}")
     yield from queues.check_and_mark_deleted(queue, expected_generation, discard_messages)
     yield from _delete_subscription_and_unused_topic(topic, queue)
 

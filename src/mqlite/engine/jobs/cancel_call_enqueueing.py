@@ -25,6 +25,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import GroupRequired, InvalidArgument, NotFound, Unavailable
 from mqlite.runtime.uuids import new_uuid
+from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import OutJob
 
@@ -107,7 +108,7 @@ def enqueue_cancel_call(key: str) -> OperationSteps[None]:
         return
     [(stored,)] = yield Statement(SELECT_JOB, (key,))
     try:
-        job = msgspec.json.decode(stored, type=OutJob)
+        job = decode_known_fields(msgspec.json.Decoder(OutJob), stored)
         check_queue_accepts((yield from require_queue(job.queue)), job)
     except (NotFound, GroupRequired, InvalidArgument, msgspec.DecodeError) as error:
         yield from _record_refusal(key, f"its on_cancel job was delayed: {error}")

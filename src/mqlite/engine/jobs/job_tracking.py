@@ -28,6 +28,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.jobs import MAX_NOTE_CHARS, Job
 
 _FIELD_SQL: Final = {
@@ -114,7 +115,7 @@ def job_from_row(row: Row) -> Job:
 
 
 def job_not_found_error(job_id: str) -> NotFound:
-    return NotFound(f"job {job_id!r} does not exist, or is no longer retained")
+    return NotFound(f"job {quote_name(job_id)} does not exist, or is no longer retained")
 
 
 def find_jobs(ids: Collection[str]) -> OperationSteps[dict[str, Job]]:

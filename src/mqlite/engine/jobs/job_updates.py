@@ -25,6 +25,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.serialization.secret_values import restore_marks
 from mqlite.types.controls import TaskFacts
@@ -97,7 +98,7 @@ def update_job(
             f"job {job_id!r} is {job.state}; only a waiting or failed job can be updated"
         )
     if not has_message:
-        raise NotFound(f"job {job_id!r} cannot be updated: its dead letter was deleted")
+        raise NotFound(f"job {quote_name(job_id)} cannot be updated: its dead letter was deleted")
     seq = job.seq_number
     [(unique_key, wait)] = yield Statement(SELECT_KEYS_AND_WAIT, (seq,))
     if unique_key and (kwargs or unset):

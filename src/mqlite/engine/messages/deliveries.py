@@ -36,6 +36,7 @@ from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Row, Statement, operation
 from mqlite.errors import Finished, LockLost, MqliteError, NotFound, Paused
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import ReserveMemory
 
 MAX_LEASE_MS: Final = 12 * 3600 * 1000
@@ -311,7 +312,7 @@ def cancel_by_number(queue_name: str, seq: int, reason: str) -> OperationSteps[N
     queue = yield from require_queue(queue_name)
     delivery = yield from find_delivery_by_seq(queue, seq)
     if delivery is None:
-        raise NotFound(f"queue {queue_name!r} has no message {seq}")
+        raise NotFound(f"queue {quote_name(queue_name)} has no message {seq}")
     yield from _cancel(queue, delivery, reason)
 
 

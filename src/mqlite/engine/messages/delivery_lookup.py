@@ -20,6 +20,7 @@ from mqlite.engine.steps import (
     Statement,
 )
 from mqlite.errors import NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.messages import MessageData, OutMessage
 
 WAITING_STATES: Final = ("active", "scheduled", "deferred")
@@ -83,7 +84,7 @@ def require_delivery(
     else:
         delivery = yield from _find_by_stored_id(queue, message_id, token)
     if delivery is None:
-        raise NotFound(f"queue {queue.name!r} has no delivery of message {message_id!r}")
+        raise NotFound(f"queue {queue.name!r} has no delivery of message {quote_name(message_id)}")
     return delivery
 
 

@@ -27,6 +27,7 @@ from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
 from mqlite.errors import NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.messages import DeliveryStatus, MessageStatus
 
 _CANCELABLE_STATES: Final = (*WAITING_STATES, "locked")
@@ -171,4 +172,4 @@ def _list_deliveries(topic: Topic, message_id: str) -> OperationSteps[list[Deliv
 
 
 def _message_not_found_error(topic: str, message_id: str) -> NotFound:
-    return NotFound(f"topic {topic!r} has no message {message_id!r}")
+    return NotFound(f"topic {quote_name(topic)} has no message {quote_name(message_id)}")

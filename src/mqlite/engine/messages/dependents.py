@@ -52,6 +52,15 @@ def _kept_message_sql(column: str) -> str:
     )
 
 
+_IS_UNNEEDED_CHILD: Final = f"""job.parent_id <> ''
+    AND (SELECT parent.seq FROM mqlite_jobs AS parent
+          WHERE parent.job_id = job.parent_id AND {no_text_index("parent.phase")} = 'canceled') IS NOT NULL
+    AND (SELECT other.seq FROM mqlite_dependencies AS link
+          CROSS JOIN mqlite_jobs AS other ON other.job_id = link.job_id
+          WHERE link.after_id = job.job_id AND {no_index("link.place")} < 0
+            AND {no_text_index("other.phase")} <> 'canceled' LIMIT 1) IS NULL"""
+"""The SQL condition that the parent of `job` was canceled, and that no other job gathers it."""
+
 SELECT_WORKFLOWS: Final = Sql.no_lock(f"""
     SELECT workflow FROM mqlite_jobs AS job WHERE {in_list("job_id")} AND (
         phase = 'canceled' OR (
@@ -66,6 +75,7 @@ SELECT_CANCELED_DEPENDENTS: Final = Sql.no_lock(f"""
       FROM mqlite_jobs AS job
      WHERE {_IS_CANCELED_IN_WORKFLOWS} AND ({_kept_message_sql("seq")} IS NOT NULL
             OR (job.attempts = 0 AND job.error LIKE '{_DEPENDENT_ERROR_PREFIX}%'))
+       AND NOT ({_IS_UNNEEDED_CHILD})
 """)
 """Selects the canceled dependents in the given workflows, with the fields of `CanceledDependent`.
 

@@ -14,8 +14,8 @@ from mqlite.durations import format_rfc3339
 from mqlite.engine.state import stored_values
 from mqlite.engine.steps import GET_TIME, OperationSteps, operation
 from mqlite.types.integers import MAX_INT64
+from mqlite.types.values import DROPPED_MESSAGES_KEY
 
-_KEY: Final = "mqlite/dropped"
 _RETENTION_MS: Final = 24 * 3600 * 1000
 _MAX_CAUSES: Final = 50
 
@@ -38,7 +38,7 @@ class Drop(msgspec.Struct):
 @operation(read_only=True)
 def list_drops() -> OperationSteps[list[Drop]]:
     """Returns the causes of the last day, with the latest at the end."""
-    values = yield from stored_values.get_values([_KEY], {}).create_steps()
+    values = yield from stored_values.get_values([DROPPED_MESSAGES_KEY], {}).create_steps()
     now: int = yield GET_TIME
     try:
         drops = msgspec.json.decode(values[0].data, type=list[Drop]) if values else []
@@ -49,10 +49,12 @@ def list_drops() -> OperationSteps[list[Drop]]:
 
 @operation(logged_as="record_drop")
 def record(topic: str, reason: str, count: int) -> OperationSteps[None]:
-    yield from stored_values.lock_key(_KEY)
+    yield from stored_values.lock_key(DROPPED_MESSAGES_KEY)
     drops = {(each.topic, each.reason): each for each in (yield from list_drops().create_steps())}
     if earlier := drops.pop((topic, reason), None):
         count += earlier.count
     now: int = yield GET_TIME
     data = msgspec.json.encode([*drops.values(), Drop(topic, reason, count, now)][-_MAX_CAUSES:])
-    yield from stored_values.set_value(_KEY, data, _RETENTION_MS, None, MAX_INT64).create_steps()
+    yield from stored_values.set_value(
+        DROPPED_MESSAGES_KEY, data, _RETENTION_MS, None, MAX_INT64
+    ).create_steps()

@@ -7,7 +7,7 @@ or subscriptions. The limits on a whole call never change a match: they refuse t
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from time import monotonic
+from time import monotonic, thread_time
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -92,7 +92,7 @@ class TopicRouter:
         self._copy_count = 0
         self._work = 0
         self._seconds = 0.0
-        self._slice_began = 0.0
+        self._slice_began = self._slice_cpu_began = 0.0
 
     def reuse(self, earlier: Routes) -> None:
         """Takes over the results of the filters that an earlier version of the topic also had."""
@@ -126,16 +126,21 @@ class TopicRouter:
             return
         self._work = message_count * len(self._subscriptions)
         self._check_limits()
-        self._slice_began = monotonic()
+        self._begin_slice()
         for index in range(message_count):
             for _ in self._route_message(index, shared_budget):
-                self._seconds += monotonic() - self._slice_began
+                self._seconds += thread_time() - self._slice_cpu_began
                 self._check_limits()
                 yield None
-                self._slice_began = monotonic()
+                self._begin_slice()
             self._check_limits()
         self._forget_replaced_filters()
         yield self._build_routes()
+
+    def _begin_slice(self) -> None:
+        self._slice_began = monotonic()
+        # The call's limit counts processor time, so that a busy machine refuses no batch.
+        self._slice_cpu_began = thread_time()
 
     def _route_message(self, index: int, shared_budget: Budget | None) -> Iterator[None]:
         """Runs each filter on one message, and yields whenever a slice has ended."""
@@ -174,7 +179,7 @@ class TopicRouter:
             if is_throttled or budget.is_exhausted:
                 # One subscriber's runaway filter must not get the sender refused.
                 self._exhaustions[queue_id] = self._exhaustions.get(queue_id, 0) + 1
-                self._seconds -= monotonic() - began
+                self._seconds -= min(monotonic() - began, thread_time() - self._slice_cpu_began)
             else:
                 self._work += used - budget.string_work + budget.string_work // _STRING_WORK_DIVISOR
             budget = full.portion()

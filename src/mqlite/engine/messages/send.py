@@ -49,6 +49,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import DedupConflict, GroupRequired, InvalidArgument, MessageTooLarge, NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import (
     MAX_PRIORITY,
     MAX_PROPERTIES,
@@ -336,6 +337,6 @@ def cancel(queue_name: str, seq: int) -> OperationSteps[None]:
     queue = yield from require_queue(queue_name)
     rows = yield Statement(SELECT_CANCELABLE, (seq, queue.id))
     if not rows:
-        raise NotFound(f"queue {queue_name!r} has no scheduled message {seq} to cancel")
+        raise NotFound(f"queue {quote_name(queue_name)} has no scheduled message {seq} to cancel")
     yield from removal.finish_messages(queue, [MessageRef(*rows[0])], "canceled")
     yield CountMessageEvent("canceled", queue.id)

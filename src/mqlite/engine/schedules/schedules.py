@@ -26,6 +26,7 @@ from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, OperationSteps, ResolveName, Row, Statement, operation
 from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
+from mqlite.runtime.quoting import quote_name
 from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.limits import MAX_NAME_BYTES
 from mqlite.types.messages import OutMessage
@@ -270,7 +271,7 @@ def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
             rows = yield Statement(SELECT_NAMED_ANYWHERE, (name,))
     if not rows:
         where = f"{target!r} has" if target else "there is"
-        raise NotFound(f"{where} no schedule {name or id_!r}")
+        raise NotFound(f"{where} no schedule {quote_name(name or id_)}")
     if len(rows) > 1:
         first_target = rows[0][_TARGET_INDEX]
         second_target = rows[1][_TARGET_INDEX]

@@ -20,6 +20,7 @@ from mqlite.engine.state.text_truncation import (
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement, operation
 from mqlite.errors import NotFound
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.activity import MAX_TRACEBACK_BYTES, AttemptReport
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.limits import MAX_NAME_BYTES
@@ -82,7 +83,7 @@ def failures(queue_name: str, seq: int) -> OperationSteps[list[Failure]]:
     NotFound."""
     queue = yield from require_queue(queue_name)
     if not (yield Statement(MESSAGE_EXISTS, (seq, queue.id, seq, queue.id))):
-        raise NotFound(f"queue {queue_name!r} has no message {seq}")
+        raise NotFound(f"queue {quote_name(queue_name)} has no message {seq}")
     return (yield from read_failures(seq, before_id=MAX_INT64, limit=MAX_FAILURES_PER_MESSAGE))
 
 

@@ -1,0 +1,592 @@
+-- The current schema, in SQLite's dialect. `make sql` generates it from the migrations, and takes
+-- the comments from tests/plans/schema.py. PostgreSQL also has triggers, and `mqlite_catalogue`,
+-- whose one row counts the changes to queues and topics.
+
+-- One row for each queue, with its settings.
+CREATE TABLE mqlite_queues (
+    id                     INTEGER PRIMARY KEY AUTOINCREMENT,
+    name                   TEXT NOT NULL,
+    kind                   TEXT NOT NULL CHECK (kind IN ('queue', 'subscription')),
+    paused                 INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+    lock_duration_ms       INTEGER NOT NULL,
+    max_delivery_count     INTEGER NOT NULL,
+    default_ttl_ms         INTEGER NOT NULL,
+    dead_letter_on_expire  INTEGER NOT NULL CHECK (dead_letter_on_expire IN (0, 1)),
+    dedup_window_ms        INTEGER NOT NULL,
+    ordering_mode          TEXT NOT NULL CHECK (ordering_mode IN ('standard', 'group_fifo', 'strict_fifo')),
+    dlq_max_age_ms         INTEGER NOT NULL,
+    dlq_max_count          INTEGER NOT NULL,
+    dlq_max_bytes          INTEGER NOT NULL,
+    retry_initial_delay_ms INTEGER NOT NULL,
+    retry_max_delay_ms     INTEGER NOT NULL,
+    retry_multiplier       REAL NOT NULL,
+    retry_jitter           REAL NOT NULL,
+    max_counts             TEXT NOT NULL CHECK (max_counts IN ('deliveries', 'failures')),
+    retain_completed_ms    INTEGER NOT NULL,
+    keep_leases            INTEGER NOT NULL CHECK (keep_leases IN (0, 1)),
+    claim_order            TEXT NOT NULL CHECK (claim_order IN ('sequence', 'due_time')),
+    created_at             INTEGER NOT NULL,
+    updated_at             INTEGER NOT NULL,
+    deleted_at             INTEGER
+) STRICT;
+CREATE INDEX mqlite_queues_deleted ON mqlite_queues (id) WHERE deleted_at IS NOT NULL;
+CREATE UNIQUE INDEX mqlite_queues_name ON mqlite_queues (name) WHERE deleted_at IS NULL;
+
+-- One row for each topic.
+CREATE TABLE mqlite_topics (
+    id         INTEGER PRIMARY KEY AUTOINCREMENT,
+    uuid       TEXT NOT NULL,
+    name       TEXT NOT NULL UNIQUE,
+    paused     INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+    lasting    INTEGER NOT NULL CHECK (lasting IN (0, 1)),
+    created_at INTEGER NOT NULL
+) STRICT;
+
+-- One row for each queue that subscribes to a topic, with its filter.
+CREATE TABLE mqlite_subscriptions (
+    queue_id   INTEGER PRIMARY KEY REFERENCES mqlite_queues (id),
+    topic      TEXT NOT NULL,
+    name       TEXT NOT NULL,
+    expr       TEXT NOT NULL,
+    created_at INTEGER NOT NULL,
+    updated_at INTEGER NOT NULL,
+    UNIQUE (topic, name)
+) STRICT;
+
+-- One row for each unfinished message or dead letter, with its state and lease.
+CREATE TABLE mqlite_messages (
+    seq                     INTEGER PRIMARY KEY AUTOINCREMENT,
+    queue_id                INTEGER NOT NULL,
+    state                   TEXT NOT NULL CHECK (state IN ('active', 'locked', 'deferred', 'scheduled', 'dead_lettered')),
+    head                    INTEGER NOT NULL CHECK (head IN (0, 1)),
+    line                    TEXT,
+    priority                INTEGER NOT NULL,
+    sort_at                 INTEGER NOT NULL,
+    visible_at              INTEGER NOT NULL,
+    locked_until            INTEGER NOT NULL DEFAULT 0,
+    lock_token              TEXT,
+    delivery_count          INTEGER NOT NULL DEFAULT 0,
+    failure_count           INTEGER NOT NULL DEFAULT 0,
+    enqueued_at             INTEGER NOT NULL,
+    ttl_ms                  INTEGER NOT NULL,
+    expires_at              INTEGER NOT NULL,
+    group_id                TEXT,
+    message_id              TEXT NOT NULL,
+    correlation_id          TEXT NOT NULL,
+    reply_to                TEXT NOT NULL,
+    content_type            TEXT NOT NULL,
+    subject                 TEXT NOT NULL,
+    dead_letter_reason      TEXT,
+    dead_letter_description TEXT,
+    body_size               INTEGER NOT NULL,
+    payload_id              INTEGER,
+    properties              TEXT NOT NULL,
+    body                    BLOB NOT NULL,
+    dead_lettered_at        INTEGER NOT NULL DEFAULT 0,
+    job_id                  TEXT NOT NULL DEFAULT '',
+    standby                 INTEGER NOT NULL DEFAULT 0
+) STRICT;
+CREATE INDEX mqlite_messages_active_expiry ON mqlite_messages (queue_id, expires_at) WHERE expires_at > 0 AND state = 'active';
+CREATE INDEX mqlite_messages_aside ON mqlite_messages (queue_id, seq, state) WHERE state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0);
+CREATE INDEX mqlite_messages_dead ON mqlite_messages (queue_id, seq, state) WHERE state = 'dead_lettered';
+CREATE INDEX mqlite_messages_deferred ON mqlite_messages (queue_id, seq, state) WHERE state = 'deferred';
+CREATE INDEX mqlite_messages_due ON mqlite_messages (visible_at) WHERE state = 'scheduled';
+CREATE INDEX mqlite_messages_expiry ON mqlite_messages (expires_at) WHERE expires_at > 0 AND state <> 'dead_lettered';
+CREATE UNIQUE INDEX mqlite_messages_head ON mqlite_messages (queue_id, line) WHERE head = 1 AND line IS NOT NULL;
+CREATE INDEX mqlite_messages_id ON mqlite_messages (message_id, queue_id) WHERE message_id <> '';
+CREATE INDEX mqlite_messages_line ON mqlite_messages (queue_id, line, seq) WHERE line IS NOT NULL;
+CREATE INDEX mqlite_messages_locked ON mqlite_messages (locked_until, queue_id, state) WHERE state = 'locked';
+CREATE INDEX mqlite_messages_overtaken ON mqlite_messages (queue_id, line, head, state) WHERE state = 'locked' AND head = 0;
+CREATE INDEX mqlite_messages_payload ON mqlite_messages (payload_id) WHERE payload_id IS NOT NULL;
+CREATE INDEX mqlite_messages_ready ON mqlite_messages (queue_id, priority DESC, sort_at, seq) WHERE state = 'active' AND head = 1;
+CREATE INDEX mqlite_messages_retrying ON mqlite_messages (queue_id, seq, failure_count, state) WHERE failure_count > 0 AND state <> 'dead_lettered';
+CREATE INDEX mqlite_messages_scheduled ON mqlite_messages (queue_id, seq, state) WHERE state = 'scheduled';
+
+-- One row for each large or shared body, so that a claim does not rewrite it.
+CREATE TABLE mqlite_payloads (
+    id              INTEGER PRIMARY KEY AUTOINCREMENT,
+    body            BLOB NOT NULL,
+    properties      TEXT NOT NULL,
+    idempotency_key TEXT,
+    fingerprint     BLOB,
+    scheduled_at    INTEGER,
+    conflicts       INTEGER
+) STRICT;
+
+-- One row for each retained message, or message of a canceled job that a retry may restore.
+CREATE TABLE mqlite_finished (
+    seq            INTEGER PRIMARY KEY,
+    queue_id       INTEGER NOT NULL,
+    outcome        TEXT NOT NULL CHECK (outcome IN ('completed', 'canceled')),
+    finished_at    INTEGER NOT NULL,
+    lock_token     TEXT,
+    delivery_count INTEGER NOT NULL,
+    failure_count  INTEGER NOT NULL,
+    enqueued_at    INTEGER NOT NULL,
+    priority       INTEGER NOT NULL,
+    group_id       TEXT,
+    message_id     TEXT NOT NULL,
+    correlation_id TEXT NOT NULL,
+    reply_to       TEXT NOT NULL,
+    content_type   TEXT NOT NULL,
+    subject        TEXT NOT NULL,
+    body_size      INTEGER NOT NULL,
+    payload_id     INTEGER,
+    properties     TEXT NOT NULL,
+    body           BLOB NOT NULL,
+    visible_at     INTEGER NOT NULL DEFAULT 0,
+    reason         TEXT,
+    ttl_ms         INTEGER NOT NULL DEFAULT 0,
+    redriven_after INTEGER NOT NULL DEFAULT 0
+) STRICT;
+CREATE INDEX mqlite_finished_id ON mqlite_finished (message_id, queue_id) WHERE message_id <> '';
+CREATE INDEX mqlite_finished_payload ON mqlite_finished (payload_id) WHERE payload_id IS NOT NULL;
+CREATE INDEX mqlite_finished_queue ON mqlite_finished (queue_id, finished_at);
+
+-- One row for each failed or interrupted attempt.
+CREATE TABLE mqlite_failures (
+    id             INTEGER PRIMARY KEY AUTOINCREMENT,
+    seq            INTEGER NOT NULL,
+    failure_count  INTEGER NOT NULL,
+    delivery_count INTEGER NOT NULL,
+    failed_at      INTEGER NOT NULL,
+    error          TEXT NOT NULL,
+    rejected       INTEGER NOT NULL DEFAULT 0,
+    attempt        TEXT NOT NULL DEFAULT '',
+    error_type     TEXT NOT NULL DEFAULT '',
+    location       TEXT NOT NULL DEFAULT '',
+    traceback      TEXT NOT NULL DEFAULT ''
+) STRICT;
+CREATE INDEX mqlite_failures_message ON mqlite_failures (seq, id);
+
+-- One row for each retried or redriven message, with the time at which it was first due.
+CREATE TABLE mqlite_first_due (
+    id     INTEGER PRIMARY KEY,
+    due_at INTEGER NOT NULL
+) STRICT;
+
+-- One row for each message id in a queue's deduplication window.
+CREATE TABLE mqlite_dedup (
+    queue_id    INTEGER NOT NULL,
+    key         TEXT NOT NULL,
+    body_digest BLOB NOT NULL,
+    seq         INTEGER NOT NULL,
+    seen_at     INTEGER NOT NULL,
+    PRIMARY KEY (queue_id, key)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_dedup_seen ON mqlite_dedup (seen_at);
+
+-- One row for each recent settlement, so that a client's retry gets the same response.
+CREATE TABLE mqlite_receipts (
+    seq        INTEGER NOT NULL,
+    digest     BLOB NOT NULL,
+    expires_at INTEGER NOT NULL,
+    PRIMARY KEY (seq, digest)
+) STRICT, WITHOUT ROWID;
+
+-- One row for each recent receive request, so that a client's retry gets the same response.
+CREATE TABLE mqlite_attempts (
+    queue_id   INTEGER NOT NULL,
+    attempt_id TEXT NOT NULL,
+    mode       TEXT NOT NULL CHECK (mode IN ('peek_lock', 'receive_and_delete')),
+    answer     BLOB NOT NULL,
+    expires_at INTEGER NOT NULL,
+    PRIMARY KEY (queue_id, attempt_id)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_attempts_expiry ON mqlite_attempts (expires_at);
+
+-- One row for each job, with its phase, keys and result; it outlives the message.
+CREATE TABLE mqlite_jobs (
+    seq            INTEGER PRIMARY KEY,
+    job_id         TEXT NOT NULL,
+    queue_id       INTEGER NOT NULL,
+    queue_name     TEXT NOT NULL,
+    subject        TEXT NOT NULL,
+    priority       INTEGER NOT NULL,
+    phase          TEXT NOT NULL DEFAULT 'open' CHECK (phase IN ('open', 'blocked', 'limited', 'completed', 'failed', 'canceled')),
+    unique_key     TEXT NOT NULL,
+    limit_key      TEXT NOT NULL,
+    concurrency    INTEGER NOT NULL,
+    rate           INTEGER NOT NULL,
+    per_ms         INTEGER NOT NULL,
+    workflow       INTEGER NOT NULL,
+    step           INTEGER NOT NULL,
+    waiting_for    INTEGER NOT NULL,
+    followed       INTEGER NOT NULL DEFAULT 0 CHECK (followed IN (0, 1)),
+    attempts       INTEGER NOT NULL DEFAULT 0,
+    progress       REAL NOT NULL DEFAULT 0,
+    enqueued_at    INTEGER NOT NULL,
+    finished_at    INTEGER NOT NULL DEFAULT 0,
+    lease_until    INTEGER NOT NULL DEFAULT 0,
+    retain_ms      INTEGER NOT NULL,
+    forget_at      INTEGER NOT NULL DEFAULT 0,
+    note           TEXT NOT NULL DEFAULT '',
+    error          TEXT NOT NULL DEFAULT '',
+    result         BLOB,
+    if_failed      INTEGER NOT NULL DEFAULT 0,
+    expire_running INTEGER NOT NULL DEFAULT 1,
+    last_attempt   TEXT,
+    debounce_key   TEXT NOT NULL DEFAULT '',
+    call_id        INTEGER NOT NULL DEFAULT 0,
+    missed         INTEGER NOT NULL DEFAULT 0,
+    arguments      BLOB,
+    keep_arguments INTEGER NOT NULL DEFAULT 1,
+    former_key     TEXT NOT NULL DEFAULT '',
+    parked_in      INTEGER NOT NULL DEFAULT 0,
+    parent_id      TEXT NOT NULL DEFAULT '',
+    awaited        INTEGER NOT NULL DEFAULT 0
+) STRICT;
+CREATE INDEX mqlite_jobs_debounced ON mqlite_jobs (debounce_key, queue_id, seq) WHERE debounce_key <> '';
+CREATE INDEX mqlite_jobs_forgotten ON mqlite_jobs (forget_at) WHERE forget_at > 0;
+CREATE UNIQUE INDEX mqlite_jobs_id ON mqlite_jobs (job_id);
+CREATE INDEX mqlite_jobs_interrupted ON mqlite_jobs (queue_id, lease_until) WHERE lease_until > 0;
+CREATE INDEX mqlite_jobs_limited ON mqlite_jobs (limit_key, phase, priority DESC, seq) WHERE phase = 'limited';
+CREATE INDEX mqlite_jobs_limited_in ON mqlite_jobs (limit_key, queue_id, priority DESC, seq) WHERE phase = 'limited';
+CREATE INDEX mqlite_jobs_phase ON mqlite_jobs (phase, seq) WHERE phase <> 'open';
+CREATE INDEX mqlite_jobs_queue ON mqlite_jobs (queue_name, seq);
+CREATE INDEX mqlite_jobs_task ON mqlite_jobs (subject, seq);
+CREATE INDEX mqlite_jobs_unindexed ON mqlite_jobs (phase, seq) WHERE call_id >= 0;
+CREATE UNIQUE INDEX mqlite_jobs_unique ON mqlite_jobs (queue_id, unique_key) WHERE unique_key <> '';
+CREATE INDEX mqlite_jobs_workflow ON mqlite_jobs (workflow) WHERE followed + step > 0;
+
+-- One row for each property of a job, indexed by a digest.
+CREATE TABLE mqlite_job_properties (
+    seq        INTEGER NOT NULL,
+    digest     TEXT NOT NULL,
+    job_id     TEXT NOT NULL,
+    properties TEXT NOT NULL,
+    PRIMARY KEY (seq, digest)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_job_properties_digest ON mqlite_job_properties (digest, seq);
+
+-- One row for each log or stack of a run, warning, or operator who changed a job.
+CREATE TABLE mqlite_job_notes (
+    id       INTEGER PRIMARY KEY AUTOINCREMENT,
+    seq      INTEGER NOT NULL,
+    kind     TEXT NOT NULL,
+    run      INTEGER NOT NULL,
+    saved_at INTEGER NOT NULL,
+    data     BLOB NOT NULL
+) STRICT;
+CREATE INDEX mqlite_job_notes_job ON mqlite_job_notes (seq, kind, id);
+
+-- One row for each link from a job to a predecessor or, at a negative `place`, to a child.
+CREATE TABLE mqlite_dependencies (
+    job_id   TEXT NOT NULL,
+    place    INTEGER NOT NULL,
+    after_id TEXT NOT NULL,
+    PRIMARY KEY (job_id, place)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_dependencies_after ON mqlite_dependencies (after_id);
+
+-- One row for each step, checkpoint, wait or signal of a job.
+CREATE TABLE mqlite_checkpoints (
+    id       INTEGER PRIMARY KEY AUTOINCREMENT,
+    job_id   TEXT NOT NULL,
+    kind     TEXT NOT NULL,
+    name     TEXT NOT NULL,
+    state    TEXT NOT NULL,
+    saved_at INTEGER NOT NULL,
+    due_at   INTEGER NOT NULL DEFAULT 0,
+    children INTEGER NOT NULL DEFAULT 0,
+    fatal    INTEGER NOT NULL DEFAULT 0,
+    call_id  INTEGER NOT NULL DEFAULT 0,
+    value    BLOB
+) STRICT;
+CREATE UNIQUE INDEX mqlite_checkpoints_name ON mqlite_checkpoints (job_id, name, kind);
+
+-- One row for each `on_cancel` job that is not enqueued yet.
+CREATE TABLE mqlite_cancel_calls (
+    call_key   TEXT NOT NULL PRIMARY KEY,
+    queue_name TEXT NOT NULL,
+    status     TEXT NOT NULL,
+    job        BLOB NOT NULL
+) STRICT;
+CREATE INDEX mqlite_cancel_calls_status ON mqlite_cancel_calls (status, queue_name);
+
+-- One row for each job of a chain that has an `on_cancel` job.
+CREATE TABLE mqlite_cancel_steps (
+    call_key    TEXT NOT NULL,
+    step_id     TEXT NOT NULL,
+    enqueued_by INTEGER NOT NULL,
+    canceled_at INTEGER NOT NULL,
+    PRIMARY KEY (call_key, step_id)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_cancel_steps_job ON mqlite_cancel_steps (step_id);
+
+-- One row for each canceled run that an `on_cancel` job may wait for.
+CREATE TABLE mqlite_canceled_runs (
+    id         INTEGER PRIMARY KEY,
+    job_id     TEXT NOT NULL,
+    lock_token TEXT NOT NULL,
+    runs_until INTEGER NOT NULL
+) STRICT;
+
+-- One row for each paused task.
+CREATE TABLE mqlite_paused_tasks (
+    task       TEXT NOT NULL PRIMARY KEY,
+    changed_at INTEGER NOT NULL,
+    changed_by TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- One row for each job that a paused task holds.
+CREATE TABLE mqlite_held_jobs (
+    task     TEXT NOT NULL,
+    held_seq INTEGER NOT NULL,
+    PRIMARY KEY (task, held_seq)
+) STRICT, WITHOUT ROWID;
+
+-- One row for each attempt that counts against a limit.
+CREATE TABLE mqlite_slots (
+    id         INTEGER PRIMARY KEY AUTOINCREMENT,
+    limit_key  TEXT NOT NULL,
+    seq        INTEGER,
+    attempts   INTEGER NOT NULL,
+    per_ms     INTEGER NOT NULL,
+    free_at    INTEGER,
+    queue_id   INTEGER NOT NULL DEFAULT 0,
+    priority   INTEGER NOT NULL DEFAULT -1000000,
+    kept_until INTEGER NOT NULL DEFAULT 0
+) STRICT;
+CREATE INDEX mqlite_slots_due ON mqlite_slots (free_at) WHERE free_at IS NOT NULL;
+CREATE UNIQUE INDEX mqlite_slots_holder ON mqlite_slots (seq) WHERE seq IS NOT NULL;
+CREATE INDEX mqlite_slots_key ON mqlite_slots (limit_key, free_at);
+
+-- One row for each limit key that is overridden or paused.
+CREATE TABLE mqlite_limit_overrides (
+    limit_key    TEXT NOT NULL PRIMARY KEY,
+    concurrency  INTEGER NOT NULL,
+    rate         INTEGER NOT NULL,
+    per_ms       INTEGER NOT NULL,
+    paused_until INTEGER NOT NULL,
+    changed_at   INTEGER NOT NULL,
+    changed_by   TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_limit_overrides_paused ON mqlite_limit_overrides (paused_until);
+
+-- One row for each job whose limit has a `share` or counts starts.
+CREATE TABLE mqlite_job_limits (
+    seq           INTEGER PRIMARY KEY,
+    limit_key     TEXT NOT NULL,
+    share         TEXT NOT NULL,
+    counts_starts INTEGER NOT NULL,
+    started_slot  INTEGER NOT NULL
+) STRICT;
+CREATE INDEX mqlite_job_limits_shared ON mqlite_job_limits (limit_key) WHERE share <> '';
+CREATE INDEX mqlite_job_limits_starts ON mqlite_job_limits (limit_key) WHERE counts_starts = 1;
+
+-- One row for each schedule whose limit has a `share` or counts starts.
+CREATE TABLE mqlite_schedule_limits (
+    id          INTEGER PRIMARY KEY,
+    limit_key   TEXT NOT NULL,
+    limit_share TEXT NOT NULL,
+    limit_count TEXT NOT NULL
+) STRICT;
+
+-- One row for each job that waits for a limit key with shares.
+CREATE TABLE mqlite_share_jobs (
+    seq       INTEGER PRIMARY KEY,
+    limit_key TEXT NOT NULL,
+    priority  INTEGER NOT NULL,
+    share     TEXT NOT NULL,
+    queue_id  INTEGER NOT NULL
+) STRICT;
+CREATE INDEX mqlite_share_jobs_order ON mqlite_share_jobs (limit_key, priority, share, seq);
+CREATE INDEX mqlite_share_jobs_queue ON mqlite_share_jobs (limit_key, queue_id, priority, share, seq);
+
+-- One row for each share with waiting jobs, with its place in the order of turns.
+CREATE TABLE mqlite_share_turns (
+    limit_key TEXT NOT NULL,
+    queue_id  INTEGER NOT NULL,
+    priority  INTEGER NOT NULL,
+    share     TEXT NOT NULL,
+    turn      INTEGER NOT NULL,
+    PRIMARY KEY (share, limit_key, queue_id, priority)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_share_turns_order ON mqlite_share_turns (limit_key, queue_id, priority DESC, turn);
+
+-- One row for each attempt that counts again when an override of its period ends.
+CREATE TABLE mqlite_used_rates (
+    slot_id    INTEGER PRIMARY KEY,
+    limit_key  TEXT NOT NULL,
+    counted_at INTEGER NOT NULL,
+    own_per_ms INTEGER NOT NULL,
+    forget_at  INTEGER NOT NULL
+) STRICT;
+CREATE INDEX mqlite_used_rates_forgotten ON mqlite_used_rates (forget_at);
+CREATE INDEX mqlite_used_rates_key ON mqlite_used_rates (limit_key, counted_at);
+
+-- One row for each schedule.
+CREATE TABLE mqlite_schedules (
+    id               INTEGER PRIMARY KEY AUTOINCREMENT,
+    target           TEXT NOT NULL,
+    name             TEXT NOT NULL,
+    cron             TEXT NOT NULL,
+    timezone         TEXT NOT NULL,
+    message          BLOB NOT NULL,
+    misfire_policy   TEXT NOT NULL,
+    misfire_grace_ms INTEGER NOT NULL,
+    overlap_policy   TEXT NOT NULL,
+    paused           INTEGER NOT NULL DEFAULT 0 CHECK (paused IN (0, 1)),
+    version          INTEGER NOT NULL DEFAULT 1,
+    next_run_at      INTEGER NOT NULL,
+    created_at       INTEGER NOT NULL,
+    updated_at       INTEGER NOT NULL,
+    clock_change     TEXT NOT NULL DEFAULT 'literal',
+    job              BLOB,
+    UNIQUE (target, name)
+) STRICT;
+CREATE INDEX mqlite_schedules_declared ON mqlite_schedules (target, name) WHERE instr(message, X'6d716c6974652e706572696f646963') > 0 OR substr(target, 1, 5) = 'cron.';
+CREATE INDEX mqlite_schedules_due ON mqlite_schedules (next_run_at) WHERE paused = 0 AND next_run_at > 0;
+CREATE INDEX mqlite_schedules_name ON mqlite_schedules (name, target);
+CREATE INDEX mqlite_schedules_updated ON mqlite_schedules (updated_at);
+
+-- One row for each time at which a schedule was due.
+CREATE TABLE mqlite_runs (
+    id            INTEGER PRIMARY KEY AUTOINCREMENT,
+    schedule_id   INTEGER NOT NULL,
+    scheduled_for INTEGER NOT NULL,
+    status        TEXT NOT NULL,
+    message_id    TEXT NOT NULL,
+    started_at    INTEGER NOT NULL,
+    finished_at   INTEGER NOT NULL,
+    error         TEXT NOT NULL,
+    UNIQUE (schedule_id, scheduled_for)
+) STRICT;
+CREATE INDEX mqlite_runs_finished ON mqlite_runs (finished_at) WHERE finished_at > 0;
+CREATE INDEX mqlite_runs_job ON mqlite_runs (message_id);
+CREATE INDEX mqlite_runs_queued ON mqlite_runs (schedule_id, scheduled_for) WHERE status = 'queued';
+CREATE INDEX mqlite_runs_running ON mqlite_runs (schedule_id, scheduled_for) WHERE status = 'running';
+CREATE INDEX mqlite_runs_started ON mqlite_runs (started_at);
+
+-- One row for each worker, with its last heartbeat.
+CREATE TABLE mqlite_workers (
+    worker_id  TEXT PRIMARY KEY,
+    started_at INTEGER NOT NULL,
+    seen_at    INTEGER NOT NULL,
+    counted    INTEGER NOT NULL,
+    drain      INTEGER NOT NULL DEFAULT 0,
+    stopped    INTEGER NOT NULL,
+    report     TEXT NOT NULL,
+    key_id     TEXT,
+    draining   INTEGER NOT NULL DEFAULT 0
+) STRICT;
+
+-- One row for each task, with its statistics in total.
+CREATE TABLE mqlite_tasks (
+    task_id  TEXT PRIMARY KEY,
+    name     TEXT NOT NULL,
+    first_at INTEGER NOT NULL,
+    last_at  INTEGER NOT NULL,
+    totals   TEXT NOT NULL
+) STRICT;
+
+-- One row for each task and period, with its statistics.
+CREATE TABLE mqlite_task_periods (
+    span_ms  INTEGER NOT NULL,
+    start_at INTEGER NOT NULL,
+    task_id  TEXT NOT NULL,
+    totals   TEXT NOT NULL,
+    PRIMARY KEY (span_ms, start_at, task_id)
+) STRICT, WITHOUT ROWID;
+
+-- One row for each task and period with snoozes.
+CREATE TABLE mqlite_task_snoozes (
+    span_ms  INTEGER NOT NULL,
+    start_at INTEGER NOT NULL,
+    task_id  TEXT NOT NULL,
+    snoozed  INTEGER NOT NULL,
+    PRIMARY KEY (span_ms, start_at, task_id)
+) STRICT, WITHOUT ROWID;
+
+-- One row for each stored count of finished jobs.
+CREATE TABLE mqlite_job_counts (
+    id         INTEGER PRIMARY KEY,
+    counted_at INTEGER NOT NULL,
+    refresh_at INTEGER NOT NULL,
+    counts     TEXT NOT NULL
+) STRICT;
+
+-- One row for each access key.
+CREATE TABLE mqlite_keys (
+    digest      BLOB PRIMARY KEY,
+    id          TEXT NOT NULL UNIQUE,
+    name        TEXT NOT NULL,
+    permissions TEXT NOT NULL CHECK (permissions IN ('send', 'listen', 'send,listen', 'manage')),
+    created_at  INTEGER NOT NULL,
+    expires_at  INTEGER NOT NULL,
+    revoked_at  INTEGER NOT NULL DEFAULT 0
+) STRICT, WITHOUT ROWID;
+CREATE INDEX mqlite_keys_created ON mqlite_keys (created_at, id);
+
+-- One row for each stored value, such as a Celery result.
+CREATE TABLE mqlite_values (
+    key        TEXT NOT NULL PRIMARY KEY,
+    version    INTEGER NOT NULL,
+    expires_at INTEGER NOT NULL,
+    items      INTEGER NOT NULL,
+    data       BLOB NOT NULL
+) STRICT;
+CREATE INDEX mqlite_values_expiry ON mqlite_values (expires_at);
+
+-- One row for each item of a stored value.
+CREATE TABLE mqlite_value_items (
+    key     TEXT NOT NULL,
+    place   INTEGER NOT NULL,
+    item_id TEXT NOT NULL,
+    data    BLOB NOT NULL,
+    PRIMARY KEY (key, place)
+) STRICT;
+CREATE UNIQUE INDEX mqlite_value_items_id ON mqlite_value_items (key, item_id);
+
+-- One row for each maintenance cleanup and its settings, with its last end and any claim.
+CREATE TABLE mqlite_cleanups (
+    name          TEXT PRIMARY KEY,
+    finished_at   INTEGER NOT NULL,
+    claimed_until INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- One row for each piece of work that a transaction left for after its commit.
+CREATE TABLE mqlite_follow_ups (
+    id       INTEGER PRIMARY KEY AUTOINCREMENT,
+    kind     TEXT NOT NULL,
+    queue_id INTEGER NOT NULL,
+    name     TEXT NOT NULL,
+    due_at   INTEGER NOT NULL
+) STRICT;
+CREATE INDEX mqlite_follow_ups_due ON mqlite_follow_ups (due_at);
+
+-- One row for each set of wake-ups from an application's transaction on SQLite.
+CREATE TABLE mqlite_effects (
+    id      INTEGER PRIMARY KEY AUTOINCREMENT,
+    effects TEXT NOT NULL
+) STRICT;
+
+-- One row for each key that a PostgreSQL transaction has locked.
+CREATE TABLE mqlite_locks (
+    hash INTEGER PRIMARY KEY
+) STRICT;
+
+-- One row for each applied migration of the first 16.
+CREATE TABLE mqlite_ledger (
+    version    INTEGER PRIMARY KEY,
+    name       TEXT NOT NULL,
+    checksum   TEXT NOT NULL,
+    applied_at INTEGER NOT NULL
+) STRICT;
+
+-- One row for each later migration that was applied, with the oldest version that may use the
+-- database.
+CREATE TABLE mqlite_additions (
+    version        INTEGER PRIMARY KEY,
+    name           TEXT NOT NULL,
+    checksum       TEXT NOT NULL,
+    applied_at     INTEGER NOT NULL,
+    oldest_version TEXT NOT NULL
+) STRICT;
+
+-- One row for each fact about the database, such as the version of its queues and topics.
+CREATE TABLE mqlite_meta (
+    key   TEXT PRIMARY KEY,
+    value TEXT NOT NULL
+) STRICT, WITHOUT ROWID;

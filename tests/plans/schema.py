@@ -1,0 +1,120 @@
+"""Renders the schema that all migrations build. `make sql` writes the result to `docs/schema.sql`."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import textwrap
+from contextlib import closing
+from pathlib import Path
+
+from mqlite.stores.sqlite.file.migration_ledger import apply_missing_migrations
+
+FILE = Path(__file__).parents[2] / "docs" / "schema.sql"
+_HEADER = """\
+-- The current schema, in SQLite's dialect. `make sql` generates it from the migrations, and takes
+-- the comments from tests/plans/schema.py. PostgreSQL also has triggers, and `mqlite_catalogue`,
+-- whose one row counts the changes to queues and topics.
+"""
+ONE_ROW_FOR_EACH = {
+    "mqlite_queues": "queue, with its settings",
+    "mqlite_topics": "topic",
+    "mqlite_subscriptions": "queue that subscribes to a topic, with its filter",
+    "mqlite_messages": "unfinished message or dead letter, with its state and lease",
+    "mqlite_payloads": "large or shared body, so that a claim does not rewrite it",
+    "mqlite_finished": "retained message, or message of a canceled job that a retry may restore",
+    "mqlite_failures": "failed or interrupted attempt",
+    "mqlite_first_due": "retried or redriven message, with the time at which it was first due",
+    "mqlite_dedup": "message id in a queue's deduplication window",
+    "mqlite_receipts": "recent settlement, so that a client's retry gets the same response",
+    "mqlite_attempts": "recent receive request, so that a client's retry gets the same response",
+    "mqlite_jobs": "job, with its phase, keys and result; it outlives the message",
+    "mqlite_job_properties": "property of a job, indexed by a digest",
+    "mqlite_job_notes": "log or stack of a run, warning, or operator who changed a job",
+    "mqlite_dependencies": "link from a job to a predecessor or, at a negative `place`, to a child",
+    "mqlite_checkpoints": "step, checkpoint, wait or signal of a job",
+    "mqlite_cancel_calls": "`on_cancel` job that is not enqueued yet",
+    "mqlite_cancel_steps": "job of a chain that has an `on_cancel` job",
+    "mqlite_canceled_runs": "canceled run that an `on_cancel` job may wait for",
+    "mqlite_paused_tasks": "paused task",
+    "mqlite_held_jobs": "job that a paused task holds",
+    "mqlite_slots": "attempt that counts against a limit",
+    "mqlite_limit_overrides": "limit key that is overridden or paused",
+    "mqlite_job_limits": "job whose limit has a `share` or counts starts",
+    "mqlite_schedule_limits": "schedule whose limit has a `share` or counts starts",
+    "mqlite_share_jobs": "job that waits for a limit key with shares",
+    "mqlite_share_turns": "share with waiting jobs, with its place in the order of turns",
+    "mqlite_used_rates": "attempt that counts again when an override of its period ends",
+    "mqlite_schedules": "schedule",
+    "mqlite_runs": "time at which a schedule was due",
+    "mqlite_workers": "worker, with its last heartbeat",
+    "mqlite_tasks": "task, with its statistics in total",
+    "mqlite_task_periods": "task and period, with its statistics",
+    "mqlite_task_snoozes": "task and period with snoozes",
+    "mqlite_job_counts": "stored count of finished jobs",
+    "mqlite_keys": "access key",
+    "mqlite_values": "stored value, such as a Celery result",
+    "mqlite_value_items": "item of a stored value",
+    "mqlite_cleanups": "maintenance cleanup and its settings, with its last end and any claim",
+    "mqlite_follow_ups": "piece of work that a transaction left for after its commit",
+    "mqlite_effects": "set of wake-ups from an application's transaction on SQLite",
+    "mqlite_locks": "key that a PostgreSQL transaction has locked",
+    "mqlite_ledger": "applied migration of the first 16",
+    "mqlite_additions": "later migration that was applied, with the oldest version that may use the database",
+    "mqlite_meta": "fact about the database, such as the version of its queues and topics",
+}
+"""The file has the tables in this order."""
+
+
+def _split_definitions(body: str) -> list[str]:
+    """Splits at the commas that are outside of parentheses."""
+    parts, depth = [""], 0
+    for token in re.findall(r"'[^']*'|.", body):
+        depth += (token == "(") - (token == ")")
+        if token == "," and not depth:
+            parts.append("")
+        else:
+            parts[-1] += token
+    return [part.strip() for part in parts]
+
+
+def _one_line(sql: str) -> str:
+    """Drops the comments too, because they describe the release that had the migration."""
+    words = " ".join(re.sub("--.*", "", sql).split())
+    return words.replace("( ", "(").replace(" )", ")")
+
+
+def _render_table(name: str, sql: str) -> str:
+    body, options = re.fullmatch(r"[^(]*\((.*)\)(.*)", _one_line(sql)).groups()
+    definitions = [each.partition(" ") for each in _split_definitions(body)]
+    width = max(len(first) for first, _, _ in definitions)
+    lines = ",\n".join(
+        f"    {first if first.isupper() else first.ljust(width)} {rest}"
+        for first, _, rest in definitions
+    )
+    comment = textwrap.fill(
+        f"One row for each {ONE_ROW_FOR_EACH[name]}.",
+        100,
+        initial_indent="-- ",
+        subsequent_indent="-- ",
+    )
+    return f"{comment}\nCREATE TABLE {name} (\n{lines}\n){options};\n"
+
+
+def rendered() -> str:
+    with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
+        apply_missing_migrations(connection, now=0)
+        rows = connection.execute(
+            "SELECT tbl_name, type, sql FROM sqlite_master"
+            " WHERE tbl_name LIKE 'mqlite%' AND sql IS NOT NULL ORDER BY type <> 'table', name"
+        ).fetchall()
+    undescribed = {table for table, _, _ in rows} ^ ONE_ROW_FOR_EACH.keys()
+    assert not undescribed, f"update ONE_ROW_FOR_EACH for {sorted(undescribed)}"
+    parts = dict.fromkeys(ONE_ROW_FOR_EACH, "")
+    for table, kind, sql in rows:
+        parts[table] += _render_table(table, sql) if kind == "table" else f"{_one_line(sql)};\n"
+    return "\n".join([_HEADER, *parts.values()])
+
+
+if __name__ == "__main__":
+    FILE.write_text(rendered(), encoding="utf-8", newline="\n")
