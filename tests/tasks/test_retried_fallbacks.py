@@ -152,7 +152,9 @@ def test_a_strict_job_retries_an_uncaught_error_among_concurrent_steps(app, capl
 
 @pytest.mark.parametrize("skips_done", [False, True])
 @pytest.mark.parametrize("failing", [{0}, {2}, {0, 2}])
-def test_retrying_independent_items_is_not_reported(app, caplog, failing, skips_done):
+def test_retrying_independent_items_is_reported_only_if_some_are_left_out(
+    app, caplog, failing, skips_done
+):
     calls, done = Calls(), set()
 
     def flow():
@@ -165,4 +167,5 @@ def test_retrying_independent_items_is_not_reported(app, caplog, failing, skips_
 
     job = enqueue(app, flow)
     job.result()
-    assert (len(calls), reports(job, caplog)) == (4 + 2 * len(failing), [])
+    assert len(calls) == 4 + 2 * len(failing)
+    assert ["may have" in text for text in reports(job, caplog)] == [True] * 2 * skips_done

@@ -100,7 +100,7 @@ def _top_level_package(frame: FrameType) -> str:
 
 
 @cache
-def _is_library(file: str) -> bool:
+def is_library(file: str) -> bool:
     is_stdlib_or_generated = file.startswith((sysconfig.get_path("stdlib"), "<"))
     return is_stdlib_or_generated or any(folder in file for folder in _PACKAGE_FOLDERS)
 
@@ -120,7 +120,7 @@ def location_of(error: BaseException) -> str:
     if not frames:
         return ""
     app_frames = [
-        (frame, line) for frame, line in frames if not _is_library(frame.f_code.co_filename)
+        (frame, line) for frame, line in frames if not is_library(frame.f_code.co_filename)
     ]
     if not app_frames:
         # Every frame looks like library code, as when the application is installed as a package.

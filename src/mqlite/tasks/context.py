@@ -32,6 +32,7 @@ from mqlite.tasks.steps.resumable import JobRun
 from mqlite.tasks.steps.run_failures import prepare_retry, stop_run
 from mqlite.tasks.steps.step_runner import StepCall
 from mqlite.tasks.steps.step_warnings import warn_once
+from mqlite.tasks.unawaited_calls import must_be_awaited
 from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
 
@@ -140,6 +141,7 @@ class TaskContext:
     async def astep(
         self, name: str, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
+    @must_be_awaited
     async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """`step` for async tasks. It awaits what `fn` returns, if that is awaitable."""
         step_calls.check_function(name, fn)
@@ -166,6 +168,7 @@ class TaskContext:
         run.save(run.execute(run.prepare_checkpoint(name, value, transaction)), transaction)
         run.park_after_checkpoint(name)
 
+    @must_be_awaited
     async def acheckpoint(self, name: str, value: Any, *, on: Any = None) -> None:
         """`checkpoint` for async tasks."""
         if self.message is None:
@@ -194,6 +197,7 @@ class TaskContext:
     async def arestore(self, name: str, *, type: type[T]) -> T | None: ...
     @overload
     async def arestore(self, name: str, default: Any = None, *, type: Any = ...) -> Any: ...
+    @must_be_awaited
     async def arestore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """`restore` for async tasks."""
         return await self._execute_async(self._restore_checkpoint(name, default, type))
@@ -206,6 +210,7 @@ class TaskContext:
         """
         self._wait(name, waits.sleep(self._job_run_for_wait("sleep"), name, duration))
 
+    @must_be_awaited
     async def asleep(self, name: str, duration: Duration | datetime) -> None:
         """`sleep` for async tasks."""
         await self._wait_async(name, waits.sleep(self._job_run_for_wait("sleep"), name, duration))
@@ -248,6 +253,7 @@ class TaskContext:
         *,
         type: Any = ...,
     ) -> Any: ...
+    @must_be_awaited
     async def await_signal(
         self,
         name: str,
@@ -277,6 +283,7 @@ class TaskContext:
     async def agather(self, name: str, calls: Iterable[PreparedJob[T]]) -> list[T]: ...
     @overload
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]: ...
+    @must_be_awaited
     async def agather(self, name: str, calls: Iterable[OutJob]) -> list[Any]:
         """`gather` for async tasks."""
         children = await self._wait_async(
@@ -320,6 +327,16 @@ class TaskContext:
     def _park_outcome(self) -> ParkOutcome | Reject | None:
         """The request to park the job, if this run has made one; otherwise None."""
         return self._cached_job_run.park_outcome if self._cached_job_run else None
+
+    def _note_return(self, *, store_now: bool = False) -> None:
+        """Reports what the run has left out, which may set `_park_outcome`. A caller that settles
+        the job itself passes `store_now`."""
+        if (run := self._cached_job_run) and not run.park_outcome:
+            with suppress(Parked):
+                run.check_course(has_returned=True)
+                run.report_changed_branch()
+                if store_now and run.step_errors.warnings:
+                    run.finish()
 
     def _end_run(self, error: BaseException, *, store_now: bool = False) -> BaseException:
         """Lets the steps in progress finish, and returns the exception that decides the job's
@@ -393,6 +410,7 @@ class TaskContext:
         step_calls.check_type_is_decodable(value_type)
         job_run = self._job_run_for_wait("wait_signal")
         signal = yield from waits.wait_signal(job_run, name, timeout)
+        job_run.step_errors.note_progress()
         return (yield from waits.decode_signal(job_run, signal, value_type))
 
     def _report_progress(self, progress: float, note: str) -> RequestGenerator[None]:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar, cast
 from mqlite.requests.base import RequestGenerator
 from mqlite.tasks.context import _NO_JOB_CONTEXT, TaskContext, _current_task_context, current_task
 from mqlite.tasks.steps.resumable import JobRun
+from mqlite.tasks.unawaited_calls import must_be_awaited
 
 T = TypeVar("T")
 
@@ -61,6 +62,7 @@ class _DirectCallContext(TaskContext):
         self._warn_of_unstored_step(name)
         return _NO_JOB_CONTEXT.step(name, fn, *args, **kwargs)
 
+    @must_be_awaited
     async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._warn_of_unstored_step(name)
         return await _NO_JOB_CONTEXT.astep(name, fn, *args, **kwargs)

@@ -122,12 +122,11 @@ def _returned_ending(context: TaskContext, result: Any) -> BaseException | None:
         # The result may hold a placeholder from a stored error, which must end the run now.
         with suppress(Exception, Parked):
             to_json(result.answer if isinstance(result, Complete) else result)
+    if not isinstance(result, Exception):
+        context._note_return()
     if context._park_outcome:  # The task has caught `Parked`, and is parked anyway.
         return Parked(context._park_outcome)
-    if isinstance(result, Exception):
-        return result
-    context._job_run.report_changed_branches(has_returned=True)
-    return None
+    return result if isinstance(result, Exception) else None
 
 
 def _apply_retry_policy(result: Any, message: BaseMessage, retry_policy: RetryPolicy) -> Any:

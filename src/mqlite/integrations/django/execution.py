@@ -129,6 +129,7 @@ class _AttemptRunner:
         try:
             call_task = _original_call_method(task)
             return_value = call_task(*context_args, *task_result.args, **task_result.kwargs)
+            mqlite_context._note_return(store_now=True)
             # `_park_outcome` is set once the task has asked to park. A task that returns anyway has
             # caught the internal exception. Leave the message to the worker, which parks the task.
             if mqlite_context._park_outcome:

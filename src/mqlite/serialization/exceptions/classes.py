@@ -46,7 +46,7 @@ def has_base(cls: type, name: str) -> bool:
 def find_class(name: str, base: type = object) -> Any:
     """Returns the loaded subclass of `base` with this name, or None."""
     module, _, qualified_name = name.partition(":")
-    found: Any = _globals_of(module).get(qualified_name)
+    found: Any = globals_of(module).get(qualified_name)
     if issubclass(type(found), type) and issubclass(found, base):
         return found
     # A function defines its local classes anew in each call, so the last one is current.
@@ -62,7 +62,7 @@ def name_of_constant(value: Any, other_module: str) -> str:
     """Returns the name of a module's constant that only its identity tells from others, or ""."""
     if _may_be_constant(type(value)):
         for module in (type(value).__module__, other_module):
-            for name, each in [*_globals_of(module).items()]:
+            for name, each in [*globals_of(module).items()]:
                 if each is value and name.isupper():
                     return f"{module}:{name}"
     return ""
@@ -71,7 +71,7 @@ def name_of_constant(value: Any, other_module: str) -> str:
 def find_constant(full_name: str) -> Any:
     """Returns the constant that `name_of_constant` has named, or None."""
     module, _, name = full_name.partition(":")
-    found = _globals_of(module).get(name)
+    found = globals_of(module).get(name)
     return found if name.isupper() and _may_be_constant(type(found)) else None
 
 
@@ -79,7 +79,7 @@ def _may_be_constant(cls: Any) -> bool:
     return cls is object or (cls.__eq__ is object.__eq__ and is_plain(cls))
 
 
-def _globals_of(module: str) -> Any:
+def globals_of(module: str) -> Any:
     # Reading a lazy module's attributes in the usual way could start an import.
     with suppress(KeyError, AttributeError, TypeError):
         return object.__getattribute__(sys.modules[module], "__dict__")

@@ -6,6 +6,7 @@ import re
 from collections.abc import Collection, Mapping
 from itertools import islice
 from typing import Any, Final
+from urllib.parse import unquote
 
 _WORDS: Final = (
     r"(authorization|auth|cookie(s|2|jar)?|credentials?|pass(word|wd|phrase)|secrets?|signature"
@@ -18,7 +19,8 @@ _SERVICE_NAME: Final = re.compile(
 )
 _CREDENTIAL: Final = re.compile(
     rf"Bearer [\w.~+/-]+=*$|(\w+=.*[ ;])?(password|pwd)=|[\w+]+://[^/\s]*@"
-    rf"|([\w+]+:/)?/\S*({_WORDS}|[?&](key|sig))=",
+    rf"|([\w+]+:/)?/\S*({_WORDS}|(?<![a-z])(key|sig|hmac|otp)|session.?id"
+    r"|([?&;#]|(auth|access|confirm|login|reset|verif)[\w-]{0,12})code)=",
     re.IGNORECASE,
 )
 _URL_WITH_QUERY: Final = re.compile(r"([\w+]+:/)?/[^\s?]*\?\S")
@@ -70,9 +72,11 @@ def is_service_name(name: Any) -> bool:
     return isinstance(name, str) and bool(_SERVICE_NAME.search(name[-40:]))
 
 
-def is_secret_text(text: str) -> bool:
+def is_secret_text(text: str, *, allow_query: bool = False) -> bool:
     """Whether the text is a token, or an address with credentials or a query."""
-    return bool(_CREDENTIAL.match(text) or _URL_WITH_QUERY.match(text))
+    if _URL_WITH_QUERY.match(text) and (not allow_query or _CREDENTIAL.match(unquote(text))):
+        return True
+    return bool(_CREDENTIAL.match(text))
 
 
 def is_revealing_repr(text: str) -> bool:

@@ -42,11 +42,12 @@ _BUDGETS: Final = (
 """They are tried in turn until the JSON fits."""
 
 
-def encode_exception(error: BaseException) -> dict[str, Any]:
-    """Returns the exception as JSON values, or an empty dict if it is too large."""
+def encode_exception(error: BaseException, is_own: Callable[[type], bool]) -> dict[str, Any]:
+    """Returns the exception as JSON values, or an empty dict if it is too large. `is_own` says
+    whether a class is the application's, and not a library's."""
     for budget in _BUDGETS:
         with suppress(Exception), muted():  # Reading an attribute can run the application's code.
-            encoder = _Encoder(budget, type(error).__module__)
+            encoder = _Encoder(budget, type(error).__module__, is_own)
             encoded = encoder.exception(error, _Place(budget.exception_depth, budget.object_bytes))
             if (room := _MAX_BYTES - len(msgspec.json.encode(encoded))) >= 0:
                 libraries.record_body_when_read(error, encoded, room)
@@ -66,14 +67,16 @@ class _Place(NamedTuple):
     name: Any = ""
     is_secret: bool = False
     is_in_object: bool = False
+    keeps_query: bool = False
+    """A library's error holds the URL of its request, whose query may have a secret of any name."""
 
 
 class _Encoder:
-    def __init__(self, budget: _Budget, module: str) -> None:
+    def __init__(self, budget: _Budget, module: str, is_own: Callable[[type], bool]) -> None:
         self._module = module
-        self._max_bytes = budget.value_bytes
+        self._is_own = is_own
         self._has_objects_in_causes = budget.has_objects_in_causes
-        self._room = budget.value_bytes
+        self._max_bytes = self._room = budget.value_bytes
         """About how many bytes the current argument or attribute may still take."""
         self._values_left = _MAX_VALUES
         self._is_plain: Callable[[Any], bool] = cache(classes.is_plain)
@@ -83,9 +86,7 @@ class _Encoder:
         text = whole_text[: self._max_bytes].encode(errors="replace").decode()
         attributes = _attributes_of(error)
         secrets = {
-            name
-            for name in attributes
-            if credentials.is_secret_field(name, attributes, of_error=True)
+            n for n in attributes if credentials.is_secret_field(n, attributes, of_error=True)
         }
         bodies = [
             value
@@ -96,10 +97,12 @@ class _Encoder:
         place = _Place(outer.depth - 1, outer.object_bytes, outer.parents, shown)
         has_own_repr = type(error).__repr__ is not BaseException.__repr__
         secret_ids = {id(attributes[name]) for name in secrets}
+        own_ids = {*map(id, attributes.values())} if self._is_own(type(error)) else ()
 
         def field(value: Any, name: str = "", *, with_repr: bool = True) -> list[Any]:
             is_secret = name in secrets if name else id(value) in secret_ids
-            return self._field(value, place._replace(name=name, is_secret=is_secret), with_repr)
+            inner = place._replace(name=name, is_secret=is_secret, keeps_query=id(value) in own_ids)
+            return self._field(value, inner, with_repr)
 
         encoded: dict[str, Any] = {
             "classes": [name_of(cls) for cls in type(error).__mro__ if issubclass(cls, Exception)],
@@ -112,13 +115,13 @@ class _Encoder:
         }
         if text != whole_text:
             encoded["text_is_cut"] = True
+        if service := libraries.boto_service_of(type(error)):
+            encoded["service"] = service
         if (state := libraries.native_state_of(error)) is not None:
             encoded["native"] = field(state, with_repr=False)
         if isinstance(error, BaseExceptionGroup):
-            encoded["group"] = [
-                error.message,
-                [self.exception(each, place) for each in error.exceptions],
-            ]
+            members = [self.exception(each, place) for each in error.exceptions]
+            encoded["group"] = [error.message, members]
         link = "cause" if error.__suppress_context__ else "context"
         if isinstance(linked := getattr(error, f"__{link}__"), Exception):
             if not self._has_objects_in_causes:
@@ -185,6 +188,8 @@ class _Encoder:
             return self._container(value, place)
         if libraries.is_lazy_text(cls):
             return self._tagged(str(value), place)
+        if place.keeps_query and cls not in (str, *COLLECTIONS, *DICTS) and not self._is_own(cls):
+            place = place._replace(keeps_query=False)
         if _is_withheld(value, place):
             # Handlers log an error's own URL, which is no reason to call the step again.
             is_own_text = cls is str and not (place.is_secret or place.is_in_object)
@@ -242,16 +247,15 @@ class _Encoder:
         }
         for name, each in attributes.items():
             is_marker = type(each) is object or issubclass(type(each), type | FunctionType)
-            if (
-                is_marker
-                and not name.startswith("_")
-                and parts["attributes"][name][0] == "unstored"
-            ):
+            if is_marker and name[:1] != "_" and parts["attributes"][name][0] == "unstored":
                 # A handler tests such a value with `is`, which its placeholder would not notice.
                 # So the owner becomes the placeholder, and notices that the attribute is read.
                 del parts["attributes"][name]
                 parts["class"] = ""
-        return {"_parts": parts}
+            elif _serves_as_fields(each, value):
+                parts["fields"] = name
+        is_always_true = not (hasattr(cls, "__bool__") or hasattr(cls, "__len__"))
+        return {"_parts": parts} | ({"_is_true": True} if is_always_true else {})
 
     def _content(self, value: Any, base: Any, place: _Place) -> Any:
         """Encodes what the builtin base class holds. A dict's keys and values alternate."""
@@ -298,8 +302,16 @@ def _is_withheld(value: Any, place: _Place) -> bool:
         text = value.geturl()
     else:
         return place.is_secret or hasattr(cls, "get_secret_value")
-    is_secret = place.is_secret or credentials.is_secret_text(text)
+    is_secret = place.is_secret or credentials.is_secret_text(text, allow_query=place.keeps_query)
     return is_secret and text not in place.shown and repr(value) not in place.shown
+
+
+def _serves_as_fields(data: Any, owner: Any) -> bool:
+    """Whether the owner returns each entry of this dict both as an item and as an attribute."""
+    with suppress(Exception):
+        if type(data) is dict and data and hasattr(type(owner), "__getattr__"):
+            return all(owner[key] is each is getattr(owner, key) for key, each in data.items())
+    return False
 
 
 def _needs_headers_placeholder(value: Any) -> bool:

@@ -1,4 +1,4 @@
-"""Handles the common errors whose data is not in attributes, but in an extension or a socket."""
+"""Handles the common errors that need more than their class's name and their attributes."""
 
 from __future__ import annotations
 
@@ -7,15 +7,18 @@ from collections.abc import Callable
 from string import ascii_letters
 from types import SimpleNamespace
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import msgspec
 
 from mqlite.serialization.exceptions import credentials
-from mqlite.serialization.exceptions.classes import has_base
+from mqlite.serialization.exceptions.classes import globals_of, has_base
 
 PYDANTIC_ERROR: Final = "pydantic_core._pydantic_core:ValidationError"
 PSYCOPG2_ERROR: Final = "psycopg2:Error"
 _URLLIB_ERROR: Final = "urllib.error:HTTPError"
+_BOTO_MODULE: Final = "botocore.errorfactory"
+_rebuilt_boto_errors: Final[WeakKeyDictionary[Exception, tuple[str, str]]] = WeakKeyDictionary()
 
 
 def is_lazy_text(cls: type) -> bool:
@@ -67,6 +70,38 @@ def new_pydantic_error(cls: Any, state: Any) -> Any:
         if [line["msg"] for line in error.errors()] == [line["msg"] for line in lines]:
             return error
     raise ValueError("pydantic words these errors differently")
+
+
+def boto_service_of(cls: type) -> str:
+    """Returns the name of the class of `client.exceptions` that has this error class, or ""."""
+    base = cls.__module__ == _BOTO_MODULE and globals_of(_BOTO_MODULE)["BaseClientExceptions"]
+    services = base.__subclasses__() if base else ()
+    return next((each.__name__ for each in services if vars(each).get(cls.__name__) is cls), "")
+
+
+def follow_boto_classes(error: Exception, class_name: str, service: str) -> None:
+    """Makes a rebuilt error match its service's class in every boto3 session. A session creates
+    that class on first use, which may be the `except` clause that tests this error."""
+    module, _, name = class_name.partition(":")
+    if module == _BOTO_MODULE and (base := globals_of(module).get("BaseClientExceptions")):
+        _rebuilt_boto_errors[error] = service, name
+        base.__init_subclass__ = classmethod(
+            lambda _: [_set_boto_class(ref(), base) for ref in _rebuilt_boto_errors.keyrefs()]
+        )
+        _set_boto_class(error, base)
+
+
+def _set_boto_class(error: Exception | None, base: Any) -> None:
+    if error is not None:
+        service, name = _rebuilt_boto_errors[error]  # Releases up to 0.5.0 stored no service.
+        found = [
+            vars(cls).get(name) for cls in base.__subclasses__() if service in (cls.__name__, "")
+        ]
+        bases = [cls for cls in found if isinstance(cls, type)]
+        names = {"__module__": _BOTO_MODULE, "_mqlite_rebuilt": True}
+        error.__class__ = (
+            bases[0] if len(bases) == 1 else type(name, (*bases, base.ClientError), names)
+        )
 
 
 def record_body_when_read(error: Any, encoded: dict[str, Any], room: int) -> None:

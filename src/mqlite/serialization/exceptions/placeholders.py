@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Final, NoReturn, cast
+from typing import Any, Final, NoReturn
 
 NOT_STORED: Final = "<not stored>"
 is_muted: Final = ContextVar("mqlite placeholders muted", default=False)
@@ -37,8 +37,8 @@ class UnstoredValue:
         raise AttributeError("this part of a step's error was not stored")
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("__"):  # Code that formats a traceback looks for such names.
-            raise AttributeError(name)
+        if name.startswith("__") and self._known.keys() & {"_class", "_url"}:
+            raise AttributeError(name)  # Formatters probe texts and headers for such names.
         return self._known[name] if name in self._known else self._use_part(f"{self._path}.{name}")
 
     def __getattribute__(self, name: str) -> Any:
@@ -64,10 +64,19 @@ class UnstoredValue:
     def __format__(self, spec: str) -> str:
         return format(str(self), spec)
 
-    __len__ = __iter__ = __contains__ = __getitem__ = cast(Any, _use)
-    __bytes__ = __int__ = __float__ = __index__ = __fspath__ = __reduce_ex__ = _use
-    __eq__ = __lt__ = __le__ = __gt__ = __ge__ = __hash__ = __call__ = _use
-    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = _use
+    def __getitem__(self, key: Any) -> Any:
+        return self._known[key] if key in self._known.get("_fields", ()) else self._use()
+
+
+_OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and xor or"
+_PROTOCOLS: Final = (
+    "len iter next reversed contains setitem delitem delattr dir call enter exit aenter aexit await"
+    " aiter anext eq lt le gt ge hash bytes buffer int float complex index round trunc floor ceil"
+    " neg pos abs invert fspath reduce_ex instancecheck subclasscheck"
+)
+# Python looks these methods up on the class, so `__getattr__` does not see them.
+for _name in f"{_PROTOCOLS} {_OPERATORS} r{_OPERATORS.replace(' ', ' r')}".split():
+    setattr(UnstoredValue, f"__{_name}__", UnstoredValue._use)
 
 
 class StoredHeaders(UnstoredValue):

@@ -76,12 +76,15 @@ class _Rebuilder:
         overrides = self._take_unwritable(cls, encoded, attributes)
         error = self._instantiate(cls, encoded, args, attributes)
         text = str(encoded["text"])
-        if classes.text_of(error) != text or self._uses_placeholder(str, error):
+        if encoded.get("text_is_cut"):
+            overrides["__str__"] = lambda _: self._on_masked("") or text
+        elif classes.text_of(error) != text or self._uses_placeholder(str, error):
             overrides["__str__"] = lambda _: text
         if overrides and _can_subclass(cls):
             error = self._instantiate(_subclass(cls, overrides), encoded, args, attributes)
-        if encoded.get("text_is_cut") or (overrides and type(error) is cls):
+        elif overrides:
             self._on_shortened()
+        libraries.follow_boto_classes(error, encoded["classes"][0], encoded.get("service", ""))
         libraries.replay_body(error, encoded.get("body"), self._placeholder)
         for link in encoded.keys() & {"cause", "context"}:
             try:
@@ -182,9 +185,12 @@ class _Rebuilder:
         attributes = {
             name: self._part(f".{name}", each) for name, each in parts.get("attributes", {}).items()
         }
-        public = {name: each for name, each in attributes.items() if not name.startswith("_")}
+        fields = attributes.get(parts.get("fields"))
+        fields = fields if type(fields) is dict else {}
+        public = {name: each for name, each in (fields | attributes).items() if name[:1] != "_"}
+        placeholder = self._placeholder(public | known | {"_fields": fields.keys() & public})
         if cls is None or (cls := self._copy_class(cls, known.get("_repr"))) is None:
-            return self._placeholder(public | known)
+            return placeholder
         base, content = classes.native_base(cls), parts["content"]
         if base in COLLECTIONS or base in DICTS:
             items, content = content, []
@@ -193,15 +199,11 @@ class _Rebuilder:
                 content.append(self._part(f"[{content[-1]!r}]" if has_key else "[...]", each))
         elif base in (bytes, bytearray):
             content = content.encode("latin-1")
-        value = base.__new__(cls) if content is None else base.__new__(cls, content)
-        if base in DICTS:
-            for key, each in zip(content[::2], content[1::2], strict=True):
-                base.__setitem__(value, key, each)
-        elif base in (list, set, bytearray):
-            base.__init__(value, content)
-        _set_attributes(value, attributes)
+        value = _new_object(cls, content, attributes)
         if known.keys() & {"_repr", "_is_masked"} and self._uses_placeholder(repr, value):
-            return self._placeholder(public | known)  # Logging the error must need no new call.
+            # Logging the error must need no new call.
+            cls = _disguised_subclass(cls, {"__repr__": lambda _: repr(placeholder)})
+            return _new_object(cls, content, attributes) if cls else placeholder
         return value
 
     def _new_copy_class(self, cls: Any, text: str | None) -> Any:
@@ -217,16 +219,30 @@ class _Rebuilder:
                 copy is other or (unstored() if isinstance(other, cls) else NotImplemented)
             ),
             "__hash__": lambda _: unstored(),
-            "__class__": cls,
-            "__slots__": (),
         }
         if text and cls.__repr__ is object.__repr__:  # It shows the original's address.
             overrides["__repr__"] = lambda _: text
-        return (
-            _subclass(cls, overrides)
-            if _can_subclass(cls) and type(cls) in (type, ABCMeta)
-            else None
-        )
+        return _disguised_subclass(cls, overrides)
+
+
+def _new_object(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
+    base = classes.native_base(cls)
+    value = base.__new__(cls) if content is None else base.__new__(cls, content)
+    if base in DICTS:
+        for key, each in zip(content[::2], content[1::2], strict=True):
+            base.__setitem__(value, key, each)
+    elif base in (list, set, bytearray):
+        base.__init__(value, content)
+    _set_attributes(value, attributes)
+    return value
+
+
+def _disguised_subclass(cls: Any, overrides: dict[str, Any]) -> Any:
+    """Returns a subclass whose instances report the original as their `__class__`, or None."""
+    overrides |= {"__class__": vars(cls).get("__class__", cls), "__slots__": ()}
+    return (
+        _subclass(cls, overrides) if _can_subclass(cls) and type(cls) in (type, ABCMeta) else None
+    )
 
 
 def _can_subclass(cls: type) -> bool:

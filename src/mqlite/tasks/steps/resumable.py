@@ -16,12 +16,7 @@ import msgspec
 from mqlite.api.messages import AsyncMessage
 from mqlite.engine.jobs import checkpoints
 from mqlite.engine.names import check_name
-from mqlite.errors import (
-    InTransaction,
-    InvalidArgument,
-    LockLost,
-    MqliteError,
-)
+from mqlite.errors import InTransaction, InvalidArgument, LockLost, MqliteError
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks
 from mqlite.requests.base import (
@@ -43,18 +38,16 @@ from mqlite.requests.resumable import (
 )
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
+from mqlite.serialization.exceptions.classes import find_class
 from mqlite.tasks.steps import transactions
 from mqlite.tasks.steps.checkpoint_usage import CheckpointUsage
 from mqlite.tasks.steps.concurrency import RunConcurrency, current_caller
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.record_errors import RecordErrorTracker
 from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
-from mqlite.tasks.steps.step_warnings import (
-    report_changed_branch,
-    strict_refusal,
-    warn_once,
-)
+from mqlite.tasks.steps.step_warnings import strict_refusal, warn_of_job, warn_once
 from mqlite.tasks.steps.transactions import StepTransaction
+from mqlite.tasks.unawaited_calls import UnawaitedCalls
 from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
 
@@ -65,6 +58,7 @@ _current_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar(
 )
 """The run and the name of the step whose function is executing."""
 _ERRORS_PER_REQUEST: Final = 16
+_MAX_RESTARTS: Final = 20
 
 
 class JobRecordCache:
@@ -154,9 +148,12 @@ class JobRun:
         self.began_at = monotonic()
         self.warn = partial(warn_once, [message])
         route = message.claim.route
-        refuse = self._refuse_rerun if route and route.strict_steps else None
-        report = partial(report_changed_branch, message)
-        self.step_errors = step_errors = StepErrorLog(self.warn, report, refuse)
+        self._is_strict = bool(route and route.strict_steps)
+        refuse = self._refuse_rerun if self._is_strict else None
+        self.step_errors = step_errors = StepErrorLog(self.warn, refuse)
+        self.errors_without_class: list[StepError] = []
+        """The replayed errors that got a base class, because their own was not imported."""
+        self.async_calls = UnawaitedCalls()
         self.checkpoints = CheckpointUsage(self.warn)
         self.concurrency = RunConcurrency(message.claim, self.warn)
         self.records = JobRecordCache(message, step_errors)
@@ -219,6 +216,7 @@ class JobRun:
                 " itself"
             )
         self.stop_if_ending()
+        self.check_course()
         record = yield from self.records.find(kind, name)
         self.records.count_toward_limit(kind, name)
         self.step_errors.refuse_unstored()
@@ -234,6 +232,29 @@ class JobRun:
                     )
                 self._used_names.add(name)
         return record
+
+    def check_course(self, *, has_returned: bool = False, has_failed: bool = False) -> None:
+        """Checks what the task has done since its last step, before that can have further effects."""
+        while self.errors_without_class:
+            # An `except` clause may have imported the class, and then failed to match. The number
+            # of restarts is limited, because each of them could get a new process.
+            data = (error := self.errors_without_class.pop()).data
+            if data.restarts < _MAX_RESTARTS and find_class(
+                data.exception["classes"][0], Exception
+            ):
+                self.step_errors.update(error, restarts=data.restarts + 1)
+                self._restart(f"the error of step {data.step!r} needs its class")
+        if call := self.async_calls.find_discarded(has_returned=has_returned):
+            # An exception also discards the calls of the statement that it interrupts.
+            if self._is_strict and not has_failed:
+                advice = f"{call} was called without await; add it, and retry the job"
+                self._raise_parked(Reject("NeverAwaited", advice))
+            self.warn_on_job("unawaited call", call)
+
+    def warn_on_job(self, cause: str, *names: str) -> None:
+        if cause not in self.step_errors.warnings:
+            self.step_errors.warnings[cause] = warn_of_job(self.message, cause, *names)
+            self.finish_after_hooks()
 
     def free_name(self, name: str) -> None:
         """Lets the task call a step again that has raised."""
@@ -292,6 +313,7 @@ class JobRun:
         self, name: str, value: Any, transaction: Any
     ) -> RequestGenerator[SaveCheckpoint]:
         """Stores the handled errors, and returns the request that stores a checkpoint."""
+        self.check_course()
         # `find` validates the name. It also loads the records, so that they can be counted below.
         yield from self.records.find("checkpoint", name)
         self.records.count_toward_limit("checkpoint", name)
@@ -299,6 +321,7 @@ class JobRun:
             self._refuse_own_lock("checkpoint", name)
         request = yield from self.build_value_request("checkpoint", name, value)
         self.checkpoints.note_written(name, value, request.value)
+        self.step_errors.note_progress()
         yield from self.save_errors(transaction)
         return request
 
@@ -348,6 +371,7 @@ class JobRun:
         In that case `save` writes them in the transaction. They still count as unsaved, because the
         task may roll it back.
         """
+        self.step_errors.note_warnings()
         if not self.step_errors.unsaved_count:
             return
         if transactions.may_block_writes(self.message.mq, transaction):
@@ -395,7 +419,7 @@ class JobRun:
         still holds the lease.
         """
         self.step_errors.clear_skipped()
-        self.report_changed_branches(has_returned=False)
+        self.report_changed_branch()
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 
     def park_if_worker_is_stopping(self) -> None:
@@ -412,11 +436,14 @@ class JobRun:
 
     def restart_for(self, error: StepError, part: str) -> None:
         """Raises `Parked`, so that a new run gets the original exception from the error's step."""
-        if self.failed_in is None and self.park_outcome is None and not self.message.claim.settled:
-            self.is_restarting = True
+        if self.failed_in is None and not self.message.claim.settled:
+            self.stop_if_ending()
             self.step_errors.stop_replaying("unstored error", error, part)
-            reason = f"step {error.data.step!r} must run again"
-            self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))
+            self._restart(f"step {error.data.step!r} must run again")
+
+    def _restart(self, reason: str) -> NoReturn:
+        self.is_restarting = True
+        self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))
 
     def _refuse_rerun(self, cause: str, *names: str) -> NoReturn:
         # Unlike `Reject` itself, `Parked` passes through the task's `except Exception`.
@@ -448,10 +475,9 @@ class JobRun:
 
     # Ending
 
-    def report_changed_branches(self, *, has_returned: bool) -> None:
-        position = self.checkpoints.position()
-        if self.step_errors.report_changed_branches(position, has_returned=has_returned):
-            self.finish_after_hooks()
+    def report_changed_branch(self, *, is_cut_short: bool = False) -> None:
+        if steps := self.step_errors.changed_branch(is_cut_short=is_cut_short):
+            self.warn_on_job("changed branch", *steps)
 
     def finish_after_hooks(self) -> None:
         claim = self.message.claim
@@ -476,6 +502,8 @@ class JobRun:
     def _save_final_changes(self) -> RequestGenerator[None]:
         # A job must not be parked without its errors, but nothing may hide why it has failed.
         with suppress(LockLost if self.failed_in is None else MqliteError):
+            if self.step_errors.warnings and self.job_id:
+                yield from self.records.load()
             yield from self.save_errors()
             while self.flag_changes:
                 yield self.flag_changes.pop()

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from traceback import walk_tb
-from typing import Final, cast
+from typing import Any, Final
 
-from mqlite.receiver.outcomes import Complete, Parked, Reject
+from mqlite.receiver.outcomes import Complete, Parked, Reject, Snooze
 from mqlite.serialization.exceptions.placeholders import StoredHeaders, UnstoredValue
 from mqlite.tasks.exception_groups import deciding_exception, leaves_of
 from mqlite.tasks.steps.concurrency import current_caller
@@ -39,41 +39,46 @@ def _park_if_not_the_tasks_fault(run: JobRun, error: BaseException) -> BaseExcep
             run.warn("ignored error", type(error).__name__, run.park_outcome.reason)
             return Parked(run.park_outcome)
         run.warn("error while parking", type(error).__name__, run.park_outcome.reason)
-    for leaf in leaves_of(error):
-        if isinstance(leaf, AttributeError) and issubclass(type(leaf.obj), BaseException):
-            suspects, part = [cast(BaseException, leaf.obj)], f"error.{leaf.name}"
-        elif isinstance(leaf, TypeError) and _may_come_from_placeholder(leaf):
-            suspects, part = run.errors.find_causes(leaf), _part_refused_by(leaf)
-        else:
-            continue
-        try:
+    try:
+        for leaf in leaves_of(error):
+            suspects, part = _missing_part(run, leaf)
             for step_error in run.step_errors.find(suspects):
-                if step_error.is_replayed and step_error.data.kind == "raised":
+                if step_error.number and step_error.data.kind == "raised" and not run.park_outcome:
                     run.restart_for(step_error, part)
-        except Parked as parked:
-            return parked
+        if isinstance(error, Exception) and not run.park_outcome:
+            has_returned = isinstance(error, Complete)
+            run.check_course(has_returned=has_returned, has_failed=not has_returned)
+    except Parked as parked:
+        return parked
     return error
 
 
-def _may_come_from_placeholder(error: TypeError) -> bool:
-    """Whether a function, such as `dataclasses.asdict`, may have refused a placeholder's type."""
-    frames = [frame for frame, _ in walk_tb(error.__traceback__)]
-    types = {type(value) for frame in frames[-1:] for value in frame.f_locals.values()}
-    return any(cls in types or cls.__name__ in str(error) for cls in (UnstoredValue, StoredHeaders))
-
-
-def _part_refused_by(error: TypeError) -> str:
-    values = [each for frame, _ in walk_tb(error.__traceback__) for each in frame.f_locals.values()]
+def _missing_part(run: JobRun, error: BaseException) -> tuple[list[Any], str]:
+    """Returns the exceptions whose missing part may have caused this error, and that part's path."""
+    if isinstance(error, AttributeError) and issubclass(type(error.obj), BaseException):
+        return [error.obj], f"error.{error.name}"
+    if not isinstance(error, TypeError):
+        return [], ""
+    # A function, such as `dataclasses.asdict`, may have refused a placeholder's type.
+    frames = [[*frame.f_locals.values()] for frame, _ in walk_tb(error.__traceback__)]
+    types = {type(value) for frame in frames[-1:] for value in frame}
+    if not any(
+        cls in types or cls.__name__ in str(error) for cls in (UnstoredValue, StoredHeaders)
+    ):
+        return [], ""
+    values = [value for frame in frames for value in frame]
     paths = [each._path for each in values if issubclass(type(each), UnstoredValue)]
-    return paths[-1] if paths else "the value that caused a TypeError"
+    suspects = run.errors.find_causes(error) + [v for v in values if issubclass(type(v), Exception)]
+    return suspects, paths[-1] if paths else "the value that caused a TypeError"
 
 
 def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -> BaseException:
     """Notes which records the next attempt should see, and returns the exception that decides the
     job's outcome. `JobRun.finish` stores the changes."""
     deciding = deciding_exception(error)
-    if isinstance(deciding, Exception):
-        run.report_changed_branches(has_returned=isinstance(deciding, Complete))
+    if isinstance(deciding, Exception) and deciding is not run.park_outcome:
+        is_final = is_last_attempt or isinstance(deciding, Complete | Reject | Snooze)
+        run.report_changed_branch(is_cut_short=not is_final)
     if not isinstance(deciding, Exception) or isinstance(deciding, Complete) or run.message.lost:
         return deciding
     if deciding is run.park_outcome:  # A retry with corrected code needs all stored errors.
@@ -104,6 +109,8 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
         is_rejected=is_rejected,
         is_last=is_rejected or is_last_attempt,
     )
+    if isinstance(deciding, Snooze) and not refused and (kept := run.step_errors.count_snooze()):
+        run.warn_on_job("repeated snooze", kept.data.step, kept.later_step)
     # The flag `fatal` lets a manual retry restart a wait, and a sender replace a signal.
     for record, is_fatal in run.errors.classify_records(deciding):
         if record.fatal != is_fatal:

@@ -7,7 +7,6 @@ should call again are cleared.
 
 from __future__ import annotations
 
-import re
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
@@ -33,7 +32,7 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
     kind: Literal["raised", "canceled", "unstorable", "rerun", "cleared", "warning"] = "raised"
     """With "unstorable", the function has returned a result that could not be stored. With "rerun",
     the task needs the original exception, so every run calls the function. "cleared" marks where
-    an error was before a retry. A "warning" reports that a step has succeeded after its fallback."""
+    an error was before a retry. A "warning" is no error, but holds the job's warnings."""
     exception: dict[str, Any] = {}
     after_s: float = 0
     """For a canceled step: how long the run had lasted."""
@@ -41,8 +40,16 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
     """A checksum of the checkpoints that the run had restored when it called the step."""
     warning: str = ""
     """The database shows this text on the job."""
+    warnings: dict[str, str] = {}
+    """The parts of that text, by their cause."""
     has_fallback: bool = False
     """For a cleared error; see `StepError`."""
+    has_progress: bool = False
+    """Whether a strict task has received a signal or written a checkpoint since."""
+    snoozes: int = 0
+    """How often a strict job has snoozed and kept the error."""
+    restarts: int = 0
+    """How many runs have restarted because they imported the error's class too late."""
 
 
 @dataclass(eq=False)
@@ -51,7 +58,8 @@ class StepError:
 
     index: int
     data: ErrorData
-    is_replayed: bool = False
+    number: int = 0
+    """Its place among the job's records, or 0 if it is new in this run."""
     tick: int = 0
     """When this run raised the error; see `StepErrorLog.tick`."""
     identity: tuple[type, int, tuple[Any, ...]] | None = None
@@ -63,6 +71,7 @@ class StepError:
     later_step: str = ""
     """The first step or gather that has completed since."""
     has_later_wait: bool = False
+    is_cleared: bool = False
     has_fallback: bool = False
     """Whether a step has completed in an `except` or `finally` block for this error."""
 
@@ -70,71 +79,76 @@ class StepError:
 class StepErrorLog:
     """The errors of one job's steps, as one run sees them. Threads may share it."""
 
-    def __init__(
-        self,
-        warn: Callable[..., None],
-        report: Callable[[str, str], str],
-        refuse: Callable[..., None] | None,
-    ) -> None:
-        """`report` takes a step and its fallback, and returns the job's warning. With
-        `strict_steps`, `refuse` takes a cause and a step, and ends the run."""
+    def __init__(self, warn: Callable[..., None], refuse: Callable[..., None] | None) -> None:
+        """With `strict_steps`, `refuse` takes a cause and a step, and ends the run."""
+        self.warnings: dict[str, str] = {}
+        """The job's first warning of each cause."""
         self.tick = count(1).__next__
         """Numbers the run's errors and the starts of its steps in their order."""
         self._warn = warn
-        self._report = report
         self._refuse = refuse
+        self.announce_rerun = refuse or warn
+        """Warns that a step runs again, or ends the run if the task is strict."""
         self._lock = new_rlock()
         self._next_index = 0
         self._to_replay: dict[str, deque[StepError]] = defaultdict(deque)
         self._raised: list[StepError] = []
         self._without_later_step: list[StepError] = []
+        self._without_progress: list[StepError] = []
         self._replayed_at_other_position: list[tuple[StepError, str]] = []
         self._function_by_rerun_step: dict[str, str] = {}
-        self._later_step_by_rerun_step: dict[str, str] = {}
         self._completed_steps: set[str] = set()
         self._callers: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
         """Numbers threads and asyncio tasks by the tick at which they were first seen."""
         self._last_start_by_caller: dict[int, int] = {}
         """When each of them began the last step that it completed before the run failed."""
-        self._stored_names: list[str] = []
+        self._number_by_stored_step: dict[str, int] = {}
         """The steps and gathers of earlier runs, newest first."""
-        self._cleared: dict[str, tuple[StepError, int]] = {}
-        """Each step's cleared error, and how many of the stored names are newer."""
+        self._repeated: dict[str, StepError] = {}
+        """The first error of each step that runs again."""
+        self._stored_warning: StepError | None = None
         self._sent: set[int] = set()
         self._changes: dict[int, ErrorData | None] = {}
 
     def load(self, stored: Iterable[StoredError], records: Iterable[JobStep]) -> None:
         errors = []
-        stored_steps = set()
-        later_step, has_later_wait = "", False
+        later_step, has_later_wait, has_later_checkpoint = "", False, False
         history: list[StoredError | JobStep] = [*stored, *records]
         for each in sorted(history, key=lambda each: -each.number):
             if isinstance(each, JobStep):
                 if each.kind in ("step", "gather"):
                     later_step = each.name
-                    self._stored_names.append(each.name)
-                if each.kind == "step":
-                    stored_steps.add(each.name)
+                    self._number_by_stored_step[each.name] = each.number
                 has_later_wait |= each.kind in ("sleep", "wait", "gather")
+                has_later_checkpoint |= each.kind == "checkpoint"
                 continue
             self._next_index = max(self._next_index, each.index + 1)
             with suppress(msgspec.ValidationError):
-                error = StepError(each.index, msgspec.convert(each.value, ErrorData), True)
+                error = StepError(each.index, msgspec.convert(each.value, ErrorData), each.number)
                 error.later_step, error.has_later_wait = later_step, has_later_wait
-                if error.data.kind == "cleared":
-                    self._cleared[error.data.step] = error, len(self._stored_names)
-                else:
-                    errors.append(error)
+                error.data.has_progress |= has_later_checkpoint and bool(self._refuse)
+                errors.append(error)
         for error in sorted(errors, key=lambda error: error.index):
-            if error.data.kind == "rerun" and self._refuse and error.data.step not in stored_steps:
-                error.data.kind = "raised"  # The task has become strict since.
-            if error.data.kind == "warning":
-                self._changes[error.index] = error.data  # A redrive deletes the job's notes.
-            elif error.data.kind == "rerun":
-                self._function_by_rerun_step[error.data.step] = error.data.function
-                self._note_later_step(error)
+            data = error.data
+            if (
+                data.kind == "rerun"
+                and self._refuse
+                and data.step not in self._number_by_stored_step
+            ):
+                data.kind = "raised"  # The task has become strict since.
+            if data.kind == "warning":
+                self._stored_warning = error
+                self.warnings |= data.warnings or {"": data.warning}
+                self._changes[error.index] = data  # A redrive deletes the job's notes.
+            elif data.kind in ("rerun", "cleared"):
+                self._note_repeated(error)
             else:
-                self._to_replay[error.data.step].append(error)
+                self._to_replay[data.step].append(error)
+
+    def _note_repeated(self, error: StepError) -> None:
+        self._repeated.setdefault(error.data.step, error)
+        if error.data.kind == "rerun":
+            self._function_by_rerun_step[error.data.step] = error.data.function
 
     # During the run
 
@@ -150,7 +164,7 @@ class StepErrorLog:
         elif errors[-1].data.kind == "unstorable":
             return errors[-1]
         elif errors[0].has_later_wait and not errors[0].later_step:
-            self.announce_rerun("skipped error", errors[0])
+            self.announce_rerun("skipped error", step)
             while errors:
                 self.clear(errors.pop())
             return None
@@ -165,8 +179,7 @@ class StepErrorLog:
             self._next_index += 1
             if error.index >= MAX_STEPS:
                 self._warn("too many errors", data.step)
-            elif data.step not in self._function_by_rerun_step:
-                self._changes[error.index] = data
+            self.update(error)
             if data.kind == "unstorable":
                 self._to_replay[data.step].append(error)
             self.note_raised(error, exception)
@@ -174,6 +187,7 @@ class StepErrorLog:
     def note_raised(self, error: StepError, exception: BaseException) -> None:
         with self._lock:
             if self._refuse:
+                self._without_progress.append(error)
                 error.caller = self._number_of(current_caller())
                 error.is_async = not isinstance(current_caller(), threading.Thread)
                 for sibling in asyncio.all_tasks() if error.is_async else ():
@@ -207,6 +221,13 @@ class StepErrorLog:
             for error in handling:
                 error.has_fallback = True
 
+    def note_progress(self) -> None:
+        """Notes a signal or checkpoint. The errors store that, as an overwritten checkpoint cannot."""
+        with self._lock:
+            while self._without_progress:
+                if not (error := self._without_progress.pop()).data.has_progress:
+                    self.update(error, has_progress=True)
+
     def find(self, exceptions: Iterable[BaseException]) -> list[StepError]:
         """Returns the errors that this run's steps have raised as these exceptions."""
         found = []
@@ -222,36 +243,14 @@ class StepErrorLog:
                     break
         return found
 
-    def announce_rerun(self, cause: str, error: StepError, *details: str) -> None:
-        """Warns that the error's step runs again, or ends the run if the task is strict."""
-        (self._refuse or self._warn)(cause, error.data.step, *details)
-        self._note_later_step(error)
-
-    def _note_later_step(self, error: StepError) -> None:
-        if error.later_step:
-            self._later_step_by_rerun_step.setdefault(error.data.step, error.later_step)
-
     def refuse_unstored(self) -> None:
         """Ends a strict run that goes on after an error which no later run would get."""
-        if self._refuse and self._raised:
-            error = self._raised[-1]
-            if error.index >= MAX_STEPS:
-                self._refuse("too many errors", error.data.step)
-
-    def note_success(self, step: str) -> bool:
-        """Reports it, and returns True, if a later step had completed after this step's error."""
-        later_step = self._later_step_by_rerun_step.pop(step, "")
-        if later_step:
-            data = ErrorData(step, kind="warning", warning=self._report(step, later_step))
-            with self._lock:
-                if self._next_index < MAX_STEPS:
-                    self._changes[self._next_index] = data
-                    self._next_index += 1
-        return bool(later_step)
+        if self._refuse and self._raised and self._raised[-1].index >= MAX_STEPS:
+            self._refuse("too many errors", self._raised[-1].data.step)
 
     def stop_replaying(self, cause: str, error: StepError, *details: str) -> None:
         """Makes every run call the error's step, because the rebuilt exception is not enough."""
-        self.announce_rerun(cause, error, *details)
+        self.announce_rerun(cause, error.data.step, *details)
         function = error.data.function
         with self._lock:
             errors = [error]
@@ -262,48 +261,34 @@ class StepErrorLog:
                 errors += [each for each in remaining if each.data.function == function]
             for each in errors:
                 if each.data.kind == "raised":
-                    self._function_by_rerun_step[each.data.step] = function
-                    self._changes[each.index] = msgspec.structs.replace(each.data, kind="rerun")
-                    self._note_later_step(each)
+                    self.update(each, kind="rerun")
+                    self._note_repeated(each)
 
     # At the end of the run
 
     @property
     def has_replayed(self) -> bool:
-        return any(error.is_replayed for error in self._raised)
+        return any(error.number for error in self._raised)
 
     def clear_skipped(self) -> None:
         """Clears each error that this run has replayed without reaching the step that followed it.
         It belongs to an earlier turn of a loop, which would otherwise never call its step again."""
         for error, later_step in self._replayed_at_other_position:
             if later_step not in self._completed_steps:
-                self.announce_rerun("skipped error", error)
+                self.announce_rerun("skipped error", error.data.step)
                 self.clear(error)
 
-    def report_changed_branches(self, position: int, *, has_returned: bool) -> bool:
-        """Reports each step that has succeeded in a retry, if the run has left out a step that
-        followed its error. That one was a fallback. Returns whether there is a report to store."""
-        names, count_before = self._stored_names, len(self._cleared)
-        for step, (error, newer) in [*self._cleared.items()]:
-            data = error.data
-            if step not in self._completed_steps or not (has_returned or data.has_fallback):
-                continue
-            left_out = [name for name in names[:newer] if name not in self._completed_steps]
-            # A loop over the items that remain to be done leaves out steps too.
-            skips_done_items = (
-                position != data.position
-                or not self._completed_steps.issuperset(names[newer : newer + 1])
-                or [*map(_first_word, left_out[-2:])] == [_first_word(step)] * 2
-            )
-            has_left_handler = data.has_fallback and error.later_step in left_out
-            if has_left_handler or (has_returned and left_out and not skips_done_items):
-                with self._lock:
-                    if self._cleared.pop(step, None):
-                        warning = self._report(step, left_out[-1])
-                        self._changes[error.index] = ErrorData(
-                            step, kind="warning", warning=warning
-                        )
-        return len(self._cleared) < count_before
+    def changed_branch(self, *, is_cut_short: bool) -> tuple[str, str] | None:
+        """Returns a step that has succeeded after its error, and a step that had completed in
+        between but that this run has left out. A run that is cut short may just not have reached it."""
+        stored, completed = self._number_by_stored_step, self._completed_steps
+        left_out = [(name, number) for name, number in stored.items() if name not in completed]
+        for step, error in [*self._repeated.items()]:
+            if step in completed and (error.data.has_fallback or not is_cut_short):
+                for name, number in reversed(left_out):
+                    if error.number < number <= stored.get(step, number):
+                        return step, name
+        return None
 
     def clear_for_retry(
         self,
@@ -323,9 +308,15 @@ class StepErrorLog:
         Returns a fatal error that stays because the task is strict, if any.
         """
         # A task that goes on after errors and raises one of them later wants them all retried.
-        collected = [error for error in fatal if error.later_step and not error.has_fallback]
+        collected = [
+            error
+            for error in fatal
+            if (error.later_step or error.data.has_progress) and not error.has_fallback
+        ]
         first_tick = min((error.tick for error in collected), default=self.tick())
         functions = {error.data.function for error in collected}
+        failed_steps = {error.data.step for error in fatal}
+        last_tick = self.tick() if keep_handled else max((each.tick for each in fatal), default=0)
         refused = None
         for error in [*self._raised]:
             step, is_fatal = error.data.step, error in fatal
@@ -333,12 +324,14 @@ class StepErrorLog:
             is_handled = error.later_step and (error.has_fallback or not is_peer)
             if keep_handled and is_handled and not is_fatal:
                 continue
+            has_other_failed = error.tick < last_tick and not is_peer and step not in failed_steps
+            if self._refuse and error.data.has_progress and has_other_failed:
+                continue
             has_gone_on = error.later_step and step not in self._completed_steps
-            if (
-                self._refuse
-                and error.later_step
-                and not (error in uncaught and self._only_siblings_went_on(error))
-            ):
+            is_concurrent = (
+                self._refuse and error in uncaught and self._only_siblings_went_on(error)
+            )
+            if self._refuse and error.later_step and not is_concurrent:
                 if has_gone_on and is_fatal:
                     refused = error
                 elif has_gone_on and not is_rejected:
@@ -346,12 +339,20 @@ class StepErrorLog:
                 continue
             if error.data.kind == "unstorable" and not is_last:
                 continue
-            self.clear(error)
-            if has_gone_on:
-                self._mark_cleared(error)
-                if not (is_rejected and is_fatal):
-                    self._warn("cleared error", step, error.later_step)
+            self.clear(error, leave_mark=bool(has_gone_on))
+            if has_gone_on and not (is_rejected and is_fatal):
+                self._warn("cleared error", step, error.later_step)
         return refused
+
+    def count_snooze(self) -> StepError | None:
+        """Returns an error that a strict job has now kept through more than one snooze, if any."""
+        for error in self._raised if self._refuse else ():
+            is_kept = error.later_step and error.data.step not in self._completed_steps
+            if is_kept and error.data.snoozes:
+                return error
+            if is_kept and not error.is_cleared:
+                self.update(error, snoozes=1)
+        return None
 
     def _only_siblings_went_on(self, error: StepError) -> bool:
         """Whether the later steps ran concurrently, while the error was on its way to the task."""
@@ -364,26 +365,37 @@ class StepErrorLog:
             each != error.caller and each < error.tick for each in later
         )
 
-    def _mark_cleared(self, error: StepError) -> None:
-        step = error.data.step
-        is_known = step in self._cleared or step in self._function_by_rerun_step
-        if error.index < MAX_STEPS and not is_known:
-            with self._lock:
-                self._changes[error.index] = ErrorData(
-                    step,
-                    kind="cleared",
-                    position=error.data.position,
-                    has_fallback=error.has_fallback,
-                )
-
     # Storage
 
-    def clear(self, error: StepError) -> None:
+    def update(self, error: StepError, **fields: Any) -> None:
         with self._lock:
-            if error.is_replayed or error.index in self._sent:
+            error.data = msgspec.structs.replace(error.data, **fields)
+            if error.index < MAX_STEPS and error.data.step not in self._function_by_rerun_step:
+                self._changes[error.index] = error.data
+
+    def clear(self, error: StepError, *, leave_mark: bool = False) -> None:
+        step, error.is_cleared = error.data.step, True
+        with self._lock:
+            if leave_mark and error.index < MAX_STEPS and step not in self._repeated:
+                mark = ErrorData(step, kind="cleared", has_fallback=error.has_fallback)
+                self._changes[error.index] = mark
+                if error.number:
+                    self._note_repeated(error)
+            elif error.number or error.index in self._sent:
                 self._changes[error.index] = None
             else:
                 self._changes.pop(error.index, None)
+
+    def note_warnings(self) -> None:
+        """Adds new warnings to the changes. They share a record, because a job shows only one text."""
+        with self._lock:
+            if self.warnings and not self._stored_warning:
+                self._stored_warning = StepError(self._next_index, ErrorData("", kind="warning"))
+                self._next_index += 1
+            if (record := self._stored_warning) and record.data.warnings != self.warnings:
+                self.update(
+                    record, warnings={**self.warnings}, warning=". ".join(self.warnings.values())
+                )
 
     def changes_to_save(self) -> dict[int, ErrorData | None]:
         """Returns the changes that are not known to be committed; None deletes an error."""
@@ -400,7 +412,3 @@ class StepErrorLog:
             for index, data in changes.items():
                 if self._changes.get(index) == data:
                     self._changes.pop(index, None)
-
-
-def _first_word(name: str) -> str:
-    return re.split(r"[\W\d_]", name)[0]

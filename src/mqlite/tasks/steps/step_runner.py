@@ -20,9 +20,11 @@ from mqlite.errors import (
     Unauthenticated,
     Unavailable,
 )
+from mqlite.receiver.tracebacks import is_library
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.serialization.exceptions.classes import globals_of, name_of
 from mqlite.serialization.exceptions.encoding import encode_exception
 from mqlite.serialization.exceptions.rebuilding import rebuild_exception
 from mqlite.tasks.steps import step_calls, transactions
@@ -33,6 +35,8 @@ from mqlite.tasks.steps.step_errors import ErrorData, StepError
 
 _CANCELLATION_MARGIN_S: Final = 1
 _MAX_CANCELLATION_WAIT_S: Final = 60
+task_packages: Final[set[str]] = set()
+"""The top-level packages that declare tasks. They are the application's, even if installed."""
 
 
 class StepCall:
@@ -97,19 +101,21 @@ class StepCall:
     def _replay(self, error: StepError) -> None:
         """Raises a stored error. Returns if that is impossible, and the step must run again."""
         if error.data.kind == "canceled":
-            self._errors.announce_rerun("canceled step", error)
-            self._errors.clear(error)
+            self._errors.announce_rerun("canceled step", self._name)
+            self._errors.clear(error, leave_mark=bool(error.later_step))
             return
         exception = rebuild_exception(
             error.data.exception,
             partial(self._run.restart_for, error),
-            partial(self._run.warn, "shortened error", self._name),
+            partial(self._run.warn_on_job, "shortened error", self._name),
         )
         if exception is None and error.data.kind == "unstorable":
             exception = InvalidArgument(f"the result of step {self._name!r} could not be stored")
         if exception is None:
             self._errors.stop_replaying("unusable error", error)
             return
+        if error.data.exception.get("classes", [""])[0] not in ("", name_of(type(exception))):
+            self._run.errors_without_class.append(error)
         self._errors.note_raised(error, exception)
         raise exception
 
@@ -177,8 +183,6 @@ class StepCall:
 
     def _build_request(self, result: Any) -> RequestGenerator[SaveCheckpoint]:
         self._must_not_repeat = True
-        if self._errors.note_success(self._name):
-            yield from self._run.save_errors(self._transaction)
         request = yield from self._run.build_value_request("step", self._name, result)
         # If saving in a transaction fails, the rollback undoes the step, which may then run again.
         self._must_not_repeat = self._transaction is None
@@ -191,7 +195,7 @@ class StepCall:
         except BaseException as exception:
             data = ErrorData(self._name, _describe(self._fn), position=self._position)
             if isinstance(exception, Exception):
-                data.exception = encode_exception(exception)
+                data.exception = encode_exception(exception, _is_applications)
                 if self._must_not_repeat and not _may_store_next_time(exception):
                     data.kind = "unstorable"
             elif isinstance(exception, asyncio.CancelledError):
@@ -202,6 +206,11 @@ class StepCall:
             if self._transaction is not None:
                 self._run.track_transaction(self._transaction, has_written=False)
             raise
+
+
+def _is_applications(cls: type) -> bool:
+    file = globals_of(cls.__module__).get("__file__")
+    return cls.__module__.partition(".")[0] in task_packages or bool(file and not is_library(file))
 
 
 def _may_store_next_time(error: Exception) -> bool:

@@ -17,6 +17,15 @@ _TEXT_BY_CAUSE: Final = {
         "step %r raised, and no retry runs it again, because the task is strict and step %r has"
         " completed since; to retry independent items, make them children with gather"
     ),
+    "changed branch": (
+        "step %r ran again and succeeded, and the task then left out step %r, which had completed"
+        " after its error; both may have taken effect, which App(strict_steps=True) prevents"
+    ),
+    "repeated snooze": (
+        "the job keeps snoozing, but step %r does not run again, because the task is strict and step"
+        " %r has completed since its error; to poll, catch the error inside the step, and use sleep"
+    ),
+    "unawaited call": "%s was called without await, so it had no effect",
     "unstored error": (
         "step %r runs again, because the task needs a part of its error that cannot be stored (%s);"
         " catch the error inside the step, and return what the task needs"
@@ -98,13 +107,13 @@ def strict_refusal(cause: str, step: str, *details: str) -> Reject:
     )
 
 
-def report_changed_branch(message: Any, step: str, later_step: str) -> str:
-    """Logs an error for each such job, and returns the text to show on the job."""
-    text = (
-        f"step {step!r} ran again and succeeded, although step {later_step!r} had completed after"
-        " its error, so both took effect; strict_steps=True prevents that"
-    )
-    log.error("task %s, job %r: %s", message.subject, message.job_id, text)
+def warn_of_job(message: Any, cause: str, *names: str) -> str:
+    """Logs a warning that concerns one job, and returns the text to show on the job."""
+    text = _TEXT_BY_CAUSE[cause] % names
+    if cause == "changed branch":
+        log.error("task %s, job %r: %s", message.subject, message.job_id, text)
+    else:
+        warn_once([message], cause, *names)
     return text
 
 

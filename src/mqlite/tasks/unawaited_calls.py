@@ -1,0 +1,83 @@
+"""Notices durable async calls that a task discards without awaiting them."""
+
+from __future__ import annotations
+
+import weakref
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial, update_wrapper
+from inspect import CORO_CREATED, getcoroutinestate
+from typing import Any, Final, TypeVar, cast
+
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.tasks.steps.concurrency import running_loop
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_OLD_CALLS_PER_CHECK: Final = 16
+"""Checking all pending calls before each step would make a large `asyncio.gather` quadratic."""
+
+
+class UnawaitedCalls:
+    """The coroutines that one run has created, and may not have started yet."""
+
+    def __init__(self) -> None:
+        self._calls: deque[tuple[Any, str]] = deque()
+        self._new_count = 0
+
+    def add(self, coroutine: Any, description: str) -> None:
+        self._calls.append((coroutine, description))
+        self._new_count += 1
+
+    def find_discarded(self, *, has_returned: bool) -> str:
+        """Describes a call that the task can no longer await, or returns ""."""
+        count = len(self._calls) if has_returned else self._new_count + _OLD_CALLS_PER_CHECK
+        self._new_count, found = 0, ""
+        with suppress(IndexError):  # Another thread has taken the last call.
+            for _ in range(min(count, len(self._calls))):
+                coroutine, description = self._calls.pop()
+                if getcoroutinestate(coroutine) != CORO_CREATED:
+                    continue
+                # The coroutine survives the loss of this reference only if the task has another.
+                reference = weakref.ref(coroutine)
+                del coroutine
+                if reference() is None or (has_returned and not _is_scheduled(reference())):
+                    found = description
+                else:
+                    self._calls.appendleft((reference(), description))
+        return found
+
+
+def _is_scheduled(coroutine: Any) -> bool:
+    return bool(running_loop()) and any(
+        each.get_coro() is coroutine for each in asyncio.all_tasks()
+    )
+
+
+def must_be_awaited(method: F) -> F:
+    """Decorates an async method of `TaskContext`, so that its run learns of each call."""
+    return cast(F, _WatchedMethod(method))
+
+
+class _WatchedMethod:
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, context: Any, owner: type | None = None) -> Any:
+        bound = self._method.__get__(context, owner)
+        if context is None or context.message is None:
+            return bound
+        return update_wrapper(_WatchedCall(bound), bound)
+
+
+class _WatchedCall(partial[Any]):
+    """Unlike a wrapping function, a partial still counts as a coroutine function."""
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        method: Any = self.func
+        coroutine = method(*args, **kwargs)
+        name = args[0] if args else kwargs.get("name")
+        label = repr(name[:100]) if isinstance(name, str) else "..."
+        method.__self__._job_run.async_calls.add(coroutine, f"{method.__name__}({label})")
+        return coroutine
