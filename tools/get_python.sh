@@ -3,7 +3,9 @@
 # micromamba installs into .cache/.
 set -eu
 version=$1
-prefix=$(cd "$(dirname "$0")/.." && pwd)/.cache/python$version
+cache=$(dirname "$0")/../.cache
+mkdir -p "$cache"
+prefix=$(cd "$cache" && pwd -P)/python$version # The cache may be a link, and outlive this clone.
 # A distribution optimizes its build, and pyenv by default does not. uWSGI needs the headers.
 if [ -f "/usr/include/python$version/Python.h" ] && "/usr/bin/python$version" -c 'import ensurepip' 2>/dev/null; then
     echo "/usr/bin/python$version"

@@ -6,6 +6,7 @@ import errno
 import hashlib
 import json
 import os
+import random
 import shutil
 import signal
 import sqlite3
@@ -251,7 +252,7 @@ def test_memory_has_no_snapshot(snapshot: Path, cli: Run, monkeypatch: pytest.Mo
 
 
 def test_a_damaged_source_leaves_no_snapshot(filled: Path, snapshot: Path, cli: Run) -> None:
-    damage(filled, 30 * 4096, os.urandom(20 * 4096))
+    damage(filled, 30 * 4096, random.Random(1).randbytes(20 * 4096))
     result = cli("backup", str(snapshot))
     assert result.code == 1
     assert "damaged" in result.err
@@ -376,7 +377,7 @@ def test_verify_fails_without_the_checksum_file(taken: Path, cli: Run) -> None:
 
 
 def test_a_damaged_snapshot_is_found_under_a_fresh_checksum(taken: Path, cli: Run) -> None:
-    damage(taken, 30 * 4096, os.urandom(20 * 4096))
+    damage(taken, 30 * 4096, random.Random(1).randbytes(20 * 4096))
     digest = hashlib.sha256(taken.read_bytes()).hexdigest()
     taken.with_name("mq-1.db.sha256").write_text(f"{digest}  mq-1.db\n")
     result = cli("backup", "--verify", str(taken))

@@ -11,6 +11,7 @@ import pytest
 
 import mqlite
 from mqlite.engine import doctor
+from support import seeds
 
 ROUNDS = int(os.environ.get("MQLITE_CRASH_ROUNDS", "2"))
 """How often each scenario is killed at random."""
@@ -18,10 +19,7 @@ ROUNDS = int(os.environ.get("MQLITE_CRASH_ROUNDS", "2"))
 
 @pytest.fixture
 def chance(request: pytest.FixtureRequest) -> random.Random:
-    seed = int(os.environ.get("MQLITE_CRASH_SEED", "0")) or random.SystemRandom().randrange(
-        1, 2**32
-    )
-    print(f"to repeat these moments: MQLITE_CRASH_SEED={seed}")
+    seed = seeds.choose("MQLITE_CRASH_SEED")
     return random.Random(f"{seed} {request.node.name}")
 
 

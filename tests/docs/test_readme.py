@@ -17,7 +17,7 @@ from support.external import free_port
 from support.patience import PATIENCE_S
 
 from . import pages
-from .installing import build_wheel, install
+from .installing import install, shared_wheel
 
 
 def run(command, folder, python):
@@ -37,11 +37,11 @@ def run(command, folder, python):
         return output.read()
 
 
-@pytest.fixture(params=["wheel", "git"])
-def python(request, tmp_path):
+@pytest.fixture(params=["wheel", pytest.param("git", marks=pytest.mark.repeat)])
+def python(request, tmp_path, tmp_path_factory):
     """A new environment with nothing but mqlite and its broker. From git it is the last commit."""
     if request.param == "wheel":
-        source = build_wheel(tmp_path)
+        source = shared_wheel(tmp_path_factory)
     else:
         source = pages.ROOT.as_uri().replace("file://", "git+file://localhost")
         if not shutil.which("git") or subprocess.call(["git", "ls-remote", source[4:], "HEAD"]):

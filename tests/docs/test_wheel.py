@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import subprocess
-from pathlib import Path
 
 from . import pages
-from .installing import build_wheel, install
+from .installing import install, shared_wheel
 
 
-def test_the_programs_run_where_only_the_wheel_is_installed(tmp_path: Path) -> None:
-    python = install(f"mqlite @ {build_wheel(tmp_path)}", tmp_path / "clean")
+def test_the_programs_run_where_only_the_wheel_is_installed(tmp_path, tmp_path_factory):
+    python = install(f"mqlite @ {shared_wheel(tmp_path_factory)}", tmp_path / "clean")
     program = "".join(pages.programs("README.md"))
     ran = subprocess.run(
         [python, "-I", "-c", program], cwd=tmp_path, check=True, capture_output=True, text=True

@@ -12,6 +12,7 @@ from mqlite.expr import Budget
 from mqlite.expr.errors import EvaluationError
 from mqlite.expr.json_reader import parse_json_without_recursion
 from mqlite.expr.jsontext import parse_json_with_go_errors
+from support import seeds
 
 VALUES = st.recursive(
     st.none() | st.booleans() | st.floats(allow_nan=False, allow_infinity=False) | st.text(),
@@ -35,7 +36,7 @@ def outcome(read: Any, text: str) -> Any:
 
 
 @pytest.mark.slow
-@settings(deadline=None)
+@settings(deadline=None, derandomize=not seeds.ARE_RANDOM)
 @given(VALUES)
 def test_values_come_back(value: Any) -> None:
     text = json.dumps(value)
@@ -50,7 +51,7 @@ def test_values_come_back(value: Any) -> None:
     )
 
 
-@settings(deadline=None)
+@settings(deadline=None, derandomize=not seeds.ARE_RANDOM)
 @given(TEXTS)
 def test_both_readers_agree(text: str) -> None:
     assert outcome(parse_json_with_go_errors, text) == outcome(parse_json_without_recursion, text)

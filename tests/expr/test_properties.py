@@ -15,6 +15,7 @@ from mqlite.expr.message_filter import MESSAGE_ENV, FilterInput, compile_filter
 from mqlite.expr.nodes import Node, are_structurally_equal, children
 from mqlite.expr.parser import parse
 from mqlite.expr.values import AnyMap, go_type_name
+from support import seeds
 
 from . import treewalk
 from .printer import print_tree
@@ -22,7 +23,11 @@ from .programs import SAMPLE_VALUES, soup, well_typed
 
 VALUES = FilterInput(**SAMPLE_VALUES).variable_values()
 QUIET = settings(
-    max_examples=400, deadline=None, suppress_health_check=[HealthCheck.too_slow], print_blob=True
+    derandomize=not seeds.ARE_RANDOM,
+    max_examples=400,
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    print_blob=True,
 )
 
 

@@ -16,6 +16,7 @@ from mqlite import OutMessage
 from mqlite.clock import ManualClock
 from mqlite.types.messages import MESSAGE_STATES
 from observation.looks import events, gauges
+from support import seeds
 
 SECOND = 1000
 LOCK = 10 * SECOND
@@ -210,7 +211,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=80, deadline=None)
+@settings(max_examples=80, deadline=None, derandomize=not seeds.ARE_RANDOM)
 @given(STEPS)
 def test_event_totals_match_a_random_workload(steps: list[tuple[Any, str, int]]) -> None:
     clock = ManualClock()

@@ -1,13 +1,22 @@
 """The pytest plugin that applies `differences.toml` to the previous release's tests."""
 
+import sys
 import tomllib
 from fnmatch import fnmatchcase
+from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 HERE = Path(__file__).parent
 LISTED = tomllib.loads((HERE / "differences.toml").read_text(encoding="utf-8"))
+
+
+def pytest_configure():
+    for old, new in LISTED["moved"].items():
+        package, _, name = old.rpartition(".")
+        sys.modules[old] = import_module(new)
+        setattr(import_module(package), name, sys.modules[old])
 
 
 def reason_for(name, section):

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 import pytest
 
-CACHE = Path(__file__).parents[2] / ".cache"
+CACHE = (Path(__file__).parents[2] / ".cache").resolve()
 
 fast_test_running = False
 """Set by `tiers` while a test of `make test` runs."""

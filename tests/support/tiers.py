@@ -67,10 +67,17 @@ def _slow_files() -> set[Path]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The fast tier does not spend seconds on importing files that it would deselect."""
+    """A phase does not spend seconds on importing files that it would deselect."""
+    if config.option.markexpr.endswith("and realtime") and collection_path.match("test_*.py"):
+        return None if _mentions_realtime(collection_path) else True
     return (
         True if config.option.markexpr == "not slow" and collection_path in _slow_files() else None
     )
+
+
+@cache
+def _mentions_realtime(path: Path) -> bool:
+    return b"realtime" in path.read_bytes()
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -78,6 +85,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.get_closest_marker("realtime") or item.get_closest_marker("repeat"):
             item.add_marker("slow")
+        if item.get_closest_marker("realtime") and not _mentions_realtime(item.path):
+            raise pytest.UsageError(f"{item.nodeid} must be marked `realtime` in its own file")
     _mark_servers_and_other_handles(items)
     _mark_all_but_a_sample(items)
     _mark_repeats_on_further_handles(items)
