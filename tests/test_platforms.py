@@ -2,28 +2,38 @@
 
 from __future__ import annotations
 
+import enum
 import os
+import re
+import shlex
+import signal
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing
+import time
+from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 import mqlite
 from mqlite.stores.sqlite.companion_files import CompanionFile
-from support.patience import PATIENCE_S
+from support.external import free_port
+from support.patience import PATIENCE_S, eventually
 
 WINDOWS = sys.platform == "win32"
 
 
-def python(folder, *arguments, **options):
-    environment = {name: value for name, value in os.environ.items() if "MQLITE_" not in name}
+def environment(settings):
+    return {name: value for name, value in os.environ.items() if "MQLITE_" not in name} | settings
+
+
+def python(folder, *arguments, settings=None, **options):
     return subprocess.run(
         [sys.executable, *arguments],
         cwd=folder,
-        env=environment,
+        env=environment(settings or {}),
         stdin=subprocess.DEVNULL,
         **{"stdout": subprocess.PIPE, "stderr": subprocess.PIPE} | options,
         text=True,
@@ -98,6 +108,95 @@ def handle(message):
         done = python(tmp_path, "-c", program, "worker", "tasks:workers")
         assert done.returncode == 0, done.stderr
         assert mq.wait_job(job, timeout=PATIENCE_S) != int(done.stdout.split()[0])
+
+
+def test_a_call_returns_while_the_file_is_busy_and_maintenance_is_due(tmp_path, monkeypatch):
+    """On Windows, `signal.Signals` has a member that is no signal."""
+    members = {each.name: each.value for each in signal.Signals} | {"CTRL_C_EVENT": 0}
+    monkeypatch.setattr(signal, "Signals", enum.IntEnum("Signals", members))
+    path = tmp_path / "mq.db"
+    with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as writer:
+        mq.create_queue("q")
+        job = mq.enqueue("q", "x", delay="100ms")
+        writer.execute("BEGIN IMMEDIATE")
+        time.sleep(0.1)  # An injected clock would turn the automatic maintenance off.
+        assert mq.get_job(job.id).state in ("scheduled", "queued")
+
+
+def run_shell_block(block, folder):
+    """Runs a block of the README without a shell, and returns its output."""
+    exported, printed = {}, ""
+    with ExitStack() as background:
+        for line in block.splitlines():
+            words, settings = shlex.split(line, comments=True), dict(exported)
+            is_export = words[0] == "export" and words.pop(0)
+            while words and re.match(r"[A-Z_]+=", words[0]):
+                (exported if is_export else settings).update([words.pop(0).split("=", 1)])
+            match words:
+                case [] | ["kill", *_]:
+                    pass
+                case ["until", "mqlite", command, *_]:
+                    check = partial(python, folder, "-m", "mqlite", command, settings=settings)
+                    eventually(lambda check=check: check().returncode == 0)
+                case ["mqlite", *arguments, "&"]:
+                    process = subprocess.Popen(
+                        [sys.executable, "-m", "mqlite", *arguments],
+                        cwd=folder,
+                        env=environment(settings),
+                        stdin=subprocess.DEVNULL,
+                    )
+                    background.enter_context(process)
+                    background.callback(process.kill)
+                case [program, *arguments]:
+                    start = {"python": [], "mqlite": ["-m", "mqlite"]}[program]
+                    done = python(folder, *start, *arguments, settings=settings)
+                    assert done.returncode == 0, done.stderr
+                    printed += done.stdout
+    return printed
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not WINDOWS, reason="tests/docs/test_readme.py runs them in a shell")
+def test_the_programs_of_the_readme_run(tmp_path):
+    text = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
+    text = text.replace("6754", str(free_port()))
+    printed = []
+    _make, _install, *blocks = re.findall(r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.M | re.S)
+    for language, block in blocks:
+        if name := re.match(r"# (\w+\.py)\n", block):
+            (tmp_path / name[1]).write_text(block)
+        elif language == "python":
+            printed.append(python(tmp_path, "-c", block, check=True).stdout)
+        else:
+            printed.append(run_shell_block(block, tmp_path))
+    message, result, resumed, listed = printed
+    assert (message, result) == ('{"total":500}\n', "5\n")
+    assert "payment 7, approved by Ada" in resumed
+    assert re.search(r'^completed .* arguments=.*"x":2,"y":3', listed, re.MULTILINE)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not WINDOWS, reason="tests/supervisor covers the other systems")
+def test_a_worker_outlives_a_crash_and_a_timeout(tmp_path):
+    (tmp_path / "tasks.py").write_text("""
+import os, time, mqlite
+app = mqlite.App("mq.db")
+@app.task(retries=0, timeout=1)
+def act(action: str) -> None:
+    os._exit(7) if action == "crash" else time.sleep(600)
+@app.task
+def add(x: int, y: int) -> int:
+    return x + y
+""")
+    program = """from tasks import *
+act.using(id="crash").enqueue("crash")
+act.using(id="hang").enqueue("hang")
+add.using(id="add").enqueue(2, 3)"""
+    python(tmp_path, "-c", program, check=True)
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        done = python(tmp_path, "-m", "mqlite", "worker", "tasks:app", "--until-empty")
+        states = [mq.get_job(name).state for name in ("crash", "hang", "add")]
+    assert states == ["failed", "failed", "completed"], done.stderr
 
 
 def test_without_re2_only_regular_expressions_are_refused(tmp_path):
@@ -182,6 +281,7 @@ sys.exit(pytest.main([tests, "--collect-only", "-qqq", "--tb=short", "-p", "no:c
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(WINDOWS, reason="simulates Windows")
 def test_all_tests_can_be_collected_without_the_names_that_windows_lacks():
     tests = Path(__file__).parent
     command = [sys.executable, "-c", COLLECT_WITHOUT_POSIX, tests]

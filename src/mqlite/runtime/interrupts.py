@@ -70,7 +70,8 @@ def is_from_signal_handler(error: BaseException) -> bool:
         return False
     if isinstance(error, TimeoutError) and error.errno is None:
         return True
-    handlers = {getattr(signal.getsignal(each), "__code__", None) for each in signal.Signals}
+    # On Windows, `signal.Signals` also has console events, which `getsignal` refuses.
+    handlers = {getattr(signal.getsignal(n), "__code__", None) for n in signal.valid_signals()}
     return any(frame.f_code in handlers for frame, _ in walk_tb(error.__traceback__))
 
 
