@@ -96,6 +96,7 @@ has_postgresql || get postgresql
 has promtool || get prometheus
 has chromium || get chromium
 has pgbouncer || get pgbouncer
+has pgpool || get pgpool2
 has nginx || get nginx
 has tursodb || get turso
 [ -f .cache/axe-core/package/axe.min.js ] || get axe-core

@@ -1,5 +1,6 @@
 """A relay before PostgreSQL that can go silent. Like a proxy whose client has died, it then passes
-nothing on and closes nothing, and its own machine still acknowledges the server's packets."""
+nothing on and closes nothing, and its own machine still acknowledges the server's packets. It can
+also end a connection with an error of its own, as a pooler does."""
 
 from __future__ import annotations
 
@@ -17,6 +18,11 @@ from support.patience import start
 
 Loss = Literal["request", "end of request", "response"]
 _SYNC = b"S\0\0\0\4"
+_READY = b"Z\0\0\0\5I"
+
+
+def _message(kind: bytes, fields: str) -> bytes:
+    return kind + (len(fields) + 4).to_bytes(4) + fields.encode()
 
 
 class Relay:
@@ -39,6 +45,8 @@ class Relay:
         self._is_fatal: Callable[[bytes], bool] = lambda _: False
         self._loss: Loss = "request"
         self._for_good = False
+        self._error = b""
+        self._announcement = b""
         start(self._accept)
 
     def __enter__(self) -> Relay:
@@ -62,6 +70,22 @@ class Relay:
         """Goes silent at the first request for which `is_fatal` returns true."""
         self._loss, self._for_good, self._is_fatal = loss, for_good, is_fatal
 
+    def disconnect_at(
+        self, is_fatal: Callable[[bytes], bool], code: str, severity: str = "FATAL"
+    ) -> None:
+        """Drops the first request for which `is_fatal` returns true, responds with an error that has
+        the SQLSTATE `code`, and closes the connection."""
+        self._error = _message(b"E", f"S{severity}\0C{code}\0Mthe relay has lost its server\0\0")
+        self._is_fatal = is_fatal
+
+    @property
+    def awaits_disconnect(self) -> bool:
+        return bool(self._error)
+
+    def announce(self, name: str, value: str) -> None:
+        """Reports a setting of the server to each new connection."""
+        self._announcement = _message(b"S", f"{name}\0{value}\0")
+
     def _accept(self) -> None:
         with suppress(OSError):
             while True:
@@ -80,6 +104,7 @@ class Relay:
         return server
 
     def _pump(self, client: socket.socket, server: socket.socket, number: int) -> None:
+        announcement = self._announcement
         poll = select.poll()
         poll.register(client, select.POLLIN)
         poll.register(server, select.POLLIN)
@@ -92,7 +117,14 @@ class Relay:
                 return target.shutdown(socket.SHUT_RDWR)
             if is_request and self._is_fatal(data):
                 self._is_fatal = lambda _: False
+                if self._error:
+                    error, self._error = self._error, b""
+                    client.sendall(error)
+                    client.shutdown(socket.SHUT_RDWR)
+                    return server.shutdown(socket.SHUT_RDWR)
                 if self._loss != "request":
                     server.sendall(data if self._loss == "response" else data.removesuffix(_SYNC))
                 return self.go_silent(for_good=self._for_good)
+            if announcement and not is_request and data.endswith(_READY):
+                data, announcement = data.removesuffix(_READY) + announcement + _READY, b""
             target.sendall(data)

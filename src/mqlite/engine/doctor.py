@@ -61,6 +61,10 @@ _WAITS_FOR_UNUSED_LIMIT: Final = """phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
 """The job `j` waits for its concurrency or rate limit, although no job is using that limit."""
 
+_UNREFERENCED_PAYLOAD: Final = "a payload belongs to no message"
+"""This is no damage on PostgreSQL, where concurrent settlements leave a payload to a cleanup."""
+_NO_ROWS: Final = "SELECT WHERE false"
+
 _MESSAGE_CHECKS: Final = {
     "a FIFO group has no head, or more than one": """
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
@@ -85,7 +89,7 @@ _MESSAGE_CHECKS: Final = {
     "a payload is missing": """
         SELECT seq FROM mqlite_messages AS m WHERE payload_id IS NOT NULL
            AND NOT EXISTS (SELECT 1 FROM mqlite_payloads AS p WHERE p.id = m.payload_id)""",
-    "a payload belongs to no message": f"""
+    _UNREFERENCED_PAYLOAD: f"""
         SELECT id FROM mqlite_payloads WHERE {content.IS_UNREFERENCED_SQL}""",
 }
 _TOPIC_CHECKS: Final = {
@@ -161,7 +165,7 @@ SELECT_LAGGING_SEQUENCES: Final = Sql.no_lock(
             (SELECT min(seq) FROM sqlite_sequence WHERE name = '{table}'), 0)"""
         for table, highest in HIGHEST_NUMBER_SQL.items()
     ),
-    postgres="SELECT WHERE false",
+    postgres=_NO_ROWS,
 )
 # A database from an older version of mqlite lacks some tables. So each set of checks is listed
 # under the name of a table, and runs only if that table exists.
@@ -175,7 +179,10 @@ _CHECKS_BY_REQUIRED_TABLE: Final = {
     "mqlite_cancel_calls": _CANCEL_CALL_CHECKS,
 }
 CHECKS: Final = {
-    description: Sql.no_lock(f"{sql} LIMIT {_MAX_ROWS_SHOWN + 1}")
+    description: Sql.no_lock(
+        f"{sql} LIMIT {_MAX_ROWS_SHOWN + 1}",
+        postgres=_NO_ROWS if description == _UNREFERENCED_PAYLOAD else "",
+    )
     for group in _CHECKS_BY_REQUIRED_TABLE.values()
     for description, sql in group.items()
 }

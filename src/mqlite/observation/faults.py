@@ -118,6 +118,8 @@ _BY_HTTP_STATUS: Final[dict[int | None, ErrorClassification]] = {
 
 _PSYCOPG_CONNECTION_ERRORS: Final = ("OperationalError", "ConnectionTimeout")
 """The names of psycopg's exception classes for a failed connection."""
+CONNECTION_LOST_MARK: Final = "mqlite_connection_lost"
+"""The attribute that the PostgreSQL store sets on a psycopg error whose connection has ended."""
 _CONNECTION_SQLSTATES: Final = ("08", "57P")
 """The prefixes of PostgreSQL's SQLSTATE codes for a connection failure and a shutdown."""
 
@@ -172,7 +174,8 @@ def classify_error(error: BaseException) -> ErrorClassification:
         if error.reason == "storage":
             return _classify_connection_error(error) or _IO
         return _BY_UNAVAILABLE_REASON.get(error.reason, _OTHER)
-    if isinstance(error, MqliteError):
+    # The base class with a cause stands for a database's error that has no class of its own.
+    if isinstance(error, MqliteError) and not (type(error) is MqliteError and error.__cause__):
         return _REJECTED
     return _classify_connection_error(error) or _OTHER
 
@@ -188,7 +191,8 @@ def _classify_connection_error(error: BaseException) -> ErrorClassification | No
         # is None if the server did not respond.
         sqlstate = getattr(cause, "sqlstate", "")
         no_response = sqlstate is None and type(cause).__name__ in _PSYCOPG_CONNECTION_ERRORS
-        if no_response or str(sqlstate).startswith(_CONNECTION_SQLSTATES):
+        is_lost = hasattr(cause, CONNECTION_LOST_MARK)
+        if no_response or is_lost or str(sqlstate).startswith(_CONNECTION_SQLSTATES):
             return _UNREACHABLE
     return None
 

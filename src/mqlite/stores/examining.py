@@ -19,7 +19,9 @@ class Findings(NamedTuple):
     """Risks that do not keep the queue from working."""
 
 
-def find_broken_invariants(database: CopyDatabase, *system_tables: str) -> list[str]:
+def find_broken_invariants(
+    database: CopyDatabase, *system_tables: str, is_postgres: bool = False
+) -> list[str]:
     """Raises SchemaMismatch if the schema is too new, or lacks tables."""
     tables = [*database.table_names(), *system_tables]
     ledger = read_ledger(database.execute, tables, database.name)
@@ -28,5 +30,9 @@ def find_broken_invariants(database: CopyDatabase, *system_tables: str) -> list[
     return [
         doctor.format_problem(description, rows)
         for description, query in doctor.checks_for(tables).items()
-        if (rows := database.execute(query.text))
+        if (
+            rows := database.execute(
+                query.postgres if is_postgres and query.postgres else query.text
+            )
+        )
     ]

@@ -22,6 +22,7 @@ from psycopg.sql import Literal
 from mqlite.engine.steps import Row
 from mqlite.errors import InvalidArgument
 from mqlite.stores.postgres.connections import ADAPTERS
+from mqlite.stores.postgres.failures import mark_connection_lost
 from mqlite.stores.postgres.greenlet_bridge import await_from_greenlet
 from mqlite.stores.transactions.orm import (
     UnwrappedConnection,
@@ -192,8 +193,14 @@ class _AsyncpgCursor:
             # An unnamed statement stays out of the application's cache of prepared statements.
             statement = await self._connection.prepare(text, name="", record_class=asyncpg.Record)
             rows = await statement.fetch()
-        except asyncpg.PostgresError as error:
-            raise errors.lookup(error.sqlstate)(str(error)) from error
+        except (asyncpg.PostgresError, asyncpg.InterfaceError, OSError) as error:
+            if self._connection.is_closed():
+                raise mark_connection_lost(psycopg.OperationalError(str(error))) from error
+            try:
+                error_class = errors.lookup(getattr(error, "sqlstate", ""))
+            except KeyError:  # A trigger or a proxy can use a code of its own.
+                error_class = psycopg.DatabaseError
+            raise error_class(str(error)) from error
         return [tuple(map(_decimal_to_int, row)) for row in rows]
 
 

@@ -7,6 +7,7 @@ server session. So this module sets no options that must last for a whole sessio
 from __future__ import annotations
 
 import os
+import re
 import secrets
 from dataclasses import replace
 from functools import cache, partial
@@ -14,7 +15,7 @@ from importlib import reload
 from math import ceil
 from socket import gethostname
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import psycopg
 import psycopg.waiting
@@ -22,6 +23,7 @@ from psycopg import IsolationLevel, RawCursor
 from psycopg.adapt import AdaptersMap, Dumper, Loader
 from psycopg.types.numeric import Int8Dumper
 
+from mqlite.engine.steps import Row
 from mqlite.runtime import forks
 from mqlite.runtime.private_frames import hides_locals
 from mqlite.stores.postgres.location import (
@@ -41,7 +43,21 @@ idle connection, for which the operating system would otherwise wait two hours. 
 covers a connection whose sent data is not acknowledged, for which it would otherwise wait 15
 minutes."""
 
+_READ_START: Final = re.compile(r"\s*(?:SELECT|WITH)\b")
+
 Connection = WatchedConnection
+
+
+def on_primary(sql: str) -> str:
+    """Returns the statement with the comment that keeps Pgpool-II from sending a read to a standby,
+    which may lack the latest commits. By default, any other leading comment has that effect too."""
+    return "/*NO LOAD BALANCE*/" + sql if _READ_START.match(sql) else sql
+
+
+class _PrimaryCursor(RawCursor[Row]):
+    def execute(self, query: Any, *args: Any, **kwargs: Any) -> Self:
+        query = on_primary(query) if isinstance(query, str) else query
+        return super().execute(query, *args, **kwargs)
 
 
 class _BoolDumper(Dumper):
@@ -130,7 +146,7 @@ def _open(location: PostgresLocation, timeout: float | None) -> WatchedConnectio
     # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they
     # would record every poll of an idle queue.
     connection: WatchedConnection = strip_tracing_proxies(opened)
-    connection.cursor_factory = RawCursor
+    connection.cursor_factory = _PrimaryCursor
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection
 
@@ -158,7 +174,7 @@ def probe_prepared_statements(connection: Connection) -> bool:
         return True
     name = f"mqlite_{secrets.token_hex(8)}"
     with connection.transaction():
-        connection.pgconn.prepare(name.encode(), b"SELECT 1")
+        connection.pgconn.prepare(name.encode(), on_primary("SELECT 1").encode())
         select = "SELECT 1 FROM pg_prepared_statements WHERE name = $1"
         name_reached_server = connection.execute(select, (name,)).fetchall()
         if name_reached_server:

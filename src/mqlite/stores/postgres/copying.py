@@ -18,6 +18,7 @@ import psycopg
 from psycopg import RawServerCursor
 
 from mqlite.clock import SystemClock
+from mqlite.engine.content import IS_UNREFERENCED_SQL
 from mqlite.engine.migrations import UNFINISHED_COPY_TABLE, unfinished_copy_error
 from mqlite.engine.steps import Row
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
@@ -25,7 +26,7 @@ from mqlite.stores.copied_tables import POSTGRES_TYPES
 from mqlite.stores.examining import Findings, find_broken_invariants
 from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.connections import Connection, connect
-from mqlite.stores.postgres.failures import raise_translated
+from mqlite.stores.postgres.failures import blame_incompatible_server, raise_translated
 from mqlite.stores.postgres.location import PostgresLocation, parse_location
 from mqlite.stores.postgres.locking import blockers
 from mqlite.stores.postgres.schema import indexes, migrating, privileges, restores, vacuuming
@@ -74,6 +75,7 @@ class PostgresCopyDatabase:
         self.name = str(location)
         self._schema = location.schema
         self._connection = connection
+        self.omitted_payload_ids: set[int] = set()
 
     def execute(self, sql: str, parameters: Row = ()) -> list[Row]:
         """Runs a statement that is written in SQLite's dialect, and returns its rows."""
@@ -91,7 +93,8 @@ class PostgresCopyDatabase:
         with self.transaction(), RawServerCursor(self._connection, table.name) as cursor:
             cursor.itersize = min(_MAX_ROWS_PER_FETCH, rows_per_fetch)
             cursor.execute(self._translate(table.select_after_sql(after)), after, binary=True)
-            yield from cursor
+            omitted = self.omitted_payload_ids if table.name == "mqlite_payloads" else ()
+            yield from (row for row in cursor if row[0] not in omitted)
 
     def _measure_widest_value(self, table: CopiedTable) -> int:
         """Returns the bytes of the table's longest text or blob, and at least 1."""
@@ -158,7 +161,12 @@ def open_source(database: str) -> Iterator[PostgresCopyDatabase]:
         connection.execute(f"SET LOCAL lock_timeout = '{_TABLE_LOCK_TIMEOUT_S}s'")
         table_list = qualify_tables(location.schema, ", ".join(tables))
         connection.execute(f"LOCK TABLE {table_list} IN EXCLUSIVE MODE")
-        yield PostgresCopyDatabase(location, connection)
+        source = PostgresCopyDatabase(location, connection)
+        if {"mqlite_payloads", "mqlite_messages", "mqlite_finished"} <= {*tables}:
+            # These payloads only await their cleanup, but in a SQLite file they would count as damage.
+            rows = source.execute(f"SELECT id FROM mqlite_payloads WHERE {IS_UNREFERENCED_SQL}")
+            source.omitted_payload_ids = {id_ for (id_,) in rows}
+        yield source
 
 
 @contextmanager
@@ -198,7 +206,9 @@ def _examine_snapshot(connection: Connection, location: PostgresLocation) -> Fin
     problems, can_read = privileges.find_problems(connection, schema)
     warnings = []
     if can_read:
-        problems += find_broken_invariants(PostgresCopyDatabase(location, connection))
+        problems += find_broken_invariants(
+            PostgresCopyDatabase(location, connection), is_postgres=True
+        )
         problems += restores.find_problems(connection, schema)
         for find in (privileges.find_warnings, indexes.find_warnings, restores.find_unchecked):
             warnings += find(connection, schema)
@@ -246,7 +256,7 @@ def _connected(
         accepted = os.environ.get("PGTARGETSESSIONATTRS", "any")
         location.parameters.setdefault("target_session_attrs", accepted)
     try:
-        with connect(location) as connection:
+        with connect(location) as connection, blame_incompatible_server(connection):
             yield location, connection
     except psycopg.Error as error:
         raise_translated(error)

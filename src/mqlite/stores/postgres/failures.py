@@ -14,9 +14,11 @@ from mqlite.engine.steps import Row
 from mqlite.errors import (
     InvalidArgument,
     MqliteError,
+    SchemaMismatch,
     TransactionNotWritable,
     Unavailable,
 )
+from mqlite.observation.faults import CONNECTION_LOST_MARK
 from mqlite.stores import retries
 from mqlite.stores.copied_tables import tables_to_copy
 
@@ -43,8 +45,9 @@ _READ_ONLY_CODE: Final = "25006"
 _IDLE_TIMEOUT_CODES: Final = ("57P05", "25P03")
 """The SQLSTATEs of an idle timeout. The server closed the connection before our command arrived, so
 the command did not run."""
-_DISCONNECT_CODES: Final = ("57P01", "57P02", "57P03", "25P04", *_IDLE_TIMEOUT_CODES)
-"""The SQLSTATEs with which the server closes a connection, for example when it shuts down."""
+_UNKNOWN_OUTCOME_CODES: Final = ("08", "40003")
+"""The beginnings of the SQLSTATEs with which a proxy reports that it has lost the server, even if it
+keeps its client's connection open."""
 
 # The error for a refused connection has no SQLSTATE, so it is recognized by these parts of its
 # message. They match only if the server's messages are in English.
@@ -74,6 +77,7 @@ class _Cause(NamedTuple):
 
 
 _STATEMENT_REFUSED: Final = _Cause("storage", "the database server refuses the statement")
+_CONNECTION_LOST: Final = _Cause("storage", "the database server cannot be reached")
 _CAUSE_BY_SQLSTATE: Final = {
     "53100": _Cause("disk_full", "the disk of the database server is full"),
     _READ_ONLY_CODE: _Cause("read_only", "the database server is read-only"),
@@ -87,6 +91,7 @@ _CAUSE_BY_SQLSTATE: Final = {
     "25P04": _Cause("storage", "transaction_timeout has rolled the transaction back"),
     # Logical replication causes this if it publishes a table with a row filter or column list.
     "42P10": _STATEMENT_REFUSED,
+    "XX": _Cause("storage", "the database server or its proxy reports an internal error"),
     "42939": _Cause("storage", "the database server refuses the name"),
     "53": _Cause("overloaded", "the database server is short of resources"),
     "55P03": _Cause("database_locked", "another transaction holds a required lock"),
@@ -103,18 +108,24 @@ class CatalogLockBusy(errors.LockNotAvailable):
     """
 
 
-def with_retries(work: Callable[[float], T], deadline: float, on_retry: Callable[[], None]) -> T:
+def with_retries(
+    work: Callable[[float], T],
+    deadline: float,
+    on_retry: Callable[[], None],
+    *,
+    stores_values: bool = True,
+) -> T:
     """Calls `work` with the current deadline, and retries it until then after lock conflicts and
     connection failures.
 
     A retry must be safe, so `work` may raise a psycopg error only if it has written nothing. An
-    error that is not retried is translated by `raise_translated`.
+    error that is not retried is translated by `raise_translated`, which explains `stores_values`.
     """
-    late_retry = retries.LateRetry(_is_connection_lost, _LATE_RETRY_S)
+    late_retry = retries.LateRetry(is_connection_lost, _LATE_RETRY_S)
     try:
         return retries.call_with_retries(work, deadline, on_retry, _retry_pause, late_retry)
     except psycopg.Error as error:
-        raise_translated(error)
+        raise_translated(error, stores_values=stores_values)
 
 
 def retry_while_catalog_lock_busy(work: Callable[[], T], deadline: float) -> T:
@@ -132,15 +143,14 @@ def retry_while_catalog_lock_busy(work: Callable[[], T], deadline: float) -> T:
 
 def _retry_pause(error: Exception) -> float | None:
     """Returns the pause before a retry, or None if the error is permanent."""
-    if isinstance(error, retries.CommitUnacknowledged):
+    if is_connection_lost(error):
         return _SHORT_PAUSE_S
     if not isinstance(error, psycopg.Error) or is_reused_number(error):
         return None
     if isinstance(error, CatalogLockBusy):
         return _LONG_PAUSE_S
-    if isinstance(error, CONFLICT_ERRORS) or error.sqlstate in _DISCONNECT_CODES:
-        return _SHORT_PAUSE_S
-    if error.sqlstate == _READ_ONLY_CODE:  # the server may have become a standby in a failover
+    # After a read-only error, the server may have become a standby in a failover.
+    if isinstance(error, CONFLICT_ERRORS) or error.sqlstate == _READ_ONLY_CODE:
         return _SHORT_PAUSE_S
     is_connection_failure = isinstance(error, psycopg.OperationalError) and error.sqlstate is None
     if not is_connection_failure:
@@ -154,13 +164,21 @@ def _retry_pause(error: Exception) -> float | None:
     return _LONG_PAUSE_S if text.startswith("connection") else _SHORT_PAUSE_S
 
 
-def _is_connection_lost(error: Exception) -> bool:
-    """Whether an open connection has ended, as opposed to a failure to connect."""
+def mark_connection_lost(error: psycopg.Error) -> psycopg.Error:
+    """Records that the error's connection has ended, and returns the error. Its class stays the
+    same, because the application's own SQL must keep the driver's errors."""
+    setattr(error, CONNECTION_LOST_MARK, True)
+    return error
+
+
+def is_connection_lost(error: BaseException) -> bool:
+    """Whether an open connection has ended, as opposed to a failure to connect. The SQLSTATE does
+    not show that, because each pooler ends a session with a code of its own choice."""
     if not isinstance(error, psycopg.Error):
         return isinstance(error, retries.CommitUnacknowledged)
-    if error.sqlstate is None:
-        return _retry_pause(error) == _SHORT_PAUSE_S
-    return error.sqlstate in _DISCONNECT_CODES
+    # After an error of such a severity the connection is closing, even if it is not yet closed.
+    severity = error.diag.severity_nonlocalized or error.diag.severity
+    return hasattr(error, CONNECTION_LOST_MARK) or severity in ("FATAL", "PANIC")
 
 
 def is_reused_number(error: BaseException) -> bool:
@@ -197,8 +215,10 @@ def classify_commit_errors(
         yield
     except psycopg.Error as error:
         was_closed_before_commit = error.sqlstate in _IDLE_TIMEOUT_CODES
-        is_disconnected = connection.closed or error.sqlstate in _DISCONNECT_CODES
-        if was_closed_before_commit or not is_disconnected:
+        if connection.closed:
+            mark_connection_lost(error)
+        is_server_lost = (error.sqlstate or "").startswith(_UNKNOWN_OUTCOME_CODES)
+        if was_closed_before_commit or not (is_connection_lost(error) or is_server_lost):
             raise  # the commit never arrived, or the server has reported its failure
         raise retries.unknown_outcome_error(
             "the connection to the database was lost while it committed: the operation may"
@@ -207,23 +227,57 @@ def classify_commit_errors(
         ) from error
 
 
-def raise_translated(error: BaseException) -> NoReturn:
-    """Raises the error in translated form, or unchanged if it is not a database failure.
+@contextmanager
+def blame_incompatible_server(connection: psycopg.Connection[Row]) -> Iterator[None]:
+    """Wraps the work on a schema. If a statement fails on a server that only imitates PostgreSQL,
+    raises SchemaMismatch with that server's name."""
+    name = None
+    if connection.info.parameter_status("crdb_version"):
+        name = "CockroachDB"
+    elif "-YB-" in (connection.info.parameter_status("server_version") or ""):
+        name = "YugabyteDB"
+    try:
+        yield
+    except psycopg.Error as error:
+        if name is None or is_connection_lost(error):
+            raise
+        raise SchemaMismatch(
+            f"the server is {name}, which lacks features that mqlite needs; use PostgreSQL 13 or"
+            f" later ({_first_line(error)})"
+        ) from error
+
+
+def raise_translated(error: BaseException, *, stores_values: bool = True) -> NoReturn:
+    """Raises the error of one of mqlite's own statements as an MqliteError, or unchanged if it is
+    not psycopg's.
+
+    Only if the operation `stores_values` of its caller is a rejected value an InvalidArgument. That
+    error would end a worker, whose claims and renewals store none.
 
     The translation quotes psycopg's message, which may contain the host and the role, but never the
     password.
     """
-    translation = _translate(error) if isinstance(error, psycopg.Error) else None
-    if translation is None:
+    if not isinstance(error, psycopg.Error):
         raise error
-    raise translation from error
+    # One message may have caused any other error, for example by violating a constraint that was
+    # added to a table. Unavailable would fail its whole batch, and a buffer would retry it forever.
+    raise translate(error, stores_values=stores_values) or MqliteError(
+        f"{_STATEMENT_REFUSED.message} ({_first_line(error)})"
+    ) from error
 
 
-def _translate(error: psycopg.Error) -> MqliteError | None:
+def translate(error: psycopg.Error, *, stores_values: bool = True) -> MqliteError | None:
+    """Returns the error for a known cause, or None."""
+    code = error.sqlstate or ""
+    # The codes of the server's timeouts and resource limits say why it has ended the session.
+    if is_connection_lost(error) and not code.startswith(("25P03", "25P04", "53")):
+        return _unavailable(_CONNECTION_LOST, error)
     if isinstance(error, errors.CharacterNotInRepertoire) and "0x00" in str(error):
         return InvalidArgument("PostgreSQL cannot store the character NUL in text")
     if isinstance(error, psycopg.DataError | errors.ProgramLimitExceeded):
-        return InvalidArgument(f"PostgreSQL cannot store this: {_first_line(error)}")
+        if stores_values or not code:  # Without a code, the driver has refused a parameter.
+            return InvalidArgument(f"PostgreSQL cannot store this: {_first_line(error)}")
+        return None
     if isinstance(error, errors.InFailedSqlTransaction):
         return TransactionNotWritable("a statement of the transaction has failed: roll it back")
     if is_reused_number(error):
@@ -231,14 +285,15 @@ def _translate(error: psycopg.Error) -> MqliteError | None:
             f"{doctor.SEQUENCE_IS_BEHIND} ({_first_line(error)}), {doctor.REPAIR_ADVICE}",
             reason="storage",
         )
-    code = error.sqlstate or ""
     cause = _CAUSE_BY_SQLSTATE.get(code) or _CAUSE_BY_SQLSTATE.get(code[:2])
     if cause is None and isinstance(error, psycopg.OperationalError):
         # Class 08 is for connection errors, and 57P for shutdowns.
         is_connection_error = not code or code.startswith(("08", "57P"))
         cause = _connection_error_cause(str(error)) if is_connection_error else _STATEMENT_REFUSED
-    if cause is None:
-        return None
+    return cause and _unavailable(cause, error)
+
+
+def _unavailable(cause: _Cause, error: psycopg.Error) -> Unavailable:
     retry_after = None if cause.reason in ("read_only", "disk_full", "database_gone") else 1
     return Unavailable(
         f"{cause.message} ({_first_line(error)})", reason=cause.reason, retry_after=retry_after
@@ -256,7 +311,7 @@ def _connection_error_cause(text: str) -> _Cause:
         )
     if "FATAL:" in text:
         return _Cause("storage", "the database server refuses the connection")
-    return _Cause("storage", "the database server cannot be reached")
+    return _CONNECTION_LOST
 
 
 def _mentions(text: str, words: tuple[str, ...]) -> bool:

@@ -8,7 +8,7 @@ woken by a notification, which the server sends on commit and discards on rollba
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
@@ -137,6 +137,7 @@ class PostgresJoinedTransaction:
         expected_identity: SchemaIdentity | None = None,
         check_store_usable: Callable[[], None] = lambda: None,
         on_follow_up: Callable[[], None] = lambda: None,
+        recheck_payloads: Callable[[Sequence[int]], None] = lambda _: None,
     ) -> None:
         self._connection = connection
         self._clock = clock
@@ -147,6 +148,8 @@ class PostgresJoinedTransaction:
         """Called before every operation. It raises if, for example, the store is closed."""
         self._on_follow_up = on_follow_up
         """Called when an operation has recorded a follow-up."""
+        self._recheck_payloads = recheck_payloads
+        """Gets the payloads of the messages that an operation has deleted."""
 
     @cached_property
     def app_connection(self) -> ApplicationPostgresConnection:
@@ -191,6 +194,7 @@ class PostgresJoinedTransaction:
             if is_lost_insert_race(error) and not is_retry:
                 return self.run(operation, is_retry=True)
             self._raise_for_application(error)
+        self._recheck_payloads(runner.released_payload_ids)
         return result
 
     def _lock_and_check_schema(self, runner: PostgresRunner, *, writes: bool) -> None:
@@ -301,12 +305,19 @@ def join(
     expected_identity: SchemaIdentity | None = None,
     check_store_usable: Callable[[], None] = lambda: None,
     on_follow_up: Callable[[], None] = lambda: None,
+    recheck_payloads: Callable[[Sequence[int]], None] = lambda _: None,
 ) -> PostgresJoinedTransaction | AsyncPostgresJoinedTransaction:
     """Joins the application's transaction on `connection`. Raises InvalidArgument. The other
     parameters are those of `PostgresJoinedTransaction`."""
     check_schema_name(schema)
     joined = PostgresJoinedTransaction(
-        connection, clock, schema, expected_identity, check_store_usable, on_follow_up
+        connection,
+        clock,
+        schema,
+        expected_identity,
+        check_store_usable,
+        on_follow_up,
+        recheck_payloads,
     )
     if is_async(connection):
         return AsyncPostgresJoinedTransaction(joined)

@@ -24,7 +24,8 @@ from psycopg.pq.abc import PGresult
 from psycopg.waiting import Ready, Wait
 
 from mqlite.engine.steps import Row
-from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.connections import Connection, on_primary
+from mqlite.stores.postgres.failures import mark_connection_lost
 
 MAX_PREPARED = 100
 """How many statements a connection keeps prepared, and how many others it counts the runs of."""
@@ -70,7 +71,7 @@ class QuerySender:
         if self.unsent:
             self.flush()
         cursor = self._cursor
-        cursor.execute(sql, parameters)
+        cursor.execute(on_primary(sql), parameters)
         # `rownumber` is None if the statement has no result set. Testing `description` would work
         # too, but is slower, because it builds an object for each column.
         rows: list[Row] = cursor.fetchall() if cursor.rownumber is not None else []
@@ -122,10 +123,12 @@ class PipelineSender(QuerySender):
                 for each in dumped:
                     self._send(commands, *each)
                 self._connection.wait(self._exchange(results))
+                if len(results) != len(commands):
+                    raise psycopg.OperationalError("a proxy has lost or added a response")
             except BaseException as error:
                 self._pgconn.finish()  # A connection with an unfinished pipeline is unusable.
                 if isinstance(error, psycopg.Error):
-                    self._raise_reason_for_disconnect(results)
+                    raise mark_connection_lost(_first_error(results) or error) from None
                 raise
         self._deliver(commands, results)
 
@@ -147,12 +150,12 @@ class PipelineSender(QuerySender):
                 self._close_least_used()
                 commands.append((query, None))
             name = self._names[signature] = b"mqlite_%d" % next(self._name_numbers)
-            self._pgconn.send_prepare(name, query.sql.encode(), types)
+            self._pgconn.send_prepare(name, on_primary(query.sql).encode(), types)
             commands.append((query, signature))
         if name:
             self._pgconn.send_query_prepared(name, values, formats)
         else:
-            self._pgconn.send_query_params(query.sql.encode(), values, types, formats)
+            self._pgconn.send_query_params(on_primary(query.sql).encode(), values, types, formats)
         commands.append((query, None))
 
     def _count_run(self, signature: _Signature) -> bool:
@@ -194,13 +197,6 @@ class PipelineSender(QuerySender):
                         pass
                     return
 
-    def _raise_reason_for_disconnect(self, results: Sequence[PGresult]) -> None:
-        for result in results:
-            if result.status == ExecStatus.FATAL_ERROR:
-                error = errors.error_from_result(result)
-                if error.sqlstate:
-                    raise error from None
-
     def _deliver(
         self,
         commands: Sequence[tuple[PipelinedQuery, _Signature | None]],
@@ -221,6 +217,12 @@ class PipelineSender(QuerySender):
             if query.on_rows and result.status == ExecStatus.TUPLES_OK:
                 self._transformer.set_pgresult(result)
                 query.on_rows(self._transformer.load_rows(0, result.ntuples, tuple))
+
+
+def _first_error(results: Sequence[PGresult]) -> psycopg.Error | None:
+    """Returns the server's own error, which explains a disconnect better than the driver's."""
+    failed = (each for each in results if each.status == ExecStatus.FATAL_ERROR)
+    return next((error for error in map(errors.error_from_result, failed) if error.sqlstate), None)
 
 
 def sender_for(connection: Any) -> QuerySender:

@@ -29,6 +29,7 @@ from psycopg.pq import TransactionStatus
 from mqlite.errors import MqliteError, Unavailable
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.postgres.connections import Connection
+from mqlite.stores.postgres.failures import is_connection_lost
 
 T = TypeVar("T")
 
@@ -115,7 +116,7 @@ class ConnectionPool:
             except (MqliteError, psycopg.Error) as error:
                 # After a failover, the old server may have become read-only. Do not reuse a
                 # connection to such a server.
-                if not isinstance(error, ReadOnlySqlTransaction):
+                if not (isinstance(error, ReadOnlySqlTransaction) or is_connection_lost(error)):
                     put_back = self._prepare_put_back(connection)
                 raise
             put_back = self._prepare_put_back(connection)

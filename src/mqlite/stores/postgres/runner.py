@@ -23,6 +23,7 @@ from psycopg.pq import TransactionStatus
 
 from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
+from mqlite.engine.content import DELETE_PAYLOAD_IF_UNREFERENCED
 from mqlite.engine.effects import CatalogChanged, Effect
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -101,6 +102,8 @@ class PostgresRunner(Driver):
         """Only the store uses this, to decide when to discard the connection's query plans."""
         self.publish_autocommitted_effects: Callable[[Sequence[Effect]], object] = lambda _: None
         """Publishes effects before the operation has ended; see `begin_transaction`."""
+        self.recheck_payloads: Callable[[Sequence[int]], None] = lambda _: None
+        """Gets `released_payload_ids` after a commit; see `payload_rechecks.py`."""
         self.catalog = CatalogView(shared_cache, self.execute)
         self._connection = connection
         self._sender = sender_for(connection)
@@ -156,6 +159,8 @@ class PostgresRunner(Driver):
         self.effects.clear()
         self._sender.unsent.clear()
         self._is_begin_unsent = False
+        self.released_payload_ids: list[int] = []
+        """The payloads of the messages that the transaction has deleted."""
         # `Driver` passes this flag to the operation. If it is set, a send may yield the step
         # `InsertSingleMessage`, which autocommits. The flag stays set if a transaction begins.
         self.is_outside_transaction = allow_autocommit_send and self._may_autocommit
@@ -208,6 +213,8 @@ class PostgresRunner(Driver):
         with classify_commit_errors(self._connection, retry_period_s):
             self._sender.add(PipelinedQuery(self._statement_mark + "COMMIT", may_prepare=False))
             self._sender.flush()
+        if self.released_payload_ids:
+            self.recheck_payloads(self.released_payload_ids)
 
     @property
     def in_transaction(self) -> bool:
@@ -474,6 +481,8 @@ class PostgresRunner(Driver):
         rows in one statement."""
         if not step.rows:
             return
+        if step.sql is DELETE_PAYLOAD_IF_UNREFERENCED:
+            self.released_payload_ids += [id_ for (id_,) in step.rows]
         rendered = render(self._schema, step.sql)
         if rendered.advisory_key is not None:
             self._locker.lock_keys(rendered.advisory_key, step.rows)

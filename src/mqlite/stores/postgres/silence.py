@@ -16,6 +16,7 @@ from typing import Any, Final, TypeVar
 import psycopg
 
 from mqlite.engine.steps import Row
+from mqlite.stores.postgres.failures import mark_connection_lost
 from mqlite.stores.postgres.host_history import Address, HostHistory
 
 T = TypeVar("T")
@@ -100,7 +101,12 @@ class WatchedConnection(psycopg.Connection[Row]):
         return super()._deallocate(name)
 
     def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
-        return super().wait(self._watched(gen), *args, **kwargs)
+        try:
+            return super().wait(self._watched(gen), *args, **kwargs)
+        except psycopg.Error as error:
+            if self.closed:
+                mark_connection_lost(error)
+            raise
 
     def _watched(self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         """Wraps psycopg's I/O generator, to notice silence.

@@ -25,6 +25,7 @@ from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.failures import (
     is_lost_insert_race,
     raise_translated,
+    translate,
 )
 from mqlite.stores.postgres.notifications.channels import has_follow_ups
 from mqlite.stores.postgres.pool import ConnectionPool
@@ -133,18 +134,23 @@ class PostgresTransaction(BackendTransaction):
         if self._connection.info.transaction_status == TransactionStatus.INERROR:
             # An earlier statement has failed, so a COMMIT would roll back without raising an error.
             raise errors.InFailedSqlTransaction
-        if collect_effects is not None:
-            self._runner.run(collect_effects)
-        # Other processes cache queues and topics too. If this transaction has changed any, bump
-        # a version number in the database, so that those processes drop their stale copies.
-        self._runner.catalog.increment_version_if_changed()
+        try:
+            if collect_effects is not None:
+                self._runner.run(collect_effects)
+            # Other processes cache queues and topics too. If this transaction has changed any, bump
+            # a version number in the database, so that those processes drop their stale copies.
+            self._runner.catalog.increment_version_if_changed()
+        except psycopg.Error as error:
+            raise_translated(error)
         self._runner.commit()
         self._runner.catalog.invalidate_cache_after_commit()
         return self._runner.take_effects()
 
     def _commit_failed(self, error: BaseException) -> NoReturn:
         self.rollback()
-        raise_translated(error)
+        if isinstance(error, psycopg.Error) and (translation := translate(error)):
+            raise translation from error
+        raise error  # COMMIT also reports the application's deferred constraints and triggers.
 
     def _publish(self, effects: Sequence[Effect]) -> None:
         try:

@@ -73,7 +73,7 @@ class Wakeups:
         *,
         connect: Callable[[float], Connection],
         run_on_pooled_connection: Callable[[Callable[[Connection], object]], object],
-        close_idle_connections: Callable[[], None],
+        on_tick: Callable[[], None],
         poller: Poller,
         waiters: Waiters,
         logger: logging.Logger | InterruptSafeLogger,
@@ -83,7 +83,8 @@ class Wakeups:
         settings if another process has changed them."""
         self._connect = connect
         self._run_on_pooled_connection = run_on_pooled_connection
-        self._close_idle_connections = close_idle_connections
+        self._on_tick = on_tick
+        """The store's own periodic work. The listener calls it about once a second or more often."""
         self._poller = poller
         self._waiters = waiters
         self._logger = logger
@@ -178,7 +179,7 @@ class Wakeups:
                 # too, and report the outage.
                 with suppress(psycopg.Error, Unavailable):
                     self._run_on_pooled_connection(self._poll)
-            self._close_idle_connections()
+            self._on_tick()
 
     def _listen_and_reconnect(self) -> None:
         while not self._stopped.is_set():
@@ -210,7 +211,7 @@ class Wakeups:
                 self._poller.make_next_poll_full()
             self._poll(connection)
             self._has_polled_since_connect = True
-            self._close_idle_connections()
+            self._on_tick()
             if gets_notifications:
                 self._receive_until(connection, monotonic() + _POLL_S)
             else:

@@ -140,7 +140,7 @@ def build_missing(
         # session to spare, which must not fail the migration.
         blocking = ""
         with (
-            suppress(psycopg.OperationalError),
+            suppress(psycopg.Error),
             connect(location, DEFAULT_LOCK_TIMEOUT_S) as observer,
         ):
             blocking = blockers.of_index_build(observer, location.schema)
