@@ -150,6 +150,11 @@ def pay() -> None:
     task.sleep("nap", "1h")
 
 
+@base.task
+async def forget_await() -> None:
+    _ = mqlite.current_task().asleep("nap", "1h")
+
+
 tenant: ContextVar[str | None] = ContextVar("tenant", default=None)
 
 
@@ -224,6 +229,11 @@ class Cases(SimpleTestCase):
         result = self.worked(pay.enqueue())
         self.mq.deliver_now("default", [self.mq.get_job(result.id).seq_number])
         assert (self.worked(result).status, seen) == ("FAILED", ["charged"])
+
+    def test_a_warning_is_stored_before_the_job_completes(self) -> None:
+        with pytest.warns(RuntimeWarning, match="never awaited"):
+            result = self.worked(forget_await.enqueue())
+        assert "asleep('nap')" in self.mq.get_job(result.id).warning
 
     def test_invalid_properties_fail_the_system_check(self) -> None:
         for value in ("nowhere.function", "", {"tenant": "acme"}, asyncio.sleep):

@@ -1,6 +1,10 @@
 """A resumed task has the effects and the result of the same function in plain Python."""
 
 import os
+import pickle
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -64,36 +68,80 @@ class Killed(BaseException):
     pass
 
 
-def compare(seed, how, is_async, world=None):
-    source = programs.generate(seed, is_async)
-    program, task = programs.load(source), Interrupted(how)
-    app = mqlite.App(retries=0)
-    child = app.task(name="child")(lambda name: services.run_child(name))
-    services = programs.Services(seed, child.job)
+def declare(app, services, task, is_async):
+    """Declares the program of the services' seed as a task."""
+    program = programs.load(programs.generate(services.seed, is_async))
+    services.child = app.task(name=f"child-{services.seed}".replace(" ", "-"))(
+        lambda name: services.run_child(name)
+    ).job
 
     async def run_async():
         return await program(task, services)
 
-    flow = app.task(name="flow")(run_async if is_async else lambda: program(task, services))
-    with testing.open_app(app, world and world.handle) as mq:
+    name = f"flow-{services.seed}".replace(" ", "-")
+    return app.task(name=name)(run_async if is_async else lambda: program(task, services))
+
+
+def end_waits(app, jobs):
+    """Runs the jobs up to their next wait, and ends that wait."""
+    try:
+        testing.work(app)
+    except Killed:
+        return
+    signaled = False
+    for job in jobs:
+        if ("sent", "waiting") in [(step.name, step.state) for step in app.mq.list_steps(job.id)]:
+            signaled = job.signal("sent", "yes")
+    if not signaled:
+        testing.later(app, 60)
+
+
+def assert_as_in_plain_python(job, services, is_async):
+    source, status = programs.generate(services.seed, is_async), job.status()
+    result = status.error.split(":")[0].split(".")[-1] if status.state == "failed" else job.result()
+    expected = programs.run_plainly(programs.load(source), services.seed)
+    assert (result, services.effects, services.children) == expected, source
+
+
+def compare(seed, how, is_async, world=None):
+    app, services = mqlite.App(retries=0), programs.Services(seed)
+    flow = declare(app, services, Interrupted(how), is_async)
+    with testing.open_app(app, world and world.handle):
         job = flow.enqueue()
-        while not (status := job.status()).finished:
-            try:
-                testing.work(app)
-            except Killed:
-                continue
-            if any(
-                step.name == "sent" for step in mq.list_steps(job.id) if step.state == "waiting"
-            ):
-                job.signal("sent", "yes")
-            else:
-                testing.later(app, 60)
-        result = (
-            status.error.split(":")[0].split(".")[-1] if status.state == "failed" else job.result()
-        )
-    assert (result, services.effects, services.children) == programs.run_plainly(program, seed), (
-        source
-    )
+        while not job.status().finished:
+            end_waits(app, [job])
+        assert_as_in_plain_python(job, services, is_async)
+
+
+def continue_in_this_process(folder, url, is_last):
+    """Takes all programs past two more waits, or to their end. The services outlive the process."""
+    library_errors.Provider.url, state = url, Path(folder, "state")
+    all_services, elapsed = pickle.loads(state.read_bytes())
+    app = mqlite.App(retries=0)
+    flows = [declare(app, each, Interrupted("wait"), each.seed % 2) for each in all_services]
+    with testing.open_file(Path(folder, "jobs.db")) as mq, testing.open_app(app, mq):
+        start = mq.clock.now()
+        testing.later(app, elapsed)
+        jobs = [flow.using(id=flow.name).enqueue() for flow in flows]
+        end_waits(app, jobs)
+        end_waits(app, jobs)
+        while is_last and not all(job.status().finished for job in jobs):
+            end_waits(app, jobs)
+        for job, services in zip(jobs, all_services, strict=True):
+            services.child = None
+            if is_last:
+                assert_as_in_plain_python(job, services, services.seed % 2)
+        state.write_bytes(pickle.dumps((all_services, (mq.clock.now() - start) / 1000)))
+
+
+@pytest.mark.slow
+def test_random_programs_continue_in_new_processes(tmp_path):
+    all_services = [programs.Services(seed) for seed in range(PROGRAMS)]
+    (tmp_path / "state").write_bytes(pickle.dumps((all_services, 0)))
+    for is_last in False, False, True:
+        arguments = str(tmp_path), library_errors.Provider.url, is_last
+        code = f"import {__name__} as tests; tests.continue_in_this_process{arguments}"
+        subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[1], check=True)
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from mqlite import current_task
 from mqlite.requests.resumable import SaveStepErrors
 from released import history
 from support import postgres
-from tasks.library_errors import ERRORS, SECRET, Quiet, Refused, serving, throw, with_httpx
+from tasks.library_errors import ERRORS, SECRET, Problem, Quiet, Refused, serving, throw, with_httpx
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -35,7 +35,7 @@ def read_in_two_runs(app, fail, read):
             seen.append((type(error), str(error), repr(read(error))))
         current_task().sleep("nap", 1)
 
-    flow.enqueue().result()
+    flow.using(id="job").enqueue().result()
     with app.mq.transaction() as tx:
         rows = tx.execute("SELECT value FROM mqlite_checkpoints WHERE kind = 'error'").fetchall()
     stored = b"".join(value for (value,) in rows)
@@ -50,6 +50,7 @@ def test_a_handler_reads_the_same_in_each_run(app, caplog, kind):
     first, second = read_in_two_runs(app, *ERRORS[kind])
     assert first == second
     assert "step 'call'" not in caplog.text
+    assert not app.mq.get_job("job").warning
 
 
 @pytest.mark.slow
@@ -72,6 +73,7 @@ def test_logged_headers_lack_their_cookies_with_a_warning(app, caplog):
     _, second = read_in_two_runs(app, with_httpx, lambda error: dict(error.response.headers))
     assert "'retry-after': '7', 'set-cookie': <not stored>" in second[2]
     assert "shortened form" in caplog.text
+    assert "shortened form" in app.mq.get_job("job").warning
 
 
 SENT = {"User-Agent": "shop", "X-Shop": SECRET}
@@ -103,12 +105,31 @@ def test_a_logged_url_lacks_its_query_with_a_warning(app, caplog):
     _, second = read_in_two_runs(app, lambda: throw(error), lambda error: f"{error.problem}")
     assert second[2] == "'https://shop.test/pay?<not stored>'"
     assert "shortened form" in caplog.text
+    assert "shortened form" in app.mq.get_job("job").warning
+
+
+@pytest.mark.parametrize("wrap", [str, lambda link: {"links": [link]}, Problem])
+def test_the_applications_own_error_keeps_its_link(app, wrap):
+    error = Refused(wrap("https://bank.test/confirm?id=7&country_code=de"))
+    first, second = read_in_two_runs(app, lambda: throw(error), lambda error: f"{error.problem}")
+    assert first == second
+    assert not app.mq.get_job("job").warning
+
+
+def test_a_link_with_a_credential_or_from_a_library_is_not_stored(app):
+    names = "sig", "X-Amz-Signature", "key", "code", "auth_code", "token", "next=%2F%3Fapi_key%3D&a"
+    links = [f"/confirm?id=7&{name}={SECRET}" for name in names]
+    url = f"https://shop.test/?k={SECRET}"
+    error = Refused([*links, httpx.URL(url), ReadTimeoutError(None, url, "late")])
+    read_in_two_runs(app, lambda: throw(error), bool)
+    assert not app.mq.get_job("job").warning
 
 
 def test_a_huge_text_is_cut_with_a_warning(app, caplog):
     first, second = read_in_two_runs(app, lambda: throw(ValueError("x" * 99_000)), bool)
     assert second[1] == first[1][:50_000]
     assert "shortened form" in caplog.text
+    assert "shortened form" in app.mq.get_job("job").warning
 
 
 @pytest.mark.parametrize("name", ["this:Thing", "subprocess:Popen", "functools:partial"])

@@ -1,13 +1,14 @@
 """A retry after a fallback keeps the branch of a strict job, and is reported for any other."""
 
 import asyncio
+import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
 
 import mqlite
-from mqlite import current_task
+from mqlite import current_task, testing
 from tasks.test_step_errors import Calls
 from tasks.test_strict_steps import assert_refused, enqueue
 
@@ -169,3 +170,92 @@ def test_retrying_independent_items_is_reported_only_if_some_are_left_out(
     job.result()
     assert len(calls) == 4 + 2 * len(failing)
     assert ["may have" in text for text in reports(job, caplog)] == [True] * 2 * skips_done
+
+
+@pytest.mark.parametrize("ending", ["return", "wait", "fail"])
+def test_the_report_does_not_depend_on_names_or_on_how_the_job_goes_on(app, ending):
+    calls = Calls()
+
+    def flow():
+        with suppress(ConnectionError):
+            calls.step("pay card", 1)
+        if current_task().attempt == 1:
+            calls.step("pay invoice")
+            calls.step("pay notice")
+        if current_task().attempt == 1 or ending == "fail":
+            raise OSError
+        if ending == "wait":
+            current_task().wait_signal("never")
+
+    job = enqueue(app, flow, retries=1, backoff=0)
+    testing.work(app)
+    assert re.search("'pay card'.*'pay invoice'.*may have", job.status().warning)
+
+
+def note_transfer(how):
+    task = current_task()
+    if how == "signal":
+        task.wait_signal("transfer")
+    elif task.restore("paid") is not True:
+        task.checkpoint("paid", True)
+
+
+@pytest.mark.parametrize("wraps", [False, True])
+@pytest.mark.parametrize("how", ["signal", "checkpoint", "overwritten checkpoint"])
+def test_a_signal_or_checkpoint_keeps_a_strict_jobs_error_if_a_later_step_fails(app, how, wraps):
+    calls = Calls()
+
+    def flow():
+        if how == "overwritten checkpoint" and not calls:
+            current_task().checkpoint("paid", False)
+        try:
+            calls.step("card", 1)
+        except ConnectionError:
+            note_transfer(how)
+        try:
+            calls.step("ship", 2)
+        except ConnectionError as error:
+            if wraps:
+                raise mqlite.Retry from error
+            raise
+
+    job = enqueue(app, flow, strict_steps=True)
+    job.signal("transfer")
+    job.result()
+    assert calls == ["card", "ship", "ship", "ship"]
+
+
+@pytest.mark.parametrize("how", ["signal", "checkpoint"])
+def test_a_strict_job_that_raises_its_errors_after_a_signal_or_checkpoint_is_retried(app, how):
+    calls = Calls()
+
+    def flow():
+        errors = []
+        for name in "ab":
+            try:
+                calls.step(name, 1)
+            except ConnectionError as error:
+                errors.append(error)
+        note_transfer(how)
+        if errors:
+            raise errors[-1]
+
+    job = enqueue(app, flow, strict_steps=True, retries=1)
+    job.signal("transfer")
+    job.result()
+    assert (calls, job.status().warning) == ([*"abab"], "")
+
+
+@pytest.mark.parametrize("snoozes", [1, 2])
+def test_a_strict_job_that_keeps_snoozing_on_a_stored_error_has_a_warning(app, snoozes):
+    calls, endings = Calls(), [mqlite.Snooze(1)] * snoozes
+
+    def flow():
+        calls.fall_back()
+        current_task().sleep("nap", 1)
+        if endings:
+            raise endings.pop()
+
+    job = enqueue(app, flow, strict_steps=True)
+    job.result()
+    assert ("snoozing, but step 'first'" in job.status().warning) == (snoozes > 1)

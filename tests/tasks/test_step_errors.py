@@ -108,6 +108,10 @@ STORED = {
         lambda: throw(KeyError(Problem("a", re.compile("b")))),
         lambda error: [repr(error), error.args[0].code],
     ),
+    "neighbour": (
+        lambda: throw(KeyError({"code": 7, "pattern": re.compile("b")})),
+        lambda error: [repr(error), error.args[0]["code"], isinstance(error.args[0], dict)],
+    ),
     "values": (
         lambda: throw(ValueError(Decimal("1.50"), b"\xff", datetime(2030, 1, 1, tzinfo=UTC))),
         lambda error: error.args,

@@ -179,6 +179,50 @@ def test_the_refusal_names_the_missing_part(app, part):
     assert_refused(enqueue(app, flow, strict_steps=True), re.escape(f"({part})"))
 
 
+USES = [
+    *("with part: pass", "async with part: pass", "await part", "async for _ in part: pass"),
+    *("next(part)", "reversed(part)", "part[0] = 1", "del part[0]", "del part.name", "dir(part)"),
+    *("-part", "round(part)", "part % 2", "2 // part", "{1} | part", "part **= 2"),
+    *("part.__name__", "isinstance(1, part)", "''.join([saved.problem])"),
+]
+
+
+def test_every_use_of_a_part_that_was_not_stored_is_refused(app):
+    @app.task(name="flow", strict_steps=True)
+    async def flow(use):
+        try:
+            await current_task().astep("card", throw, Refused(re.compile("a")))
+        except Refused as error:
+            saved = error
+        await current_task().asleep("nap", 1)
+        namespace = {}
+        exec(f"async def use(saved, part):\n {use}", namespace)
+        await namespace["use"](saved, saved.problem)
+
+    for job in [flow.enqueue(use) for use in USES]:
+        assert_refused(job)
+
+
+def test_concurrent_uses_of_missing_parts_restart_the_run_without_failing_it(app):
+    async def read(name):
+        try:
+            await current_task().astep(name, throw, Refused(re.compile(name)))
+        except Refused as error:
+            return error
+
+    async def use(error):
+        return error.problem.pattern
+
+    async def flow():
+        errors = [await read("a"), await read("b")]
+        await current_task().asleep("nap", 1)
+        async with asyncio.TaskGroup() as group:
+            uses = [group.create_task(use(error)) for error in errors]
+        return [each.result() for each in uses]
+
+    assert enqueue(app, flow, retries=0).result() == ["a", "b"]
+
+
 def test_a_hook_is_strict_too(app):
     shop = Shop()
 

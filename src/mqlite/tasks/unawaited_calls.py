@@ -11,7 +11,6 @@ from inspect import CORO_CREATED, getcoroutinestate
 from typing import Any, Final, TypeVar, cast
 
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.tasks.steps.concurrency import running_loop
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -50,9 +49,9 @@ class UnawaitedCalls:
 
 
 def _is_scheduled(coroutine: Any) -> bool:
-    return bool(running_loop()) and any(
-        each.get_coro() is coroutine for each in asyncio.all_tasks()
-    )
+    with suppress(RuntimeError):  # A sync task has no event loop.
+        return any(each.get_coro() is coroutine for each in asyncio.all_tasks())
+    return False
 
 
 def must_be_awaited(method: F) -> F:

@@ -206,8 +206,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     kept_signals: list[str] = []
     """The names of up to 1,000 signals. Only `update_job` returns them."""
     warning: str = ""
-    """Set if a step ran again and succeeded after its fallback had completed, if a worker is too
-    old for its options, or if a queue has refused its `on_cancel` job. Listings omit it."""
+    """Set if the job's steps may not have behaved as in plain Python, if a worker is too old for
+    its options, or if a queue has refused its `on_cancel` job. Listings omit it."""
     kept_children: int = 0
     """How many children `update_job` has left with their old arguments."""
 

@@ -3,34 +3,20 @@
 from __future__ import annotations
 
 import sys
+import types
 from collections import OrderedDict
 from contextlib import suppress
 from datetime import date, datetime, time
 from decimal import Decimal
-from types import (
-    BuiltinFunctionType,
-    MemberDescriptorType,
-    MethodDescriptorType,
-    SimpleNamespace,
-    WrapperDescriptorType,
-)
 from typing import Any, Final
 from uuid import UUID
 
 TEXT_TYPES: Final = {cls.__name__: cls for cls in (bytes, date, datetime, time, Decimal, UUID)}
 COLLECTIONS: Final = (list, tuple, set, frozenset)
 DICTS: Final = (dict, OrderedDict)
-_PLAIN_BASES: Final = (
-    object,
-    SimpleNamespace,
-    str,
-    int,
-    float,
-    bytes,
-    bytearray,
-    *COLLECTIONS,
-    *DICTS,
-)
+_SCALARS: Final = (str, int, float, bytes, bytearray)
+_PLAIN_BASES: Final = (object, types.SimpleNamespace, *_SCALARS, *COLLECTIONS, *DICTS)
+_NATIVE_METHODS: Final = (types.MethodDescriptorType, types.WrapperDescriptorType)
 _HEAP_TYPE_FLAG: Final = 1 << 9
 
 
@@ -90,11 +76,8 @@ def native_base(cls: Any) -> Any:
     """Returns the nearest class that is not written in Python."""
     is_native = (
         not cls.__flags__ & _HEAP_TYPE_FLAG
-        or type(vars(cls).get("__new__")) is BuiltinFunctionType
-        or any(
-            type(each) in (MethodDescriptorType, WrapperDescriptorType) and each.__objclass__ is cls
-            for each in vars(cls).values()
-        )
+        or type(vars(cls).get("__new__")) is types.BuiltinFunctionType
+        or any(type(m) in _NATIVE_METHODS and m.__objclass__ is cls for m in vars(cls).values())
     )
     return cls if is_native else native_base(cls.__base__)
 
@@ -112,7 +95,7 @@ def slots_of(cls: type) -> dict[str, Any]:
         for base in reversed(cls.__mro__)
         if base not in (BaseException, BaseExceptionGroup)
         for name, slot in vars(base).items()
-        if (type(slot) is MemberDescriptorType and name not in ("__dict__", "__weakref__"))
+        if (type(slot) is types.MemberDescriptorType and name not in ("__dict__", "__weakref__"))
         or (base is OSError and name == "characters_written")
     }
 

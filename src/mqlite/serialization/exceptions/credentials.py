@@ -41,11 +41,8 @@ def is_secret_name(name: Any) -> bool:
 def is_secret_field(name: Any, siblings: Collection[Any], *, of_error: bool = False) -> bool:
     """Whether an attribute or key is a credential, a request's content or SQL parameters."""
     is_response = of_error or "status" in siblings or "status_code" in siblings
-    if (
-        "headers" in siblings
-        and ("method" in siblings or "_full_url" in siblings)
-        and not is_response
-    ):
+    is_request = "headers" in siblings and ("method" in siblings or "_full_url" in siblings)
+    if is_request and not is_response:
         return name not in _PUBLIC_IN_REQUEST
     return is_secret_name(name) or (name == "params" and "statement" in siblings)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from string import ascii_letters
 from types import SimpleNamespace
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import msgspec
 
@@ -85,23 +85,19 @@ def follow_boto_classes(error: Exception, class_name: str, service: str) -> None
     module, _, name = class_name.partition(":")
     if module == _BOTO_MODULE and (base := globals_of(module).get("BaseClientExceptions")):
         _rebuilt_boto_errors[error] = service, name
-        base.__init_subclass__ = classmethod(
-            lambda _: [_set_boto_class(ref(), base) for ref in _rebuilt_boto_errors.keyrefs()]
-        )
-        _set_boto_class(error, base)
+        base.__init_subclass__ = classmethod(lambda _: _match_boto_classes(base))
+        _match_boto_classes(base, [ref(error)])
 
 
-def _set_boto_class(error: Exception | None, base: Any) -> None:
-    if error is not None:
+def _match_boto_classes(base: Any, errors: list[ref[Exception]] | None = None) -> None:
+    for error in (e for each in errors or _rebuilt_boto_errors.keyrefs() if (e := each())):
         service, name = _rebuilt_boto_errors[error]  # Releases up to 0.5.0 stored no service.
-        found = [
-            vars(cls).get(name) for cls in base.__subclasses__() if service in (cls.__name__, "")
-        ]
-        bases = [cls for cls in found if isinstance(cls, type)]
-        names = {"__module__": _BOTO_MODULE, "_mqlite_rebuilt": True}
-        error.__class__ = (
-            bases[0] if len(bases) == 1 else type(name, (*bases, base.ClientError), names)
-        )
+        services = [cls for cls in base.__subclasses__() if service in (cls.__name__, "")]
+        bases = [cls for each in services if isinstance(cls := vars(each).get(name), type)]
+        if len(bases) != 1:
+            names = {"__module__": _BOTO_MODULE, "_mqlite_rebuilt": True}
+            bases = [type(name, (*bases, base.ClientError), names)]
+        error.__class__ = bases[0]
 
 
 def record_body_when_read(error: Any, encoded: dict[str, Any], room: int) -> None:

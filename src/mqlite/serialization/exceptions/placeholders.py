@@ -65,7 +65,8 @@ class UnstoredValue:
         return format(str(self), spec)
 
     def __getitem__(self, key: Any) -> Any:
-        return self._known[key] if key in self._known.get("_fields", ()) else self._use()
+        is_known = type(key) is str and key in self._known.get("_fields", ())
+        return self._known[key] if is_known else self._use()
 
 
 _OPERATORS: Final = "add sub mul matmul truediv floordiv mod divmod pow lshift rshift and xor or"

@@ -18,14 +18,9 @@ from typing import Any, cast
 
 import msgspec
 
-from mqlite.serialization.exceptions import classes, libraries
+from mqlite.serialization.exceptions import classes, libraries, placeholders
 from mqlite.serialization.exceptions.classes import COLLECTIONS, DICTS, TEXT_TYPES
-from mqlite.serialization.exceptions.placeholders import (
-    StoredHeaders,
-    UnstoredValue,
-    is_muted,
-    muted,
-)
+from mqlite.serialization.exceptions.placeholders import StoredHeaders, UnstoredValue
 
 
 def rebuild_exception(
@@ -34,11 +29,11 @@ def rebuild_exception(
     """Returns an exception of the nearest loaded class, or None if it cannot be rebuilt.
 
     `on_unstored_use` gets the path of the missing part, such as "error.request.headers".
-    `on_shortened` reports a text or a chain of causes that is incomplete. Handlers mostly log those,
-    which is no reason to call a step again.
+    `on_shortened` reports a masked value, or a text or chain of causes that is incomplete. Handlers
+    mostly log those, which is no reason to call a step again.
     """
     try:
-        with muted():
+        with placeholders.muted():
             return _Rebuilder(on_unstored_use, on_shortened).exception(encoded)
     except Exception:  # The data is malformed, or an extension's class needs its constructor.
         return None
@@ -49,14 +44,14 @@ class _Rebuilder:
         self._report_use = on_use
         self._use_count = 0
         self._path = "error"
-        self._on_masked = lambda _: None if is_muted.get() else on_shortened()
+        self._on_masked: Any = lambda _: None if placeholders.is_muted.get() else on_shortened()
         self._on_shortened = on_shortened
         self._find_class = cache(classes.find_class)
         self._copy_class = cache(self._new_copy_class)
 
     def _on_use(self, path: str) -> None:
         self._use_count += 1
-        if not is_muted.get():
+        if not placeholders.is_muted.get():
             self._report_use(path)
 
     def _uses_placeholder(self, show: Callable[[Any], str], value: Any) -> bool:
@@ -125,10 +120,8 @@ class _Rebuilder:
         elif classes.has_base(cls, libraries.PYDANTIC_ERROR):
             error = libraries.new_pydantic_error(cls, self._part(".errors()", encoded["native"]))
         else:
-            base = cls
-            while (
-                base.__module__ != "builtins" and classes.name_of(base) != libraries.PSYCOPG2_ERROR
-            ):
+            base, psycopg2_error = cls, libraries.PSYCOPG2_ERROR
+            while base.__module__ != "builtins" and classes.name_of(base) != psycopg2_error:
                 base = base.__base__
             error = base.__new__(cls)
             vars(BaseException)["args"].__set__(error, args)
@@ -213,7 +206,7 @@ class _Rebuilder:
         if cls.__eq__ is not object.__eq__:
             return cls
         # These objects are compared by identity, so a copy cannot tell whether it equals another.
-        unstored = self._placeholder({})
+        unstored: Any = self._placeholder({})
         overrides = {
             "__eq__": lambda copy, other: (
                 copy is other or (unstored() if isinstance(other, cls) else NotImplemented)
@@ -239,10 +232,10 @@ def _new_object(cls: Any, content: Any, attributes: dict[str, Any]) -> Any:
 
 def _disguised_subclass(cls: Any, overrides: dict[str, Any]) -> Any:
     """Returns a subclass whose instances report the original as their `__class__`, or None."""
-    overrides |= {"__class__": vars(cls).get("__class__", cls), "__slots__": ()}
-    return (
-        _subclass(cls, overrides) if _can_subclass(cls) and type(cls) in (type, ABCMeta) else None
-    )
+    if not _can_subclass(cls) or type(cls) not in (type, ABCMeta):
+        return None
+    original = vars(cls).get("__class__", cls)
+    return _subclass(cls, overrides | {"__class__": original, "__slots__": ()})
 
 
 def _can_subclass(cls: type) -> bool:
@@ -254,9 +247,8 @@ def _can_subclass(cls: type) -> bool:
 def _subclass(cls: type, overrides: dict[str, Any]) -> Any:
     names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__}
     metaclass: Any = ABCMeta if isinstance(cls, ABCMeta) else type
-    return metaclass.__new__(
-        type(cls), cls.__name__, (cls,), {**overrides, **names, "_mqlite_rebuilt": True}
-    )
+    namespace = overrides | names | {"_mqlite_rebuilt": True}
+    return metaclass.__new__(type(cls), cls.__name__, (cls,), namespace)
 
 
 def _set_attributes(value: Any, attributes: dict[str, Any]) -> None:

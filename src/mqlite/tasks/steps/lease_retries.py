@@ -56,13 +56,15 @@ class _Outage:
         return backoff(self._failures, _FIRST_PAUSE_S, _MAX_PAUSE_S)
 
 
-class RetryingRunner:
+class _Runner:
     """Runs requests on the database or broker that delivered the message."""
 
     def __init__(self, message: Any) -> None:
         self.clock = message.mq.clock
         self._message = message
 
+
+class RetryingRunner(_Runner):
     def do(self, request: Request[T], /) -> T:
         message = self._message
         outage = _Outage(message.claim)
@@ -76,11 +78,7 @@ class RetryingRunner:
                 sleep(outage.pause_or_raise(request, error))
 
 
-class AsyncRetryingRunner:
-    def __init__(self, message: Any) -> None:
-        self.clock = message.mq.clock
-        self._message = message
-
+class AsyncRetryingRunner(_Runner):
     async def do(self, request: Request[T], /) -> T:
         message = self._message
         outage = _Outage(message.claim)

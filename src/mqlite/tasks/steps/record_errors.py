@@ -13,34 +13,25 @@ whose error the task has handled must not be marked. This module distinguishes t
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple, NoReturn
+from typing import NoReturn
 
 from mqlite.receiver.outcomes import Reject
 from mqlite.types.job_steps import JobStep
-
-
-class _RecordError(NamedTuple):
-    """An error that was raised in the task, and the stored record that it came from."""
-
-    error: BaseException
-    record: JobStep
 
 
 class RecordErrorTracker:
     """Remembers the errors that stored records have raised during one run of a task."""
 
     def __init__(self, is_step_error: Callable[[BaseException], object]) -> None:
-        self._raised: list[_RecordError] = []
+        self._raised: dict[int, tuple[BaseException, JobStep]] = {}
+        """The latest error of each record, by its number. Only that one can fail the job."""
         self._error_just_raised: BaseException | None = None
         """The latest error from a record, or None if the task has since begun a step or a wait."""
         self._is_step_error = is_step_error
 
     def raise_and_remember(self, error: Exception, record: JobStep) -> NoReturn:
         """Raises the error, and remembers which record it came from."""
-        # A record can raise several times, for example if its wait times out repeatedly. Only the
-        # latest error can fail the job, so drop the earlier one. `number` identifies the record.
-        self._raised = [each for each in self._raised if each.record.number != record.number]
-        self._raised.append(_RecordError(error, record))
+        self._raised[record.number] = error, record
         self._error_just_raised = error
         raise error
 
@@ -51,7 +42,7 @@ class RecordErrorTracker:
     def classify_records(self, attempt_error: BaseException) -> Iterator[tuple[JobStep, bool]]:
         """Yields each record that has raised an error, and whether it caused `attempt_error`."""
         causes = self.find_causes(attempt_error)
-        for error, record in self._raised:
+        for error, record in [*self._raised.values()]:
             yield record, any(_is_same_error(cause, error) for cause in causes)
 
     def find_causes(self, attempt_error: BaseException) -> list[BaseException]:
@@ -69,7 +60,7 @@ class RecordErrorTracker:
         return linked_exceptions(*errors, ends_chain=self._is_step_error)
 
     def has_raised(self, exception: BaseException) -> bool:
-        return any(_is_same_error(exception, each.error) for each in self._raised)
+        return any(_is_same_error(exception, error) for error, _ in [*self._raised.values()])
 
 
 def _is_same_error(first: BaseException, second: BaseException) -> bool:

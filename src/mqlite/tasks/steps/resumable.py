@@ -53,9 +53,7 @@ from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_
 
 T = TypeVar("T")
 
-_current_step: Final[ContextVar[tuple[JobRun, str] | None]] = ContextVar(
-    "mqlite_step", default=None
-)
+_current_step: Final = ContextVar[tuple[object, str]]("mqlite_step", default=(None, ""))
 """The run and the name of the step whose function is executing."""
 _ERRORS_PER_REQUEST: Final = 16
 _MAX_RESTARTS: Final = 20
@@ -222,8 +220,7 @@ class JobRun:
         self.step_errors.refuse_unstored()
         self.errors.note_task_moved_on()
         # The kind "wait" means a wait for a signal. A task may wait for the same signal repeatedly.
-        may_repeat_name = kind == "wait"
-        if not may_repeat_name:
+        if kind != "wait":
             with self._lock:
                 if name in self._used_names:
                     raise InvalidArgument(
@@ -235,13 +232,14 @@ class JobRun:
 
     def check_course(self, *, has_returned: bool = False, has_failed: bool = False) -> None:
         """Checks what the task has done since its last step, before that can have further effects."""
+        if self.park_outcome:
+            return
         while self.errors_without_class:
             # An `except` clause may have imported the class, and then failed to match. The number
             # of restarts is limited, because each of them could get a new process.
             data = (error := self.errors_without_class.pop()).data
-            if data.restarts < _MAX_RESTARTS and find_class(
-                data.exception["classes"][0], Exception
-            ):
+            is_loaded = find_class(data.exception["classes"][0], Exception)
+            if is_loaded and data.restarts < _MAX_RESTARTS:
                 self.step_errors.update(error, restarts=data.restarts + 1)
                 self._restart(f"the error of step {data.step!r} needs its class")
         if call := self.async_calls.find_discarded(has_returned=has_returned):
@@ -256,19 +254,23 @@ class JobRun:
             self.step_errors.warnings[cause] = warn_of_job(self.message, cause, *names)
             self.finish_after_hooks()
 
-    def free_name(self, name: str) -> None:
+    @contextmanager
+    def freeing_name_on_error(self, name: str) -> Generator[None]:
         """Lets the task call a step again that has raised."""
-        self._used_names.discard(name)
+        try:
+            yield
+        except BaseException:
+            self._used_names.discard(name)
+            raise
 
     def check_step_may_run(self, name: str, transaction: Any) -> None:
         """Raises Parked if the run must stop, LockLost, or InTransaction."""
         self.message.claim.raise_if_lost()  # `claim` is the worker's record of the lease
         self.park_if_worker_is_stopping()
-        if transaction is None:
-            self._refuse_own_lock("step", name)
+        self._refuse_own_lock("step", name, transaction)
 
-    def _refuse_own_lock(self, kind: str, name: str) -> None:
-        if transactions.caller_blocks_writes(self.message.mq, self._transactions):
+    def _refuse_own_lock(self, kind: str, name: str, on: Any) -> None:
+        if on is None and transactions.caller_blocks_writes(self.message.mq, self._transactions):
             raise InTransaction(
                 f"{kind} {name!r} cannot be stored while the task's own transaction is open; pass"
                 " that transaction as on=, or end it first"
@@ -293,10 +295,7 @@ class JobRun:
 
     def enclosing_step_name(self) -> str:
         """Returns the name of the step that the calling code runs in, or "" outside of a step."""
-        current = _current_step.get()
-        if current is None:
-            return ""
-        run, step_name = current
+        run, step_name = _current_step.get()
         return step_name if run is self else ""
 
     def build_value_request(
@@ -317,8 +316,7 @@ class JobRun:
         # `find` validates the name. It also loads the records, so that they can be counted below.
         yield from self.records.find("checkpoint", name)
         self.records.count_toward_limit("checkpoint", name)
-        if transaction is None:
-            self._refuse_own_lock("checkpoint", name)
+        self._refuse_own_lock("checkpoint", name, transaction)
         request = yield from self.build_value_request("checkpoint", name, value)
         self.checkpoints.note_written(name, value, request.value)
         self.step_errors.note_progress()
@@ -332,13 +330,11 @@ class JobRun:
 
     def load_checkpoint(self, name: str) -> RequestGenerator[JobStep | None]:
         """Returns the last committed checkpoint of this name, or None."""
-        record = yield from self.records.find("checkpoint", name)
         if name in self.checkpoints.written:
             # This run has written the checkpoint, but perhaps in a transaction that was then rolled
             # back. Only the database knows the committed value.
             yield from self.records.refresh(name)
-            return (yield from self.records.find("checkpoint", name))
-        return record
+        return (yield from self.records.find("checkpoint", name))
 
     # Storing
 
@@ -349,7 +345,8 @@ class JobRun:
         if transaction is None:
             self.execute(request)
         else:
-            transactions.save_step(self.message.mq, transaction, request, self._error_requests())
+            transactions.refuse_async(transaction)
+            run_requests(*self._prepare_save(request, transaction))
             self.track_transaction(transaction)
 
     async def save_async(self, request: SaveCheckpoint, transaction: Any) -> None:
@@ -357,13 +354,14 @@ class JobRun:
         if transaction is None:
             await self.execute_async(request)
         elif transactions.is_async_connection(transaction):
-            await transactions.save_step_async(
-                self.message.mq, transaction, request, self._error_requests()
-            )
+            await run_requests_async(*self._prepare_save(request, transaction))
             self.track_transaction(transaction)
         else:
             # A sync connection must be used in its own thread, even if that blocks the event loop.
             self.save(request, transaction)
+
+    def _prepare_save(self, request: SaveCheckpoint, on: Any) -> tuple[Any, RequestGenerator[None]]:
+        return transactions.prepare_save(self.message.mq, on, request, self._error_requests())
 
     def save_errors(self, transaction: Any = None) -> RequestGenerator[None]:
         """Commits the changes to the errors of steps, unless `transaction` could block that.
@@ -400,14 +398,11 @@ class JobRun:
         """Remembers the task's open transaction on `connection`. If the task leaves the transaction
         open when the job is parked, the worker rolls it back."""
         with self._lock:
-            self._transactions = [
-                each
-                for each in self._transactions
-                if each.given_connection is not connection and each.is_open()
+            others = [
+                each for each in self._transactions if each.given_connection is not connection
             ]
-            self._transactions.append(
-                StepTransaction(connection, current_caller() if has_written else None)
-            )
+            new = StepTransaction(connection, current_caller() if has_written else None)
+            self._transactions = [*filter(StepTransaction.is_open, others), new]
 
     # Parking
 
@@ -419,7 +414,7 @@ class JobRun:
         still holds the lease.
         """
         self.step_errors.clear_skipped()
-        self.report_changed_branch()
+        self.report_changed_branch(is_cut_short=self.concurrency.has_steps())
         self._raise_parked(ParkOutcome(request, f"waiting for {waiting_for}"))
 
     def park_if_worker_is_stopping(self) -> None:
@@ -480,10 +475,8 @@ class JobRun:
             self.warn_on_job("changed branch", *steps)
 
     def finish_after_hooks(self) -> None:
-        claim = self.message.claim
-        claim.after_hooks = (
-            self._finish_async if isinstance(self.message, AsyncMessage) else self.finish
-        )
+        is_async = isinstance(self.message, AsyncMessage)
+        self.message.claim.after_hooks = self._finish_async if is_async else self.finish
 
     def finish(self) -> None:
         """Rolls back the transactions that the task left open, and stores what the next run needs."""

@@ -45,7 +45,7 @@ def _park_if_not_the_tasks_fault(run: JobRun, error: BaseException) -> BaseExcep
             for step_error in run.step_errors.find(suspects):
                 if step_error.number and step_error.data.kind == "raised" and not run.park_outcome:
                     run.restart_for(step_error, part)
-        if isinstance(error, Exception) and not run.park_outcome:
+        if isinstance(error, Exception):
             has_returned = isinstance(error, Complete)
             run.check_course(has_returned=has_returned, has_failed=not has_returned)
     except Parked as parked:
@@ -62,9 +62,8 @@ def _missing_part(run: JobRun, error: BaseException) -> tuple[list[Any], str]:
     # A function, such as `dataclasses.asdict`, may have refused a placeholder's type.
     frames = [[*frame.f_locals.values()] for frame, _ in walk_tb(error.__traceback__)]
     types = {type(value) for frame in frames[-1:] for value in frame}
-    if not any(
-        cls in types or cls.__name__ in str(error) for cls in (UnstoredValue, StoredHeaders)
-    ):
+    placeholders = (UnstoredValue, StoredHeaders)
+    if not any(cls in types or cls.__name__ in str(error) for cls in placeholders):
         return [], ""
     values = [value for frame in frames for value in frame]
     paths = [each._path for each in values if issubclass(type(each), UnstoredValue)]
@@ -91,16 +90,11 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
             deciding.__cause__ = error
 
     is_rejected = isinstance(deciding, Reject)
-    if is_rejected:
-        keep_handled = any(_is_from_step_or_wait(run, cause) for cause in causes)
-    else:
-        keep_handled = _is_from_step_or_wait(run, deciding)
+    suspects = causes if is_rejected else [deciding]
+    keep_handled = any(_is_from_step_or_wait(run, each) for each in suspects)
     # A step or wait that fails in an `except` block does not fail because of the handled error.
     direct_causes = linked_exceptions(
-        error,
-        ends_chain=lambda each: (
-            isinstance(each, BaseExceptionGroup) or _was_raised_by_call(run, each)
-        ),
+        error, ends_chain=lambda e: isinstance(e, BaseExceptionGroup) or _was_raised_by_call(run, e)
     )
     refused = run.step_errors.clear_for_retry(
         set(run.step_errors.find(direct_causes)),
@@ -120,9 +114,8 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
     if run.flag_changes or run.step_errors.unsaved_count:
         run.finish_after_hooks()
     if refused and not is_rejected:
-        deciding = strict_refusal(
-            "cleared error", refused.data.step, type(deciding).__name__, refused.later_step
-        )
+        names = refused.data.step, type(deciding).__name__, refused.later_step
+        deciding = strict_refusal("cleared error", *names)
         deciding.__cause__ = error
     return deciding
 
@@ -138,8 +131,5 @@ def _is_from_step_or_wait(run: JobRun, error: BaseException) -> bool:
 
 
 def _was_raised_by_call(run: JobRun, error: BaseException) -> bool:
-    return (
-        error is run.last_refusal
-        or run.errors.has_raised(error)
-        or bool(run.step_errors.find([error]))
-    )
+    is_from_step = error is run.last_refusal or bool(run.step_errors.find([error]))
+    return is_from_step or run.errors.has_raised(error)

@@ -46,8 +46,7 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
     """For a cleared error; see `StepError`."""
     has_progress: bool = False
     """Whether a strict task has received a signal or written a checkpoint since."""
-    snoozes: int = 0
-    """How often a strict job has snoozed and kept the error."""
+    has_snoozed: bool = False
     restarts: int = 0
     """How many runs have restarted because they imported the error's class too late."""
 
@@ -62,9 +61,9 @@ class StepError:
     """Its place among the job's records, or 0 if it is new in this run."""
     tick: int = 0
     """When this run raised the error; see `StepErrorLog.tick`."""
-    identity: tuple[type, int, tuple[Any, ...]] | None = None
-    """The exception's class, id and arguments. The exception itself would keep the step's local
-    variables alive, such as a connection with an open transaction."""
+    identity: tuple[str, int, tuple[Any, ...]] | None = None
+    """The exception's class name, id and arguments. The exception itself would keep the step's
+    local variables alive, such as a connection with an open transaction."""
     caller: int = 0
     """The number of the thread or asyncio task that called the step."""
     is_async: bool = False
@@ -85,15 +84,14 @@ class StepErrorLog:
         """The job's first warning of each cause."""
         self.tick = count(1).__next__
         """Numbers the run's errors and the starts of its steps in their order."""
-        self._warn = warn
-        self._refuse = refuse
+        self._warn, self._refuse = warn, refuse
         self.announce_rerun = refuse or warn
         """Warns that a step runs again, or ends the run if the task is strict."""
         self._lock = new_rlock()
         self._next_index = 0
         self._to_replay: dict[str, deque[StepError]] = defaultdict(deque)
         self._raised: list[StepError] = []
-        self._without_later_step: list[StepError] = []
+        self._without_later_step: deque[StepError] = deque()
         self._without_progress: list[StepError] = []
         self._replayed_at_other_position: list[tuple[StepError, str]] = []
         self._function_by_rerun_step: dict[str, str] = {}
@@ -129,12 +127,8 @@ class StepErrorLog:
                 error.data.has_progress |= has_later_checkpoint and bool(self._refuse)
                 errors.append(error)
         for error in sorted(errors, key=lambda error: error.index):
-            data = error.data
-            if (
-                data.kind == "rerun"
-                and self._refuse
-                and data.step not in self._number_by_stored_step
-            ):
+            data, has_result = error.data, error.data.step in self._number_by_stored_step
+            if data.kind == "rerun" and self._refuse and not has_result:
                 data.kind = "raised"  # The task has become strict since.
             if data.kind == "warning":
                 self._stored_warning = error
@@ -193,7 +187,7 @@ class StepErrorLog:
                 for sibling in asyncio.all_tasks() if error.is_async else ():
                     self._number_of(sibling)
             error.tick = self.tick()
-            error.identity = (type(exception), id(exception), exception.args)
+            error.identity = (type(exception).__name__, id(exception), exception.args)
             self._raised.append(error)
             self._without_later_step.append(error)
 
@@ -201,23 +195,15 @@ class StepErrorLog:
         return self._callers.setdefault(caller, self.tick())
 
     def note_completed(
-        self,
-        step: str,
-        began_at: int,
-        handling: Iterable[StepError] = (),
-        *,
-        is_failing: bool = False,
+        self, step: str, began_at: int, handling: Iterable[StepError] = (), is_failing: bool = False
     ) -> None:
         """Notes that a step has a result. It began in the handlers of the errors `handling`."""
         with self._lock:
             self._completed_steps.add(step)
             if self._refuse and self._raised and not is_failing:
                 self._last_start_by_caller[self._number_of(current_caller())] = began_at
-            errors = self._without_later_step
-            self._without_later_step = [error for error in errors if error.tick > began_at]
-            for error in errors:
-                if error.tick < began_at:
-                    error.later_step = step
+            while self._without_later_step and self._without_later_step[0].tick < began_at:
+                self._without_later_step.popleft().later_step = step
             for error in handling:
                 error.has_fallback = True
 
@@ -236,8 +222,8 @@ class StepErrorLog:
             may_be_copy = type(exception) is TimeoutError and bool(exception.args)
             for error in reversed(self._raised):
                 assert error.identity is not None
-                cls, id_, args = error.identity
-                is_same = cls is type(exception) and (id_ == id(exception) or may_be_copy)
+                name, id_, args = error.identity
+                is_same = name == type(exception).__name__ and (id_ == id(exception) or may_be_copy)
                 if is_same and [*map(id, args)] == [*map(id, exception.args)]:
                     found.append(error)
                     break
@@ -284,10 +270,11 @@ class StepErrorLog:
         stored, completed = self._number_by_stored_step, self._completed_steps
         left_out = [(name, number) for name, number in stored.items() if name not in completed]
         for step, error in [*self._repeated.items()]:
-            if step in completed and (error.data.has_fallback or not is_cut_short):
-                for name, number in reversed(left_out):
-                    if error.number < number <= stored.get(step, number):
-                        return step, name
+            fallback = error.later_step if error.data.has_fallback else ""
+            for name, number in reversed(left_out) if step in completed else ():
+                is_between = error.number < number <= stored.get(step, number)
+                if is_between and (name == fallback or not is_cut_short):
+                    return step, name
         return None
 
     def clear_for_retry(
@@ -308,11 +295,8 @@ class StepErrorLog:
         Returns a fatal error that stays because the task is strict, if any.
         """
         # A task that goes on after errors and raises one of them later wants them all retried.
-        collected = [
-            error
-            for error in fatal
-            if (error.later_step or error.data.has_progress) and not error.has_fallback
-        ]
+        went_on = [error for error in fatal if error.later_step or error.data.has_progress]
+        collected = [error for error in went_on if not error.has_fallback]
         first_tick = min((error.tick for error in collected), default=self.tick())
         functions = {error.data.function for error in collected}
         failed_steps = {error.data.step for error in fatal}
@@ -328,10 +312,8 @@ class StepErrorLog:
             if self._refuse and error.data.has_progress and has_other_failed:
                 continue
             has_gone_on = error.later_step and step not in self._completed_steps
-            is_concurrent = (
-                self._refuse and error in uncaught and self._only_siblings_went_on(error)
-            )
-            if self._refuse and error.later_step and not is_concurrent:
+            is_binding = self._refuse and error.later_step
+            if is_binding and not (error in uncaught and self._only_siblings_went_on(error)):
                 if has_gone_on and is_fatal:
                     refused = error
                 elif has_gone_on and not is_rejected:
@@ -347,11 +329,10 @@ class StepErrorLog:
     def count_snooze(self) -> StepError | None:
         """Returns an error that a strict job has now kept through more than one snooze, if any."""
         for error in self._raised if self._refuse else ():
-            is_kept = error.later_step and error.data.step not in self._completed_steps
-            if is_kept and error.data.snoozes:
-                return error
-            if is_kept and not error.is_cleared:
-                self.update(error, snoozes=1)
+            if error.later_step and error.data.step not in self._completed_steps:
+                if error.data.has_snoozed:
+                    return error
+                self.update(error, has_snoozed=True)
         return None
 
     def _only_siblings_went_on(self, error: StepError) -> bool:
@@ -361,16 +342,15 @@ class StepErrorLog:
         if error.has_fallback or main in (error.caller, *later):
             return False
         # A pool reuses and starts threads by itself, but only the task's code does so in asyncio.
-        return not error.is_async or all(
-            each != error.caller and each < error.tick for each in later
-        )
+        return not error.is_async or all(error.caller != each < error.tick for each in later)
 
     # Storage
 
     def update(self, error: StepError, **fields: Any) -> None:
         with self._lock:
             error.data = msgspec.structs.replace(error.data, **fields)
-            if error.index < MAX_STEPS and error.data.step not in self._function_by_rerun_step:
+            is_stored = error.index < MAX_STEPS and not error.is_cleared
+            if is_stored and error.data.step not in self._function_by_rerun_step:
                 self._changes[error.index] = error.data
 
     def clear(self, error: StepError, *, leave_mark: bool = False) -> None:
@@ -379,7 +359,7 @@ class StepErrorLog:
             if leave_mark and error.index < MAX_STEPS and step not in self._repeated:
                 mark = ErrorData(step, kind="cleared", has_fallback=error.has_fallback)
                 self._changes[error.index] = mark
-                if error.number:
+                if error.number:  # The step may succeed in this run.
                     self._note_repeated(error)
             elif error.number or error.index in self._sent:
                 self._changes[error.index] = None
@@ -393,9 +373,8 @@ class StepErrorLog:
                 self._stored_warning = StepError(self._next_index, ErrorData("", kind="warning"))
                 self._next_index += 1
             if (record := self._stored_warning) and record.data.warnings != self.warnings:
-                self.update(
-                    record, warnings={**self.warnings}, warning=". ".join(self.warnings.values())
-                )
+                text = ". ".join(self.warnings.values())
+                self.update(record, warnings={**self.warnings}, warning=text)
 
     def changes_to_save(self) -> dict[int, ErrorData | None]:
         """Returns the changes that are not known to be committed; None deletes an error."""

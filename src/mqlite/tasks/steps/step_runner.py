@@ -10,16 +10,7 @@ from inspect import isawaitable
 from time import monotonic
 from typing import Any, Final
 
-from mqlite.errors import (
-    InvalidArgument,
-    LockLost,
-    MqliteError,
-    NotFound,
-    OutcomeUnknown,
-    PermissionDenied,
-    Unauthenticated,
-    Unavailable,
-)
+from mqlite import errors
 from mqlite.receiver.tracebacks import is_library
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint
@@ -61,7 +52,7 @@ class StepCall:
         run = self._run
         with run.concurrency.step_in_progress(), run.noting_failures():
             record = run.execute(run.begin("step", self._name))
-            with self._freeing_name_on_error():
+            with run.freeing_name_on_error(self._name):
                 while error := self._errors.next_to_replay(self._name, self._position):
                     self._replay(error)
                 value = record.value if record else self._call_and_store()
@@ -72,7 +63,7 @@ class StepCall:
         with run.concurrency.step_in_progress(), run.noting_failures():
             await run.load_async()
             record = await run.execute_async(run.begin("step", self._name))
-            with self._freeing_name_on_error():
+            with run.freeing_name_on_error(self._name):
                 while error := self._errors.next_to_replay(self._name, self._position):
                     await self._wait_as_before(error)
                     self._replay(error)
@@ -83,18 +74,8 @@ class StepCall:
 
     def _decode(self, value: Any) -> Any:
         is_failing = self._run.failed_in is not None
-        self._errors.note_completed(
-            self._name, self._began_at, self._handling, is_failing=is_failing
-        )
+        self._errors.note_completed(self._name, self._began_at, self._handling, is_failing)
         return step_calls.decode_step_result(self._name, self._fn, value)
-
-    @contextmanager
-    def _freeing_name_on_error(self) -> Generator[None]:
-        try:
-            yield
-        except BaseException:
-            self._run.free_name(self._name)
-            raise
 
     # Replaying an error
 
@@ -110,7 +91,9 @@ class StepCall:
             partial(self._run.warn_on_job, "shortened error", self._name),
         )
         if exception is None and error.data.kind == "unstorable":
-            exception = InvalidArgument(f"the result of step {self._name!r} could not be stored")
+            exception = errors.InvalidArgument(
+                f"the result of step {self._name!r} could not be stored"
+            )
         if exception is None:
             self._errors.stop_replaying("unusable error", error)
             return
@@ -172,7 +155,7 @@ class StepCall:
             return await self._store_async(result)
         except asyncio.CancelledError:
             if self._transaction is None:  # The function has had its effect.
-                with suppress(MqliteError):
+                with suppress(errors.MqliteError):
                     await self._store_async(result)
             raise
 
@@ -215,11 +198,10 @@ def _is_applications(cls: type) -> bool:
 
 def _may_store_next_time(error: Exception) -> bool:
     """Whether storing a result failed for a reason that has nothing to do with the step."""
-    if isinstance(error, Unavailable):
+    if isinstance(error, errors.Unavailable):
         return error.reason != "database_locked"  # The task itself may hold the lock.
-    return isinstance(
-        error, LockLost | OutcomeUnknown | NotFound | Unauthenticated | PermissionDenied
-    )
+    is_denied = isinstance(error, errors.Unauthenticated | errors.PermissionDenied)
+    return is_denied or isinstance(error, errors.LockLost | errors.OutcomeUnknown | errors.NotFound)
 
 
 def _describe(fn: Callable[..., Any]) -> str:

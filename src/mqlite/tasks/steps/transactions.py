@@ -21,7 +21,7 @@ from typing import Any, Final, Protocol
 
 from mqlite.api.operations import AsyncOutboxOperations
 from mqlite.errors import InvalidArgument, LockLost, TransactionConflict
-from mqlite.requests.base import Request, RequestGenerator, run_requests, run_requests_async
+from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint, SaveStepErrors
 from mqlite.stores.transactions import orm
 from mqlite.stores.transactions.lifecycle import get_context_transactions
@@ -65,7 +65,7 @@ def check_transaction(message: Any, connection: Any) -> None:
     """Raises if a step of the message's job cannot be stored through this connection, so that the
     step fails before it has any effects."""
     if connection is not None:
-        _refuse_async(connection)
+        refuse_async(connection)
         with suppress(LockLost):
             _try_writing(message, connection)
 
@@ -155,39 +155,25 @@ def _is_in_mqlite_transaction(worker_mq: Any) -> bool:
     )
 
 
-def save_step(
+def prepare_save(
     worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
-) -> None:
-    """Stores a step in the connection's open transaction, after the `errors` of earlier steps that
-    could not be stored outside of it."""
-    _refuse_async(connection)
-    if holder := _test_holder_for(connection):
-        was_stored = holder.hold_request(connection, request)
-    else:
-        handle = _handle_in_transaction(worker_mq, connection)
-        was_stored = run_requests(handle, _save(worker_mq, connection, request, errors))
-    _raise_if_not_stored(request.name, was_stored)
+) -> tuple[Any, RequestGenerator[None]]:
+    """Returns a handle, and the requests with which it stores a step in the connection's open
+    transaction, after the `errors` of earlier steps that could not be stored outside of it."""
+    holder = _test_holder_for(connection)
 
-
-async def save_step_async(
-    worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
-) -> None:
-    """`save_step` for an async connection."""
-    if holder := _test_holder_for(connection):
-        was_stored = holder.hold_request(connection, request)
-    else:
-        handle = _handle_in_transaction(worker_mq, connection)
-        was_stored = await run_requests_async(handle, _save(worker_mq, connection, request, errors))
-    _raise_if_not_stored(request.name, was_stored)
-
-
-def _save(
-    worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
-) -> RequestGenerator[bool]:
-    for errors_request in errors:
+    def requests() -> RequestGenerator[None]:
         if may_block_writes(worker_mq, connection):
-            yield errors_request
-    return bool((yield request))
+            yield from errors
+        if not (holder.hold_request(connection, request) if holder else (yield request)):
+            # An earlier run's worker sent its commit and died. That commit took effect only after
+            # this run had read the job's steps.
+            raise TransactionConflict(
+                f"an earlier run has committed step {request.name!r} meanwhile: roll this"
+                " transaction back"
+            )
+
+    return worker_mq if holder else _handle_in_transaction(worker_mq, connection), requests()
 
 
 def _test_holder_for(connection: Any) -> RequestHolder | None:
@@ -195,7 +181,7 @@ def _test_holder_for(connection: Any) -> RequestHolder | None:
     return holder if holder and holder.should_hold(connection) else None
 
 
-def _refuse_async(connection: Any) -> None:
+def refuse_async(connection: Any) -> None:
     if is_async_connection(connection):
         raise InvalidArgument(
             "on= is an async connection or transaction; await astep or acheckpoint"
@@ -262,18 +248,3 @@ class StepTransaction:
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
                 return connection.total_changes if connection.in_transaction else None
         return None
-
-
-def _raise_if_not_stored(name: str, was_stored: bool) -> None:
-    """Raises TransactionConflict if an earlier run has stored the step first.
-
-    That happens in this sequence of events:
-
-    1. The earlier run's worker sends its commit, and dies.
-    2. This run reads the job's stored steps, and does not find the step.
-    3. The earlier commit takes effect.
-    """
-    if not was_stored:
-        raise TransactionConflict(
-            f"an earlier run has committed step {name!r} meanwhile: roll this transaction back"
-        )

@@ -100,9 +100,10 @@ def wait_signal(
             return signal
 
     after_ms, has_timed_out = _NO_DEADLINE, False
-    if wait_record and _is_in_progress(wait_record):
+    # The state "timed_out" is not set at the deadline, but only when the timeout is stored below.
+    if wait_record and wait_record.state != "timed_out":
         # An earlier run began this wait, so the deadline that it stored applies.
-        has_timed_out = _is_past_deadline(wait_record, now_ms)
+        has_timed_out = _NO_DEADLINE < wait_record.due_at_ms <= now_ms
     elif timeout is not None:
         after_ms = yield from _remaining_ms(run, name, timeout, "timeout")
         has_timed_out = after_ms == 0
@@ -125,21 +126,8 @@ def _raise_timeout(run: JobRun, name: str, wait_record: JobStep) -> NoReturn:
 def _stored_timeout_count(wait_record: JobStep) -> int:
     """Returns how often the wait for a signal has timed out. `wait_signal` stores that count as the
     record's value."""
-    if wait_record.value:
-        return int(wait_record.value)
     # Without a stored count, the state shows whether there was a timeout.
-    return 1 if wait_record.state == "timed_out" else 0
-
-
-def _is_in_progress(wait_record: JobStep) -> bool:
-    """Whether a wait that has got no signal is still going on. The state "timed_out" is not set
-    at the deadline, but only when `wait_signal` stores the timeout."""
-    return wait_record.state != "timed_out"
-
-
-def _is_past_deadline(wait_record: JobStep, now_ms: int) -> bool:
-    has_deadline = wait_record.due_at_ms > _NO_DEADLINE
-    return has_deadline and wait_record.due_at_ms <= now_ms
+    return int(wait_record.value or wait_record.state == "timed_out")
 
 
 def decode_signal(run: JobRun, signal: JobStep, value_type: Any) -> RequestGenerator[Any]:
@@ -232,16 +220,10 @@ def _find_unsuccessful_child(children: list[Job]) -> Job | None:
     """Returns the first failed child, or else the first canceled one, or else None."""
     # A child may be an `on_failure` job, which runs only if another job fails. If no job fails,
     # that child is canceled with `HANDLER_NOT_NEEDED_ERROR`. Such a child is not unsuccessful.
-    unsuccessful = [
-        child
-        for child in children
-        if child.state != "completed" and child.error != HANDLER_NOT_NEEDED_ERROR
-    ]
+    needed = [child for child in children if child.error != HANDLER_NOT_NEEDED_ERROR]
+    unsuccessful = [child for child in needed if child.state != "completed"]
     # Prefer a failed child as the likely cause: a failure cancels the jobs that depend on it.
-    for child in unsuccessful:
-        if child.state == "failed":
-            return child
-    return unsuccessful[0] if unsuccessful else None
+    return min(unsuccessful, key=lambda child: child.state != "failed", default=None)
 
 
 def _store_failure(run: JobRun, kind: StepKind, name: str, value: Any) -> RequestGenerator[JobStep]:

@@ -1,0 +1,94 @@
+"""A durable call that is discarded without `await` fails a strict job, and is shown on any other."""
+
+import asyncio
+import inspect
+from contextlib import suppress
+
+import pytest
+
+import mqlite
+from mqlite import current_task
+from tasks.test_strict_steps import enqueue
+
+pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+ARGUMENTS = {
+    "astep": [int],
+    "acheckpoint": [1],
+    "arestore": [],
+    "asleep": [1],
+    "await_signal": [],
+    "agather": [[]],
+}
+
+
+def assert_reported(job, strict, call):
+    with suppress(mqlite.JobFailed):
+        job.result()
+    status = job.status()
+    assert (status.state, status.attempts) == ("failed" if strict else "completed", 1)
+    assert f"{call} was called without await" in (status.error if strict else status.warning)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("method", ARGUMENTS)
+def test_a_discarded_call_is_noticed_before_the_next_step(app, method, strict):
+    shipped = []
+
+    async def flow():
+        getattr(current_task().using(on=None), method)("approval", *ARGUMENTS[method])
+        await current_task().astep("ship", shipped.append, 7)
+
+    assert_reported(enqueue(app, flow, strict_steps=strict), strict, f"{method}('approval')")
+    assert shipped == ([] if strict else [7])
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_a_sync_task_without_further_steps_is_checked_when_it_returns(app, is_kept, strict):
+    kept = []
+
+    def flow():
+        call = current_task().asleep("nap", 1)
+        kept.extend([call] * is_kept)
+
+    assert_reported(enqueue(app, flow, strict_steps=strict), strict, "asleep('nap')")
+
+
+def test_a_call_may_be_awaited_later_or_canceled(app):
+    async def flow():
+        task = current_task()
+        assert inspect.iscoroutinefunction(task.astep)
+        later = [task.astep(f"later {n}", int, n) for n in range(20)]
+        asyncio.create_task(task.astep("canceled", int)).cancel()
+        task.asleep("closed", 1).close()
+        await task.astep("first", int)
+        await task.asleep("nap", 1)
+        return await asyncio.gather(*later)
+
+    job = enqueue(app, flow, strict_steps=True)
+    assert (job.result(), job.status().warning) == ([*range(20)], "")
+
+
+def test_a_strict_job_is_retried_if_an_error_has_discarded_the_call(app):
+    async def flow():
+        task = current_task()
+        await asyncio.gather(task.astep("a", int), task.astep("b", int, 1 / (task.attempt - 1)))
+
+    enqueue(app, flow, strict_steps=True).result()
+
+
+def test_a_later_warning_does_not_hide_an_earlier_one(app):
+    async def flow():
+        task = current_task()
+        with suppress(ZeroDivisionError):
+            await task.astep("card", divmod, 1, task.attempt - 1)
+        if task.attempt == 1:
+            await task.astep("invoice", int)
+            raise OSError
+        await task.asleep("nap", 1)
+        task.asleep("forgotten", 1)
+
+    job = enqueue(app, flow)
+    job.result()
+    assert all(name in job.status().warning for name in ("'invoice'", "'forgotten'"))
