@@ -12,6 +12,7 @@ import pytest
 
 import mqlite
 from mqlite.receiver.backoff import is_permanent
+from mqlite.stores.postgres import store
 from support import postgres
 from support.patience import eventually, start
 from support.relay import Relay
@@ -158,7 +159,9 @@ def test_a_disconnect_during_a_migration_is_unavailable() -> None:
             mqlite.open(relay.url)
 
 
-def test_a_worker_runs_every_job_although_a_pooler_disconnects_it(shared, relay) -> None:
+def test_a_worker_runs_every_job_although_a_pooler_disconnects_it(relay, monkeypatch) -> None:
+    # The relay recognizes a statement by its text, which a prepared statement does not repeat.
+    monkeypatch.setattr(store, "probe_prepared_statements", lambda _: False)
     app = mqlite.App(relay.url)
 
     @app.task(name="double")
@@ -169,7 +172,7 @@ def test_a_worker_runs_every_job_although_a_pooler_disconnects_it(shared, relay)
     worker = start(app.run, handle_signals=False)
     try:
         eventually(lambda: not relay.awaits_disconnect)
-        # These texts occur in a claim and in a settlement, until those are prepared.
+        # These texts occur in a claim and in a settlement.
         for number, text in enumerate([b"SET state = 'locked'", b"mqlite_receipts"]):
             relay.disconnect_at(lambda request, text=text: text in request, "XX000")
             assert double.enqueue(number).result(timeout=60) == 2 * number
