@@ -54,9 +54,49 @@ def test_a_backlog_from_before_the_first_share_forms_a_share(mq):
 def test_jobs_that_get_their_slots_together_start_in_turns(world, mq):
     add(mq, "a1 a2 a3 a4 a5 a6 a7 a8", {"rate": 4, "per": "1s"})
     add(mq, "b1 b2", {"rate": 4, "per": "1s"})
-    assert drain(mq) == "a1 a2 a3 a4"
+    add(mq, "b3 b4", {"rate": 4, "per": "1s"})
+    assert drain(mq) == "a1 b1 a2 b2"
     world.later(1000)
-    assert drain(mq) == "a5 b1 a6 b2"
+    assert drain(mq) == "a3 b3 a4 b4"
+
+
+@pytest.mark.parametrize(
+    "numbers",
+    [
+        {"rate": 20, "per": "1h"},
+        {"rate": 20, "per": "1h", "count": "starts"},
+        {"concurrency": 20},
+        {"rate": 1000, "per": "1d"},
+    ],
+    ids=["rate", "starts", "concurrency", "free slots"],
+)
+def test_a_late_share_waits_for_one_job_of_each_other(world, mq, numbers):
+    def start(count):
+        return " ".join(one(mq, "q").job_id for _ in range(count))
+
+    add(mq, " ".join(f"a{number}" for number in range(1, 31)), numbers)
+    assert start(3) == "a1 a2 a3"
+    world.later(1000)
+    add(mq, "b1 b2 b3", numbers)
+    assert start(2) == "a4 b1"
+    add(mq, "c1", numbers)
+    assert start(8) == "a5 b2 c1 a6 b3 a7 a8 a9"
+    assert len(start_all(mq)) == min(numbers.get("rate", 20), 34) - 13
+
+
+def test_a_late_share_displaces_no_higher_priority_and_keeps_its_own_numbers(mq):
+    hourly = {"rate": 4, "per": "1h"}
+    add(mq, "a1 a2 a3 a4 a5", hourly)
+    add(mq, "b1", hourly, priority=-1)
+    add(mq, "c1", {"rate": 2, "per": "1h"})
+    assert drain(mq) == "a1 a2 a3 a4"
+
+
+def test_a_late_share_in_another_queue_gets_slots_too(mq):
+    mq.create_queue("other")
+    add(mq, "a1 a2 a3 a4 a5", {"rate": 4, "per": "1h"})
+    add(mq, "b1 b2 b3", {"rate": 4, "per": "1h"}, queue="other")
+    assert (drain(mq), drain(mq, "other")) == ("a1 a2", "b1 b2")
 
 
 def test_turns_survive_cancels_retries_pauses_and_new_priorities(mq):
@@ -104,7 +144,7 @@ def test_a_rate_that_time_frees_goes_to_the_queue_whose_turn_it_is(world, mq):
     for _ in range(3):
         order += drain(mq).split() + drain(mq, "other").split()
         world.later(1000)
-    assert order == ["a1", "a2", "a3", "b1", "c1", "d1"]
+    assert order == ["a1", "b1", "a2", "c1", "a3", "d1"]
 
 
 def test_a_schedule_and_a_redrive_keep_the_options(mq):
@@ -180,11 +220,11 @@ def test_erasing_a_tenants_jobs_removes_its_share(world, mq):
         assert world.rows(f"SELECT * FROM mqlite_{table}") == []
 
 
-def test_maintenance_repairs_the_shares_that_an_earlier_version_ignores(world, mq):
+def test_entries_that_an_earlier_version_has_left_out_of_date_strand_no_job(world, mq):
     add(mq, "a1 a2 a3 a4 a5 a6 b1")
     world.change("DELETE FROM mqlite_share_jobs WHERE share = 'b'")
     world.change("DELETE FROM mqlite_share_turns WHERE share = 'b'")
     world.change("INSERT INTO mqlite_job_limits VALUES (999, 'k', 'deleted', 0, 0)")
     world.later(HOUR)
-    assert drain(mq).startswith("a1 a2 b1")
+    assert "b1" in drain(mq)
     assert world.rows("SELECT * FROM mqlite_job_limits WHERE seq = 999") == []

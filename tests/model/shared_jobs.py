@@ -100,3 +100,49 @@ class SharedJobModel(ControlledJobModel):
             overtaken[line] = Counter() if served[line] or has_turn else others
         self.limited, self.holders, self.overtaken = limited, holders, overtaken
         self.unstarted = [job for job in holders if job.state == "ready"]
+
+
+class QuotaJobModel(SharedJobModel):
+    """Shares arrive at any time under one large limit, whose period may outlast many steps.
+
+    Slots are handed out long before their jobs start, so this model checks the order of starts. While
+    a share waits, another may start the job that has its slot, and one more whose turn has come.
+    """
+
+    rare_settlements = ("reject",)
+    quotas = (
+        mqlite.limit("quota", rate=12, per=60),
+        mqlite.limit("quota", rate=12, per=60, count="starts"),
+        mqlite.limit("quota", concurrency=12),
+        mqlite.limit("quota", rate=500, per="1h"),
+    )
+
+    def __init__(self, database, seed):
+        self.limits = (self.quotas[seed % len(self.quotas)],)
+        super().__init__(database, seed)
+        self.starts_while_waiting = {}
+
+    def actions(self):
+        return {self.arrive: 6, self.receive: 30, self.settle: 40, self.let_time_pass: 20}
+
+    def arrive(self, queue):
+        share = self.random.choice("vwxyz")
+        limit = replace(self.limits[0], share=share)
+        count = self.random.choice((1, 2) if self._is_crowded() else (1, 2, 20))
+        batch = [
+            mqlite.job("plain", "{}", id=f"job {next(self.numbers)}", retain=1, limit=limit)
+            for _ in range(count)
+        ]
+        print("  ", share, [job.id for job in batch])
+        self._note_enqueued(batch, self.mq.enqueue_batch(batch))
+
+    def _run(self, message, allowed):
+        share = self.jobs[message.job_id].given.limit.share
+        others = {job.given.limit.share for job in self._in("plain", "ready")} - {share}
+        self.starts_while_waiting = {
+            other: self.starts_while_waiting.get(other, Counter()) + Counter([share])
+            for other in others
+        }
+        for other, starts in self.starts_while_waiting.items():
+            assert starts[share] <= 2, f"share {share} has overtaken {other} again"
+        super()._run(message, allowed)

@@ -15,6 +15,7 @@ from support import libsql, postgres
 from .cleanup_jobs import CleanupJobModel
 from .jobs import JobModel
 from .scheduled_jobs import ScheduledJobModel
+from .shared_jobs import QuotaJobModel
 from .waiting_jobs import WaitingJobModel
 
 SEEDS = [int(seed) for seed in os.environ.get("MQLITE_JOB_SEEDS", "1 2").split()]
@@ -61,6 +62,16 @@ def test_controlled_jobs_behave_as_the_model(tmp_path: Path, seed: int) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 def test_bulk_actions_and_cleanups_behave_as_the_model(tmp_path: Path, seed: int) -> None:
     run(str(tmp_path / "mq.db"), seed, STEPS, CleanupJobModel)
+
+
+@pytest.mark.parametrize("quota", range(len(QuotaJobModel.quotas)))
+def test_shares_that_arrive_at_any_time_start_in_turns(tmp_path: Path, quota: int) -> None:
+    run(
+        str(tmp_path / "mq.db"),
+        SEEDS[0] * len(QuotaJobModel.quotas) + quota,
+        STEPS // 2,
+        QuotaJobModel,
+    )
 
 
 def test_controlled_jobs_on_servers_behave_as_the_model(tmp_path: Path) -> None:

@@ -938,6 +938,7 @@ HOT: Final[dict[str, list[str]]] = {
     "shares.SELECT_JOBS": [ROWID],
     "shares.SELECT_NEWEST_HOLDERS": ["mqlite_slots_key (limit_key=? AND free_at=?)", ROWID, "sort"],
     "shares.SET_POSITION": [ROWID],
+    "share_arrivals.SELECT_UNSTARTED": ["mqlite_slots_key (limit_key=? AND free_at=?)", ROWID],
     "slot_changes.FLAG_IF_COUNTING_STARTS": [ROWID],
     "slot_queries.SELECT_STARTED": ["mqlite_slots_key (limit_key=?)", ROWID],
     "starts.INSERT_STARTS": ["mqlite_slots_holder (seq=?)", "key (limit_key=?)"],

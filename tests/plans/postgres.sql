@@ -3462,6 +3462,13 @@ SELECT 1;
        AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w') ORDER BY seq
  FOR UPDATE;
 
+-- share_arrivals.SELECT_UNSTARTED (no_lock)
+    SELECT m.sort_at, m.seq, m.queue_id, m.priority,
+           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = s.seq), '')
+      FROM mqlite_slots AS s JOIN mqlite_messages AS m ON m.seq = s.seq
+     WHERE s.limit_key = $1 AND s.free_at IS NULL AND m.state || '' = 'active'
+       AND s.attempts = m.delivery_count;
+
 -- shares.ADD_TURN (write, may_wait_for_row_lock)
     INSERT INTO mqlite_share_turns (limit_key, queue_id, priority, share, turn) VALUES ($1, $2, $3, $4, $5)
     ON CONFLICT (share, limit_key, queue_id, priority) DO NOTHING;

@@ -19,6 +19,7 @@ if not TYPE_CHECKING:
         "entry_positions",
         "job_limits",
         "limit_options",
+        "share_arrivals",
         "shares",
         "slot_changes",
         "slot_queries",

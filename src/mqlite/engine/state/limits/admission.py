@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import starmap
 
 from mqlite.engine.state import follow_ups
-from mqlite.engine.state.limits import shares, slot_changes, slot_queries
+from mqlite.engine.state.limits import share_arrivals, shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
@@ -57,8 +57,9 @@ def assign_slots(
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, key_names)
         return
     keys, names_with_shares = yield from slot_queries.lock_limit_keys(key_names)
+    arrivals: list[Row] = []
     if names_with_shares:
-        yield from shares.update(names_with_shares, [*newly_due_seqs, *changed_seqs])
+        arrivals, _ = yield from shares.update(names_with_shares, [*newly_due_seqs, *changed_seqs])
     yield from _fill_free_slots(keys, newly_due_seqs)
 
     # Move slots from unstarted holders to waiting jobs of higher priority. A claim omits this step,
@@ -66,6 +67,9 @@ def assign_slots(
     if not claiming_queue_id:
         while keys_with_freed_slots := (yield from _revoke_for_higher_priority(keys)):
             yield from _fill_free_slots(keys_with_freed_slots, newly_due_seqs)
+    if arrivals:
+        keys_with_displaced = yield from share_arrivals.take_turns(keys, arrivals, newly_due_seqs)
+        yield from _fill_free_slots(keys_with_displaced, newly_due_seqs)
 
     multi_queue_keys = [key for key in keys if key.next_waiting_job and key.spans_queues]
     yield from _offer_slots_to_other_queues(multi_queue_keys, newly_due_seqs, claiming_queue_id)

@@ -12,7 +12,7 @@ first adds the key's oldest waiting jobs, which means that no job can be strande
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
@@ -110,11 +110,15 @@ def read_entries(seqs: Collection[int]) -> OperationSteps[tuple[set[Row], set[Ro
     return {*map(tuple, current)}, {*map(tuple, stored)}
 
 
-def update(keys: Collection[str], seqs: Collection[int]) -> OperationSteps[list[Row]]:
-    """Brings the entries of these jobs up to date, if they have one of the locked `keys`. Returns
-    the entries that it has removed."""
+class EntryChanges(NamedTuple):
+    added: list[Row]
+    removed: list[Row]
+
+
+def update(keys: Collection[str], seqs: Collection[int]) -> OperationSteps[EntryChanges]:
+    """Brings the entries of these jobs up to date, if they have one of the locked `keys`."""
     if not (keys and seqs):
-        return []
+        return EntryChanges([], [])
     both = yield from read_entries(seqs)
     current, stored = ({row for row in rows if row[1] in keys} for rows in both)
     if removed := sorted(stored - current):
@@ -123,7 +127,7 @@ def update(keys: Collection[str], seqs: Collection[int]) -> OperationSteps[list[
         yield ExecuteMany(INSERT_ENTRY, added)
         yield from _write_turns(ADD_TURN, [*dict.fromkeys(_shares_of(added))])
     yield from drop_empty(removed)
-    return removed
+    return EntryChanges(added, removed)
 
 
 def drop_empty(entries: Sequence[Row]) -> OperationSteps[None]:
@@ -171,7 +175,9 @@ def reorder(key: str, oldest: list[Row], queue_id: int = _ALL_QUEUES) -> Operati
         return []
     yield from update([key], [row[0] for row in oldest])
     size = len(oldest)
-    while (yield from update([key], seqs := (yield from _read_in_turns(key, queue_id, size)))):
+    while (
+        yield from update([key], seqs := (yield from _read_in_turns(key, queue_id, size)))
+    ).removed:
         size = max(size, min(4 * size, _MAX_STALE_PER_READ))
     seqs = seqs[: len(oldest)]
     by_seq = {row[0]: row for row in (yield Statement(SELECT_JOBS, (json.dumps(seqs),)))}
@@ -191,6 +197,18 @@ def _read_in_turns(key: str, queue_id: int, size: int) -> OperationSteps[list[in
                 rotation = [share for share in rotation if len(oldest[share]) > rank]
                 seqs += [oldest[share][rank] for share in rotation]
     return seqs[:size]
+
+
+def read_next_jobs(key: str, priority: int, counts: Mapping[str, int]) -> OperationSteps[list[Row]]:
+    """Returns so many of the oldest waiting jobs of each share, as `WaitingJob` rows."""
+    row_lists = yield from select_each(
+        SELECT_OF_SHARE["all queues"],
+        [(key, _ALL_QUEUES, priority, share, size) for share, size in counts.items()],
+    )
+    seqs = [seq for rows in row_lists for (seq,) in rows]
+    stale = {row[0] for row in (yield from update([key], seqs)).removed}
+    rows: list[Row] = yield Statement(SELECT_JOBS, (json.dumps([*{*seqs} - stale]),))
+    return sorted(rows)
 
 
 def end_turns(key: str, admitted: Sequence[int]) -> OperationSteps[None]:

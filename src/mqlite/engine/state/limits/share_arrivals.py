@@ -1,0 +1,133 @@
+"""Gives a share its turn when its jobs arrive after other shares have taken the slots.
+
+Turns are taken when slots are handed out, and a large limit hands out many slots long before
+workers start those jobs. So when a share's jobs become due, two things happen within each priority:
+
+1. If they find no free slot, they displace the newest unstarted jobs of the share that has most.
+2. The unstarted jobs are put in the order of turns: each share's first job, then each one's second.
+"""
+
+from __future__ import annotations
+
+import heapq
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Sequence
+from itertools import starmap
+from typing import Final, NamedTuple
+
+from mqlite.engine.state.limits import shares, slot_changes, slot_queries
+from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
+from mqlite.engine.statements import Sql, no_text_index
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
+
+SELECT_UNSTARTED: Final = Sql.no_lock(f"""
+    SELECT m.sort_at, m.seq, m.queue_id, m.priority,
+           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = s.seq), '')
+      FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
+     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active'
+       AND s.attempts = m.delivery_count
+""")
+
+
+class _Holder(NamedTuple):
+    """An unstarted job. These tuples sort in the order of their queue."""
+
+    sort_at: int
+    seq: int
+    queue_id: int
+    priority: int
+    share: str
+
+
+def take_turns(
+    keys: Sequence[LimitKeyState], entries: Sequence[Row], newly_due_seqs: Collection[int]
+) -> OperationSteps[list[LimitKeyState]]:
+    """Takes the `entries` of the jobs that have just begun to wait, after the free slots were handed
+    out. Returns the keys in which jobs have lost slots."""
+    arrivals: dict[str, list[Row]] = defaultdict(list)
+    for entry in entries:
+        arrivals[entry[1]].append(entry)
+    # A single holder is one job of another share, for which a new share may wait.
+    keys = [key for key in keys if key.name in arrivals and key.occupied_slots > 1]
+    row_lists = yield from slot_queries.select_each(SELECT_UNSTARTED, [(k.name,) for k in keys])
+    changed = []
+    for key, rows in zip(keys, row_lists, strict=True):
+        arriving_shares = {share for *_, share in arrivals[key.name]}
+        if len(arriving_shares.union(row[-1] for row in rows)) == 1:
+            continue
+        holders = [*starmap(_Holder, rows)]
+        held_seqs = {job.seq for job in holders}
+        wanted: dict[int, Counter[str]] = defaultdict(Counter)
+        for seq, _, _, priority, share in arrivals[key.name]:
+            if seq not in held_seqs:
+                wanted[priority][share] += 1
+        has_changed = False
+        for priority, count_by_share in wanted.items():
+            rivals = [job for job in holders if job.priority == priority]
+            if moves := _even_out(rivals, count_by_share):
+                has_changed |= yield from _move_slots(key, moves, newly_due_seqs)
+        if has_changed:
+            changed.append(key)
+            holders = [*starmap(_Holder, (yield Statement(SELECT_UNSTARTED, (key.name,))))]
+        yield from _move_into_turns(holders)
+    return changed
+
+
+def _move_slots(
+    key: LimitKeyState, moves: Sequence[tuple[_Holder, str]], newly_due_seqs: Collection[int]
+) -> OperationSteps[bool]:
+    """Applies a result of `_even_out`. Returns whether any job has lost its slot."""
+    priority = moves[0][0].priority
+    rows = yield from shares.read_next_jobs(key.name, priority, Counter(name for _, name in moves))
+    # A job whose own numbers are stricter may not fit even into the slot of another.
+    jobs = [job for job in starmap(WaitingJob, rows) if key.free_slot_count(job) >= 0]
+    losers = [UnstartedJob(priority, -job.seq, job.queue_id, "", 0, 0) for job, _ in moves]
+    revoked = [(key, job) for job in losers[: len(jobs)]]
+    if not (yield from slot_changes.revoke_slots(revoked, make_standbys=False)):
+        return False
+    chosen = [(key, job) for job in key.jobs_that_fit(jobs)]
+    yield from slot_changes.give_slots(chosen, keep_position_seqs=newly_due_seqs)
+    return True
+
+
+def _even_out(holders: Sequence[_Holder], wanted: dict[str, int]) -> list[tuple[_Holder, str]]:
+    """Returns each job that should lose its slot, with the share that gets it. `wanted` says how
+    many jobs each arriving share has without a slot."""
+    jobs_by_share: dict[str, list[_Holder]] = defaultdict(list)
+    for job in sorted(holders, key=lambda job: job.seq):
+        jobs_by_share[job.share].append(job)
+    richest = sorted((-len(jobs), share) for share, jobs in jobs_by_share.items())
+    poorest = sorted(
+        (len(jobs_by_share[share]), order, share) for order, share in enumerate(wanted)
+    )
+    moves = []
+    while richest and poorest and -richest[0][0] > poorest[0][0] + 1:
+        negative_count, giver = richest[0]
+        heapq.heapreplace(richest, (negative_count + 1, giver))
+        count, order, taker = heapq.heappop(poorest)
+        moves.append((jobs_by_share[giver].pop(), taker))
+        wanted[taker] -= 1
+        if wanted[taker]:
+            heapq.heappush(poorest, (count + 1, order, taker))
+    return moves
+
+
+def _move_into_turns(holders: Sequence[_Holder]) -> OperationSteps[None]:
+    """Moves jobs only toward the front, so that a share's few jobs cost few writes."""
+    seen: Counter[tuple[int, int, str]] = Counter()
+    ranked = []
+    for job in sorted(holders):
+        seen[job[2:]] += 1
+        ranked.append((seen[job[2:]], job))
+    next_in_queue: dict[tuple[int, int], tuple[int, int]] = {}
+    positions = {}
+    for _, job in sorted(ranked, reverse=True):
+        next_sort_at, next_seq = next_in_queue.get(job[2:4], job[:2])
+        position = min(job.sort_at, next_sort_at - (job.seq > next_seq))
+        next_in_queue[job[2:4]] = position, job.seq
+        if position < job.sort_at:
+            positions[job.seq] = position
+    if positions:
+        locked = yield Statement(slot_queries.LOCK_DEFERRED_OR_ACTIVE, (json.dumps([*positions]),))
+        yield ExecuteMany(shares.SET_POSITION, [(positions[seq], seq) for seq, *_ in locked])
