@@ -55,7 +55,8 @@ def wal_has_reached(wal: Path, size_bytes: int) -> bool:
 def sync_wal(wal: Path) -> None:
     """Waits until the WAL is on disk. Does not block other writers, and ignores errors."""
     sync = getattr(os, "fdatasync", os.fsync)
-    with SuppressSystemErrors(), FileIO(wal) as file:
+    # Windows syncs only a file that is open for writing.
+    with SuppressSystemErrors(), FileIO(wal, "r+") as file:
         sync(file.fileno())
         sync(file.fileno())  # again, for the frames that were written during the first sync
 
