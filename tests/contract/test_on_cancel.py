@@ -195,3 +195,20 @@ def test_a_cleanup_that_cannot_work_is_refused_with_its_chain(mq):
     with pytest.raises(mqlite.NotFound, match="missing"):
         mq.enqueue_batch(mqlite.chain(step("a"), on_cancel=mqlite.job("missing")))
     assert mq.list_jobs() == []
+
+
+def test_a_repeated_bulk_cancel_counts_the_cleanups_and_can_leave_them_out(world, mq):
+    owner = {"tenant": "acme"}
+    mq.enqueue_batch(
+        mqlite.chain(mqlite.job("q", properties=owner), on_cancel=mqlite.job("q", properties=owner))
+        for _ in range(2)
+    )
+    assert mq.cancel_matching(properties=owner) == 2
+    world.later(1000)
+    mq.enqueue("q", properties=owner)
+    with pytest.warns(UserWarning, match="include 2 on_cancel job") as warned:
+        assert mq.cancel_matching(properties=owner, dry_run=True) == 3
+    advice = str(warned[0].message).split("'")[1]
+    assert mq.cancel_matching(properties=owner, expr=advice) == 1
+    with pytest.warns(UserWarning, match="include 2 on_cancel job"):
+        assert mq.cancel_matching(properties=owner) == 2

@@ -259,7 +259,12 @@ HOT: Final[dict[str, list[str]]] = {
         "sort",
     ],
     "dependents.SELECT_WORKFLOWS": [_JOB, "mqlite_dependencies_after (after_id=?)"],
-    "dependents.SELECT_CANCELED_DEPENDENTS": ["mqlite_jobs_workflow (workflow=?)", ROWID],
+    "dependents.SELECT_CANCELED_DEPENDENTS": [
+        "mqlite_jobs_workflow (workflow=?)",
+        ROWID,
+        _JOB,
+        "mqlite_dependencies_after (after_id=?)",
+    ],
     "dependents.SELECT_PREDECESSORS": ["mqlite_jobs_workflow (workflow=?)", "key (job_id=?)"],
     "dependents.SELECT_REPLACED": [
         ROWID,
@@ -351,7 +356,7 @@ HOT: Final[dict[str, list[str]]] = {
     ],
     "job_notes.INSERT": ["mqlite_failures_message (seq=?)"],
     "job_notes.KEEP_NEWEST": ["mqlite_job_notes_job (seq=? AND kind=?)"],
-    "cancel_call_enqueueing.SELECT_READY": ["mqlite_cancel_calls_status (status=?)"],
+    "cancel_calls.SELECT_READY": ["mqlite_cancel_calls_status (status=?)"],
     "cancel_call_enqueueing.LOCK_ALL": ["sqlite_autoindex_mqlite_cancel_calls_1 (call_key>?)"],
     "cancel_call_enqueueing.SELECT_JOB": ["sqlite_autoindex_mqlite_cancel_calls_1 (call_key=?)"],
     "cancel_call_storing.INSERT_CALL": [],
@@ -746,11 +751,6 @@ HOT: Final[dict[str, list[str]]] = {
     "job_properties.MOVE": ["key (seq=?)"],
     "job_properties.SELECT_OF_MESSAGE": ["mqlite_jobs_id (job_id=?)", ROWID, "key (seq=?)"],
     "job_properties.SELECT_WITH_OWNERS": ["key (seq>?)", ROWID],
-    "job_properties.SELECT_UNCOPIED": [
-        "mqlite_jobs_unindexed (phase=? AND seq>?)",
-        "key (seq=?)",
-        ROWID,
-    ],
     "job_properties.MARK_UNINDEXED": [_JOB, "key (seq=?)"],
     "bulk_selection.SELECT_LIMITED": ["mqlite_jobs_limited (limit_key=? AND phase=?)"],
     "job_graph.SELECT_AWAITED": [ROWID, "key (job_id=?)", _JOB],
@@ -938,6 +938,12 @@ HOT: Final[dict[str, list[str]]] = {
     "shares.SELECT_JOBS": [ROWID],
     "shares.SELECT_NEWEST_HOLDERS": ["mqlite_slots_key (limit_key=? AND free_at=?)", ROWID, "sort"],
     "shares.SET_POSITION": [ROWID],
+    "share_arrivals.COUNT_UNSTARTED": [
+        "mqlite_slots_key (limit_key=? AND free_at=?)",
+        ROWID,
+        "sort",
+    ],
+    "bulk_actions.SELECT_POSSIBLE_CLEANUPS": [ROWID],
     "share_arrivals.SELECT_UNSTARTED": ["mqlite_slots_key (limit_key=? AND free_at=?)", ROWID],
     "slot_changes.FLAG_IF_COUNTING_STARTS": [ROWID],
     "slot_queries.SELECT_STARTED": ["mqlite_slots_key (limit_key=?)", ROWID],
@@ -981,7 +987,6 @@ _QUEUED: Final = "while runs are queued, of which a schedule has at most a hundr
 _REORDER: Final = "reconfiguring across the strict boundary rewrites every live row on purpose"
 
 COLD: Final[dict[str, str]] = {
-    "old_workers.SELECT_LIVE_WORKERS": "one row for each worker",
     "run_counts.COUNT_RECENT": "once a scrape, the runs of the last hour by their indexes",
     "failure_groups.SELECT_CHECKSUMS[dead_lettered]": "reads a queue's whole index on purpose",
     "failure_groups.SELECT_CHECKSUMS[retrying]": "reads a queue's whole index on purpose",

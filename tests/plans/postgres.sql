@@ -41,6 +41,10 @@ SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elemen
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0);
 
+-- bulk_actions.SELECT_POSSIBLE_CLEANUPS (no_lock)
+    SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END LIKE '%mqlite.cleanup%';
+
 -- bulk_changes.LOCK_MESSAGES (for_update, may_wait_for_row_lock)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, state FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 ORDER BY seq
@@ -54,9 +58,6 @@ SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY ca
 
 -- cancel_call_enqueueing.SELECT_JOB (no_lock)
 SELECT job FROM mqlite_cancel_calls WHERE call_key = $1;
-
--- cancel_call_enqueueing.SELECT_READY (no_lock)
-SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready';
 
 -- cancel_call_storing.INSERT_CALL (write, may_wait_for_row_lock)
 INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job) VALUES ($1, $2, 'stored', $3);
@@ -82,6 +83,9 @@ SELECT call_key, step_id FROM mqlite_cancel_steps WHERE step_id = ANY (ARRAY(SEL
 
 -- cancel_calls.SELECT_NEXT_KEYS (no_lock)
 SELECT call_key FROM mqlite_cancel_steps WHERE call_key > $1 ORDER BY call_key LIMIT nullif($2::bigint, -1);
+
+-- cancel_calls.SELECT_READY (no_lock)
+SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready';
 
 -- cancel_calls.SELECT_REASONS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.seq, j.enqueued_at, j.error, j.parent_id,
@@ -3462,10 +3466,17 @@ SELECT 1;
        AND (locked_until > $3 OR substr(lock_token, 24, 1) = 'w') ORDER BY seq
  FOR UPDATE;
 
--- share_arrivals.SELECT_UNSTARTED (no_lock)
-    SELECT m.sort_at, m.seq, m.queue_id, m.priority,
-           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = s.seq), '')
+-- share_arrivals.COUNT_UNSTARTED (no_lock)
+SELECT m.queue_id, m.priority, coalesce(o.share, ''), count(*)
       FROM mqlite_slots AS s JOIN mqlite_messages AS m ON m.seq = s.seq
+      LEFT JOIN mqlite_job_limits AS o ON o.seq = s.seq
+     WHERE s.limit_key = $1 AND s.free_at IS NULL AND m.state || '' = 'active'
+       AND s.attempts = m.delivery_count GROUP BY 1, 2, 3;
+
+-- share_arrivals.SELECT_UNSTARTED (no_lock)
+SELECT m.sort_at, m.seq, m.queue_id, m.priority, coalesce(o.share, '')
+      FROM mqlite_slots AS s JOIN mqlite_messages AS m ON m.seq = s.seq
+      LEFT JOIN mqlite_job_limits AS o ON o.seq = s.seq
      WHERE s.limit_key = $1 AND s.free_at IS NULL AND m.state || '' = 'active'
        AND s.attempts = m.delivery_count;
 

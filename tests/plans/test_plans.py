@@ -37,6 +37,7 @@ DIGESTS = {
     "0024_cleanups.sql": "93f4925b6fdd88e39ab4e49933e84917255932c523fcdf54e50b10cb48b52f2a",
     "0025_limit_options.sql": "fe4ac4f1b35d7d29183e2a735545f8b37edb4e129676286f71de836d96dfb145",
     "0026_cancel_calls.sql": "d8576dce5bcee0d41f1385f9397310a68b81e27a8f7842a578c26ae72567245e",
+    "0027_oldest_version.sql": "124393539c8f70de33e15ef0d9adf1c723e1b11583d0aa421e342d5258bc8dd0",
 }
 
 

@@ -154,6 +154,18 @@ def work(message):
     return name
 
 
+async def run_in_shell(name):
+    """Kills the shell when it is canceled, as tasks do, which leaves the command running."""
+    shell = await asyncio.create_subprocess_shell(
+        "sleep 600 & echo $!; wait", stdout=subprocess.PIPE
+    )
+    try:
+        note("descendant", name, int(await shell.stdout.readline()))
+        await shell.wait()
+    finally:
+        shell.kill()
+
+
 async def work_async(message):
     action, name = message.json()
     note("began", name)
@@ -168,6 +180,8 @@ async def work_async(message):
             await asyncio.to_thread(gate, name)
         elif action == "reset-signals":
             reset_signals()
+        elif action == "shell":
+            await run_in_shell(name)
     finally:
         note("ended", name)
 

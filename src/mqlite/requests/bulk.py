@@ -23,9 +23,10 @@ from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.activity import JOBS_REMAIN_WARNING, BulkProgress, FailureGroup
 from mqlite.types.integers import Int64
-from mqlite.types.jobs import MAX_JOBS_PER_PAGE
+from mqlite.types.jobs import CLEANUP_PROPERTY, MAX_JOBS_PER_PAGE
 from mqlite.types.limits import MAX_PRIORITY
 
+_WITHOUT_CLEANUPS: Final = f'"{CLEANUP_PROPERTY}" not in properties'
 _MAX_NAMED_JOBS: Final = 10
 _MAX_PASSES: Final = 20
 _STOP_POLL_S: Final = 0.5
@@ -124,7 +125,7 @@ def retry_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
 def cancel_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     """Cancel the unfinished jobs and messages that match, as `cancel_job` does; returns how many.
     Failed jobs and dead letters are unchanged. Takes the options of `retry_matching`, and a
-    `reason`, which becomes each job's error."""
+    `reason`, which becomes each job's error. Warns if it matches `on_cancel` jobs."""
     return (yield from _run_steps("cancel", options))
 
 
@@ -174,9 +175,18 @@ def _run_pass(
     """Goes through the matches once, and returns the new totals."""
     while True:
         total = _add_progress(total, (yield replace(request, cursor=total.cursor)))
+        if total.cleanups and not total.cursor:
+            total = replace(total, warning=_join_warnings(total.warning, _describe_cleanups(total)))
         report(total)
         if not total.cursor:
             return total
+
+
+def _describe_cleanups(total: BulkProgress) -> str:
+    return (
+        f"the matches include {total.cleanups} on_cancel job(s) of earlier cancels, and a canceled"
+        f" cleanup does not run; to leave them out, add the filter expr='{_WITHOUT_CLEANUPS}'"
+    )
 
 
 def _delete_until_empty(
@@ -286,6 +296,7 @@ def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
         warning=_join_warnings(total.warning, step.warning),
         orphaned=(total.orphaned + step.orphaned)[:MAX_JOBS_PER_PAGE],
         stopping=(total.stopping + step.stopping)[:MAX_JOBS_PER_PAGE],
+        cleanups=total.cleanups + step.cleanups,
     )
 
 

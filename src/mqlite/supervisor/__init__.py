@@ -10,8 +10,8 @@ In the supervisor:
 - `crash_recovery` deals with the jobs of a child that has died, with the help of `crashes` and
   `interrupted_jobs`.
 
-In a child, `child` runs the handlers. The two sides exchange the frames in `protocol` over a
-socket, and share the memory in `slots`.
+In a child, `child` runs the handlers, and `left_work` tracks what they start. The two sides
+exchange the frames in `protocol` over a socket, and share the memory in `slots`.
 
 The modules use the terms of `mqlite.receiver`, and these:
 

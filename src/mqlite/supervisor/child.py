@@ -36,20 +36,20 @@ from mqlite.receiver.state import Batch, Claim
 from mqlite.receiver.tracebacks import describe_failure, location_of
 from mqlite.requests import hooks
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.supervisor import processes, protocol
+from mqlite.supervisor import left_work, processes, protocol
 from mqlite.supervisor.child_executor import (
-    CallTrackingThreadPool,
     ChildBatch,
     ChildClaim,
     ChildExecutor,
 )
 from mqlite.supervisor.encoding import decode_error, decode_message
 from mqlite.supervisor.log_relay import log_relayed_records
-from mqlite.supervisor.outcome_frames import build_outcome_frame
+from mqlite.supervisor.outcome_frames import build_outcome_frame, has_left_untracked_threads
 from mqlite.supervisor.slots import SharedBatchSlots
 from mqlite.supervisor.supervisor_link import SupervisorLink
 
 _clock: Final = SystemClock()
+_LEFT_WORK_POLL_S: Final = 0.05
 _FLUSH_TIMEOUT_S: Final = 1.0
 _UNKNOWN_CLAIM_TIME: Final = 0
 """A placeholder for the time at which a batch was received, which only the supervisor knows."""
@@ -70,6 +70,8 @@ class Child:
         self._handlers_by_queue = {handler.lane.queue: handler for handler in workers.prepare()}
         self._batches_by_slot: dict[int, ChildBatch] = {}
         """The batches whose outcomes the child has not reported yet, by slot index."""
+        self._ended_with_work: dict[int, ChildBatch] = {}
+        """The reported batches whose tracked work was still running, by slot index."""
         self._retired = False
         """Whether this child refuses new batches, because it will be replaced or stopped."""
         self._last_measured_memory_bytes = 0
@@ -98,7 +100,9 @@ class Child:
         """Like `serve`, but also runs async handlers, in the current event loop."""
         loop = asyncio.get_running_loop()
         exit_requested = asyncio.Event()
-        loop.set_default_executor(CallTrackingThreadPool(thread_name_prefix="asyncio"))
+        loop.set_default_executor(left_work.CallTrackingThreadPool())
+        left_work.track_subprocesses()
+        self._loop = loop
         async with self._workers.hooks.lifespan_async():
             with mq.blocking() as sync_mq, catch_stop_signals(self._on_stop_signal):
                 request_exit = partial(loop.call_soon_threadsafe, exit_requested.set)
@@ -190,10 +194,15 @@ class Child:
                     self.submit_outcomes(unstarted, outcomes=[])
             case protocol.LeaseLost(slot_index, lock_token, canceled):
                 if batch := batches.get(slot_index):
+                    batch.started_work.update_processes()
                     _mark_claim_lost(batch, lock_token, canceled=canceled)
             case protocol.TimeOut(slot_index):
                 if batch := batches.get(slot_index):
+                    batch.started_work.update_processes()
                     self._interrupt_after_timeout(batch)
+            case protocol.AwaitLeftWork(slot_index, grace_ms):
+                batch, kill_at = self._ended_with_work.pop(slot_index), _clock.elapsed() + grace_ms
+                self._loop.call_soon_threadsafe(self._poll_left_work, batch, kill_at)
             case protocol.FindStack(slot_index, lock_token):
                 if batch := batches.get(slot_index):
                     stack = self._executor.find_stack(batch, batch.claims[0])
@@ -215,6 +224,22 @@ class Child:
                 self._executor.interrupt_for_shutdown([*batches.values()])
                 if hooks.installed_hooks:
                     _run_in_new_thread(self._trace_interrupted_jobs)
+
+    def _poll_left_work(self, batch: ChildBatch, kill_at: int) -> None:
+        """Runs in the event loop, because a thread of its own would count as a handler's."""
+        if not batch.started_work.is_running():
+            # asyncio's thread that has waited for a subprocess needs a moment to end too.
+            self._loop.call_later(_LEFT_WORK_POLL_S, self._report_end_of_left_work, batch)
+            return
+        if _clock.elapsed() >= kill_at and batch.started_work.processes:
+            # Later jobs might expect such a process, for example a browser that they share.
+            self._retire("a subprocess of a stopped job had to be killed")
+            batch.started_work.kill_processes()
+        self._loop.call_later(_LEFT_WORK_POLL_S, self._poll_left_work, batch, kill_at)
+
+    def _report_end_of_left_work(self, batch: ChildBatch) -> None:
+        has_threads = has_left_untracked_threads(batch, self._batches_by_slot)
+        self._link.send(protocol.LeftWorkEnded(batch.slot_index, has_threads))
 
     def _decide_outcome(self, batch: Batch, error: protocol.EncodedError, location: str) -> None:
         if hooks.installed_hooks:
@@ -254,7 +279,7 @@ class Child:
         batch = self._batches_by_slot[slot_index] = ChildBatch(lane, claims, _UNKNOWN_CLAIM_TIME)
         batch.slot_index = slot_index
         batch.thread_count_at_start = 0
-        batch.pending_thread_calls = set()
+        batch.started_work = left_work.StartedWork()
         return batch
 
     def _call_on_error(self, frame: protocol.CallOnError) -> None:
@@ -305,7 +330,7 @@ class Child:
         claims = [claim for claim in batch.claims if not claim.is_lost_at(now)]
         if not claims or self._retired:
             return False
-        batch.thread_count_at_start = threading.active_count()
+        batch.thread_count_at_start = left_work.count_untracked_threads()
         if self._link.launch.max_memory:
             self._shared_slots.set_memory_bytes_at_start(
                 batch.slot_index, self._last_measured_memory_bytes
@@ -342,6 +367,8 @@ class Child:
 
         del self._batches_by_slot[batch.slot_index]
         report = build_outcome_frame(batch, outcomes, other_batches=self._batches_by_slot)
+        if type(report) is protocol.AttemptEnded and report.has_tracked_work:
+            self._ended_with_work[batch.slot_index] = batch
         for claim, outcome in outcomes:
             # If the handler has settled the message itself, count the outcome that it chose.
             final_outcome = claim.outcome if claim.settled else outcome

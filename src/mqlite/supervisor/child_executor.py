@@ -10,38 +10,33 @@ They also tell the supervisor, over a socket, what a handler does with its messa
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any, Final, ParamSpec, TypeVar, cast
+from collections.abc import Sequence
+from typing import Final, cast
 
 from mqlite.api.messages import BaseMessage
 from mqlite.clock import Clock, SystemClock
 from mqlite.errors import Unavailable
 from mqlite.receiver.execution.local_executor import LocalExecutor
-from mqlite.receiver.execution.task_runner import current_batch
 from mqlite.receiver.logins import is_login_refusal
 from mqlite.receiver.outcomes import HandlerResult, Outcome
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, ClaimState
 from mqlite.supervisor import protocol
 from mqlite.supervisor.encoding import encode_outcome
+from mqlite.supervisor.left_work import StartedWork
 from mqlite.supervisor.slots import SharedBatchSlots
 from mqlite.supervisor.supervisor_link import SupervisorLink
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _system_clock: Final = SystemClock()
 
 
 class ChildBatch(Batch):
-    __slots__ = ("pending_thread_calls", "slot_index", "thread_count_at_start")
+    __slots__ = ("slot_index", "started_work", "thread_count_at_start")
 
     slot_index: int
     thread_count_at_start: int
     """The number of threads in the process when the handler started."""
-    pending_thread_calls: set[Future[Any]]
-    """The handler's `asyncio.to_thread` calls that have not finished."""
+    started_work: StartedWork
 
     def add_log(self, line: bytes) -> None:
         super().add_log(line)  # A handler that parks or settles its job sends this copy.
@@ -134,19 +129,3 @@ def _exit_status_of_fork(result: HandlerResult) -> int:
         return (result.code or 0) & 0xFF
     log.error("a process that a handler forked has failed", exc_info=result)
     return 1
-
-
-class CallTrackingThreadPool(ThreadPoolExecutor):
-    """The event loop's default executor, which records the calls that each handler submits.
-
-    Canceling a task does not stop what it passed to `to_thread`, so the supervisor must learn that
-    such work is still running.
-    """
-
-    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
-        future = super().submit(fn, *args, **kwargs)
-        batch = current_batch.get()
-        if isinstance(batch, ChildBatch):
-            batch.pending_thread_calls.add(future)
-            future.add_done_callback(batch.pending_thread_calls.discard)
-        return future

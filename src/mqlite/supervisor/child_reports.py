@@ -80,6 +80,13 @@ class ChildReportReader:
             case protocol.TimeoutLocation(slot_index):
                 if assignment := child.assignments.get(slot_index):
                     _record_timeout_location(assignment, frame)
+            case protocol.LeftWorkEnded(slot_index, may_have_left_threads):
+                assignment = child.assignments.get(slot_index)
+                if assignment and (report := assignment.deferred_report):
+                    assignment.deferred_report = None
+                    report.ended_at_ms, report.has_tracked_work = self._now(), False
+                    report.may_have_left_threads = may_have_left_threads
+                    self._on_attempt_ended(child, report)
             case protocol.JobLogged(slot_index, lock_token, line):
                 # The token shows whether another batch has since taken the slot.
                 assignment = child.assignments.get(slot_index)
@@ -154,7 +161,7 @@ class ChildReportReader:
         """Handles the full report on a handler call (an *attempt*) that has ended.
 
         A handler that was interrupted, for example by a timeout, may leave threads or processes
-        running. In that case the child must be killed before the outcome is stored.
+        running. They must end before the outcome is stored, if necessary with the child.
         """
         child.last_batch_ended_at_ms = report.ended_at_ms
         slot_index = report.slot_index
@@ -166,11 +173,9 @@ class ChildReportReader:
             # earlier failure. It has not called a handler.
             ran_handler = assignment.prior_failure is None
             if interrupted and ran_handler and self._left_work_running(assignment, report):
-                # Keep the report until the child has ended. To get the child killed, treat the
-                # handler as still running, and put its deadline for stopping in the past. The next
-                # check then schedules the kill.
+                # The handler counts as still running, so the child is killed if it is overdue.
                 assignment.deferred_report = report
-                assignment.grace_deadline_ms = 0
+                self._set_deadline_for_left_work(assignment, report)
                 self._child_control.wake()
                 return
             apply_attempt_report(self._pool, assignment, report)
@@ -178,15 +183,31 @@ class ChildReportReader:
         if child.retired and not child.assignments:
             self._child_control.wake()
 
+    def _set_deadline_for_left_work(
+        self, assignment: Assignment, report: protocol.AttemptEnded
+    ) -> None:
+        """Tracked work gets the rest of the grace period. There is no waiting for other work, whose
+        end cannot be seen, nor after a timeout if killing the child harms no other job."""
+        child, batch, now = assignment.child, assignment.batch, self._now()
+        is_worth_waiting = batch.timeout_error is None or len(child.running_assignments()) > 1
+        if not (report.has_tracked_work and is_worth_waiting):
+            assignment.grace_deadline_ms = 0
+            return
+        deadline_ms = min(assignment.grace_deadline_ms, now + batch.lane.settings.grace_ms)
+        assignment.grace_deadline_ms = deadline_ms
+        frame = protocol.AwaitLeftWork(assignment.slot_index, deadline_ms - now)
+        self._child_control.send(child, frame)
+
     def _left_work_running(self, assignment: Assignment, report: protocol.AttemptEnded) -> bool:
         """Returns whether a handler might have left threads or processes running."""
         child = assignment.child
         runtime_s = (self._now() - child.shared_slots.started_at(assignment.slot_index)) / 1000
         # A new process can be attributed to this handler only if no other handler is running.
         runs_alone = len(child.running_assignments()) == 1
-        left_threads = report.may_have_left_threads
-        return left_threads or (
-            runs_alone and child.process.has_descendants_started_within(runtime_s)
+        return (
+            report.has_tracked_work
+            or report.may_have_left_threads
+            or (runs_alone and child.process.has_descendants_started_within(runtime_s))
         )
 
 

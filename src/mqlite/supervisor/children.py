@@ -74,7 +74,7 @@ class Assignment:
         the child is late, the supervisor assumes that a handler blocks it by holding the GIL."""
         self.deferred_report: protocol.AttemptEnded | None = None
         """The child's report on the batch, if the handler was interrupted and left threads or
-        processes running. The supervisor acts on the report only after the child has ended."""
+        processes running. The supervisor acts on the report only after they or the child have ended."""
 
     def is_waiting_for_handler(self) -> bool:
         """Returns whether the child still has to start the batch's handler."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Sequence, Sized
 
 from mqlite.receiver.outcomes import Complete, Outcome
@@ -10,6 +9,7 @@ from mqlite.receiver.state import Claim, ClaimState
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_executor import ChildBatch
 from mqlite.supervisor.encoding import encode_outcome
+from mqlite.supervisor.left_work import count_untracked_threads
 
 
 def build_outcome_frame(
@@ -35,16 +35,17 @@ def build_outcome_frame(
         return protocol.MessageCompleted(batch.slot_index, batch.ended_at, _result_bytes(claim))
     results = [_to_message_outcome(claim, outcome) for claim, outcome in outcomes]
     return protocol.AttemptEnded(
-        batch.slot_index, batch.ended_at, results, _has_left_threads_running(batch, other_batches)
+        batch.slot_index,
+        batch.ended_at,
+        results,
+        has_left_untracked_threads(batch, other_batches),
+        has_tracked_work=batch.started_work.is_running(),
     )
 
 
-def _has_left_threads_running(batch: ChildBatch, other_batches: Sized) -> bool:
-    """Whether the batch's handler, which has ended, still has work running in other threads."""
+def has_left_untracked_threads(batch: ChildBatch, other_batches: Sized) -> bool:
     # If this child has other batches, their handlers could have started any new threads.
-    was_only_batch = not other_batches
-    has_new_threads = was_only_batch and threading.active_count() > batch.thread_count_at_start
-    return bool(batch.pending_thread_calls or has_new_threads)
+    return not other_batches and count_untracked_threads() > batch.thread_count_at_start
 
 
 def _to_message_outcome(claim: Claim, outcome: Outcome) -> protocol.MessageOutcome:

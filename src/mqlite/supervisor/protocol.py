@@ -94,6 +94,14 @@ class TimeOut(_Frame):
     slot_index: SlotIndex
 
 
+class AwaitLeftWork(_Frame):
+    """Report when the tracked work of this ended handler has ended too. After `grace_ms`, kill its
+    subprocesses."""
+
+    slot_index: SlotIndex
+    grace_ms: int
+
+
 class FindStack(_Frame):
     """Report where this message's handler is."""
 
@@ -157,6 +165,7 @@ ToChild = (
     | LeaseLost
     | TimeOut
     | FindStack
+    | AwaitLeftWork
     | CallOnError
     | TraceFailure
     | CancelHandlerTasks
@@ -261,7 +270,16 @@ class AttemptEnded(_Frame, tag="DoneFrame"):
     """When the handler ended, in milliseconds of the monotonic clock."""
     results: list[MessageOutcome]
     may_have_left_threads: bool
-    """Whether the handler might have left threads running."""
+    """Whether the handler might have left threads running that `left_work` does not track."""
+    has_tracked_work: bool = False
+    """Whether a thread call or subprocess of the handler is still running."""
+
+
+class LeftWorkEnded(_Frame):
+    """The response to `AwaitLeftWork`."""
+
+    slot_index: SlotIndex
+    may_have_left_threads: bool
 
 
 class TimeoutLocation(_Frame, tag="HungAt"):
@@ -350,6 +368,7 @@ ToSupervisor = (
     | Failed
     | MessageCompleted
     | AttemptEnded
+    | LeftWorkEnded
     | TimeoutLocation
     | StackFound
     | JobLogged

@@ -327,6 +327,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     warning: str = ""
     orphaned: tuple[str, ...] = ()
     stopping: tuple[str, ...] = ()
+    cleanups: int = 0
+    """How many of the jobs that a cancel has matched are the `on_cancel` jobs of earlier cancels."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, omit_defaults=True):

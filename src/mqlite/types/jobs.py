@@ -46,6 +46,9 @@ DELETED_ERROR: Final = "it was deleted"
 PARENT_PROPERTY: Final = "mqlite.parent"
 """The property of a child's message that has its parent's id, for log records."""
 
+CLEANUP_PROPERTY: Final = "mqlite.cleanup"
+"""The property that marks the message of an `on_cancel` job, so that a filter can leave it out."""
+
 UPDATED_PROPERTY: Final = "mqlite.updated"
 """The property that names the updated arguments, with spaces between them, if the body also has
 positional ones. Only the worker knows which position a name has."""

@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from mqlite.engine import filters
+from mqlite.engine import content, filters
 from mqlite.engine.activity import bulk_selection, job_graph, job_inspection
 from mqlite.engine.activity.bulk_changes import apply_to_messages
 from mqlite.engine.activity.bulk_cursor import BulkCursor
@@ -35,7 +35,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import InvalidArgument
 from mqlite.types.activity import JOBS_REMAIN_WARNING, BulkProgress
-from mqlite.types.jobs import JOB_STATES, MAX_JOBS_PER_PAGE
+from mqlite.types.jobs import CLEANUP_PROPERTY, JOB_STATES, MAX_JOBS_PER_PAGE
 from mqlite.types.messages import MESSAGE_STATES
 
 T = TypeVar("T")
@@ -56,6 +56,10 @@ SELECT_HIGHEST_SEQS: Final = Sql.no_lock("""
     SELECT (SELECT max(seq) FROM mqlite_messages WHERE seq > 0),
            (SELECT max(seq) FROM mqlite_jobs WHERE seq > 0)
 """)
+SELECT_POSSIBLE_CLEANUPS: Final = Sql.no_lock(f"""
+    SELECT {content.PROPERTIES_SQL} FROM mqlite_messages AS b
+     WHERE {in_list("seq")} AND {content.PROPERTIES_SQL} LIKE '%{CLEANUP_PROPERTY}%'
+""")
 _SELECT_CHUNK: Final = f"SELECT seq FROM mqlite_messages WHERE {in_list('seq')} ORDER BY seq"
 SELECT_CHUNK: Final = Sql.no_lock(_SELECT_CHUNK)
 LOCK_CHUNK: Final = Sql.for_update(_SELECT_CHUNK)
@@ -71,6 +75,7 @@ class _ProgressTally(msgspec.Struct):
     """The matching jobs that remain, because another job or a worker needs them."""
     orphaned: list[Candidate] = []
     stopping: list[str] = []
+    cleanups: int = 0
     new_children: list[int] = []
     """The matching children that deleted jobs have created since the action began."""
 
@@ -93,6 +98,7 @@ class _ProgressTally(msgspec.Struct):
             warning=warning,
             orphaned=tuple(job.job_id for job in self.orphaned[:MAX_JOBS_PER_PAGE]),
             stopping=tuple(self.stopping[:MAX_JOBS_PER_PAGE]),
+            cleanups=self.cleanups,
         )
 
 
@@ -168,6 +174,8 @@ def apply_to_next_page(
             tally = yield _preview_retry(chosen, restore)
         else:
             tally.count = len(chosen)
+        if action == "cancel" and (job_seqs := [each.seq for each in chosen if each.job_id]):
+            tally.cleanups = yield _count_cleanups(job_seqs)
         if orphaned:
             tally.orphaned = orphaned
             warnings.append(_ORPHANS_WARNING)
@@ -188,6 +196,12 @@ def apply_to_next_page(
         ):
             warnings.append(JOBS_REMAIN_WARNING)
     return tally.to_progress(cursor, examined, "; ".join(filter(None, warnings)))
+
+
+@operation(read_only=True)
+def _count_cleanups(seqs: list[int]) -> OperationSteps[int]:
+    rows = yield Statement(SELECT_POSSIBLE_CLEANUPS, (json.dumps(seqs),))
+    return sum(CLEANUP_PROPERTY in content.decode_properties(stored) for (stored,) in rows)
 
 
 @operation(read_only=True)

@@ -12,7 +12,7 @@ from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_tracking
 from mqlite.engine.jobs.debouncing import debounce_delay_ms
 from mqlite.engine.jobs.job_insertion import check_queue_accepts
-from mqlite.engine.state import follow_up_runner, follow_ups
+from mqlite.engine.state import follow_up_runner
 from mqlite.engine.state.jobs import cancel_calls, job_notes
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -27,11 +27,8 @@ from mqlite.errors import GroupRequired, InvalidArgument, NotFound, Unavailable
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.integers import MAX_INT64
-from mqlite.types.jobs import OutJob
+from mqlite.types.jobs import CLEANUP_PROPERTY, OutJob
 
-_RETRY_MS: Final = 1000
-
-SELECT_READY: Final = Sql.no_lock("SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready'")
 LOCK_ALL: Final = Sql.for_update(
     "SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key"
 )
@@ -76,29 +73,14 @@ def has_cancel_calls() -> OperationSteps[bool]:
 def enqueue_ready() -> TransactionPlan[None]:
     """Each call has its own transaction. One that meets a locked FIFO group or a full disk stays
     ready for the next pass."""
-    keys = yield find_ready_calls()
-    is_delayed = False
-    for key in keys:
-        try:
-            yield replace(enqueue_cancel_call(key), fail_fast_if_locked=True)
-        except Unavailable:
-            is_delayed = True
-    if is_delayed:
+    for key in (yield find_ready_calls()):
         with suppress(Unavailable):
-            yield retry_ready_calls()
-
-
-@operation()
-def retry_ready_calls() -> OperationSteps[None]:
-    """Any follow-up makes maintenance return to the ready calls, so this one names no job."""
-    now: int = yield GET_TIME
-    due_at = now - now % _RETRY_MS + _RETRY_MS  # Rounding lets one pass serve all retries.
-    yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [""], due_at_ms=due_at)
+            yield replace(enqueue_cancel_call(key), fail_fast_if_locked=True)
 
 
 @operation(read_only=True)
 def find_ready_calls() -> OperationSteps[list[str]]:
-    return sorted(key for (key,) in (yield Statement(SELECT_READY)))
+    return sorted(key for (key,) in (yield Statement(cancel_calls.SELECT_READY)))
 
 
 @operation()
@@ -117,6 +99,7 @@ def enqueue_cancel_call(key: str) -> OperationSteps[None]:
     # be part of the same bulk cancel.
     delay_ms = job.delay_ms + debounce_delay_ms(job)
     job = replace(job, unique="", debounce_ms=0, max_debounce_ms=0, delay_ms=delay_ms)
+    job.message.properties = job.message.properties | {CLEANUP_PROPERTY: "true"}
     if (yield from job_tracking.find_jobs([job.id])):
         job = replace(job, id=new_uuid((yield GET_TIME)))
     # This write comes first, because an enqueue without SQLite's write lock would commit by itself.

@@ -22,6 +22,7 @@ from mqlite.engine.statements import LockKeySpec, Sql, in_list
 from mqlite.engine.steps import GET_TIME, OperationSteps, Row, Statement, operation
 
 MAX_FOLLOW_UPS_PER_TRANSACTION: Final = 500
+_READY_CALL_RETRY_MS: Final = 1000
 
 SELECT_EARLIEST: Final = Sql.no_lock("""
     SELECT id, queue_id, name, due_at FROM mqlite_follow_ups
@@ -102,8 +103,11 @@ def run_due(
         name for kind, _, name in deleted_rows if kind == follow_ups.REVIEW_CANCEL_CALLS
     }:
         yield from cancel_calls.review_for_jobs(canceled_ids)
-        if wait_for_lock and wake_for_cancel_calls:
-            yield from follow_ups.record_retry(follow_ups.REVIEW_CANCEL_CALLS, [min(canceled_ids)])
+        if wake_for_cancel_calls and (yield Statement(cancel_calls.SELECT_READY)):
+            # Other transactions enqueue the ready calls, and may fail or never begin. Any follow-up
+            # makes maintenance return to them, so this one names no job.
+            delay_ms = follow_ups.LOCKED_ROW_RETRY_MS if wait_for_lock else _READY_CALL_RETRY_MS
+            yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [""], 0, now + delay_ms)
     return len(due)
 
 

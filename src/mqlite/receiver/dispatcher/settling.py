@@ -81,6 +81,8 @@ class Settler:
         self._pending_requests: deque[Callable[[], object]] = deque()
         """Functions that each send one prepared request and handle its result."""
         self._claims_to_retry: list[Claim] = []
+        self._release_deadlines: dict[Claim, int] = {}
+        """Until when to retry the release of each canceled job in `_claims_to_retry`."""
         self._batch_window_end_s = 0.0
         """The `monotonic` time at which the batch window ends, or 0 if no window is open."""
         self._stopped = False
@@ -105,7 +107,8 @@ class Settler:
     def drop_without_settling(self, claim: Claim) -> None:
         """Stops tracking a claim that has no outcome to send, for example because its lease has
         expired. A canceled job first needs one more request; see `_release_canceled_job`."""
-        if claim.canceled:
+        # A refused renewal can be the first sign of a cancel, and the handler may stop before the second.
+        if claim.canceled or (claim.renewal_refused and claim.message.job_id):
             self._pending_requests.append(partial(self._release_canceled_job, claim))
             self._timer.wake()
         else:
@@ -116,10 +119,20 @@ class Settler:
 
         Canceling a running job ends its lease, but not its handler. So the database keeps counting
         the job toward its concurrency limit, until the lease would have expired or the worker sends
-        a release. The release does not return a canceled job to its queue.
+        a release. Its `on_cancel` job waits as long, so a transient error is retried. The release
+        does not return a canceled job to its queue.
         """
-        with suppress(MqliteError):
+        now = self._clock.elapsed()
+        give_up_at = self._release_deadlines.pop(claim, now + claim.lease_ms)
+        try:
             self._send_releases([claim])
+        except MqliteError as error:
+            if not (is_permanent(error) or self._stopped or now >= give_up_at):
+                claim.settlement_failures += 1
+                claim.settlement_retry_at = now + backoff_ms(claim.settlement_failures, error)
+                self._release_deadlines[claim] = give_up_at
+                self._claims_to_retry.append(claim)
+                return
         self._inflight.forget_claims([claim])
 
     def _settle_for_time_slice(self, now: int) -> int:
@@ -188,7 +201,9 @@ class Settler:
         for claim in claims:
             outcome = claim.outcome
             is_completion = isinstance(outcome, Complete)
-            if is_completion or (isinstance(outcome, Release) and not outcome.delay):
+            if claim in self._release_deadlines:
+                self._pending_requests.append(partial(self._release_canceled_job, claim))
+            elif is_completion or (isinstance(outcome, Release) and not outcome.delay):
                 batchable[claim.queue, is_completion].append(claim)
             else:
                 individual.append(claim)

@@ -1,7 +1,7 @@
 """Decides what becomes of *cancel calls*, the stored `on_cancel` jobs of chains.
 
 A *review* derives a call's status from the rows of its steps. A follow-up starts one after a cancel.
-Maintenance also reviews all calls, because version 0.4.0 cancels and deletes without knowing them.
+Maintenance also reviews all calls, to erase those of completed chains.
 
 - "stored": a step may still be canceled.
 - "stopping": a step was canceled on request, but a canceled step or descendant may still run.
@@ -39,6 +39,7 @@ SELECT_KEYS: Final = Sql.no_lock(
 SELECT_NEXT_KEYS: Final = Sql.no_lock(
     "SELECT call_key FROM mqlite_cancel_steps WHERE call_key > ? ORDER BY call_key LIMIT ?"
 )
+SELECT_READY: Final = Sql.no_lock("SELECT call_key FROM mqlite_cancel_calls WHERE status = 'ready'")
 LOCK_CALLS: Final = Sql.skip_locked(
     f"SELECT call_key, status FROM mqlite_cancel_calls WHERE {in_list('call_key')}"
 )

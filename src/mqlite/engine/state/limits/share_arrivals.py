@@ -21,13 +21,19 @@ from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob,
 from mqlite.engine.statements import Sql, no_text_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 
-SELECT_UNSTARTED: Final = Sql.no_lock(f"""
-    SELECT m.sort_at, m.seq, m.queue_id, m.priority,
-           coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = s.seq), '')
+_NEARLY_ALL: Final = 0.95
+_SHARE_OF_SLOT: Final = "coalesce(o.share, '')"
+_FROM_UNSTARTED: Final = f"""
       FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
+      LEFT JOIN mqlite_job_limits AS o ON o.seq = s.seq
      WHERE s.limit_key = ?1 AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active'
-       AND s.attempts = m.delivery_count
-""")
+       AND s.attempts = m.delivery_count"""
+SELECT_UNSTARTED: Final = Sql.no_lock(
+    f"SELECT m.sort_at, m.seq, m.queue_id, m.priority, {_SHARE_OF_SLOT} {_FROM_UNSTARTED}"
+)
+COUNT_UNSTARTED: Final = Sql.no_lock(
+    f"SELECT m.queue_id, m.priority, {_SHARE_OF_SLOT}, count(*) {_FROM_UNSTARTED} GROUP BY 1, 2, 3"
+)
 
 
 class _Holder(NamedTuple):
@@ -50,13 +56,12 @@ def take_turns(
         arrivals[entry[1]].append(entry)
     # A single holder is one job of another share, for which a new share may wait.
     keys = [key for key in keys if key.name in arrivals and key.occupied_slots > 1]
-    row_lists = yield from slot_queries.select_each(SELECT_UNSTARTED, [(k.name,) for k in keys])
+    count_lists = yield from slot_queries.select_each(COUNT_UNSTARTED, [(k.name,) for k in keys])
     changed = []
-    for key, rows in zip(keys, row_lists, strict=True):
-        arriving_shares = {share for *_, share in arrivals[key.name]}
-        if len(arriving_shares.union(row[-1] for row in rows)) == 1:
+    for key, counts in zip(keys, count_lists, strict=True):
+        if not _is_any_behind(arrivals[key.name], counts):
             continue
-        holders = [*starmap(_Holder, rows)]
+        holders = yield from _read_holders(key)
         held_seqs = {job.seq for job in holders}
         wanted: dict[int, Counter[str]] = defaultdict(Counter)
         for seq, _, _, priority, share in arrivals[key.name]:
@@ -69,9 +74,29 @@ def take_turns(
                 has_changed |= yield from _move_slots(key, moves, newly_due_seqs)
         if has_changed:
             changed.append(key)
-            holders = [*starmap(_Holder, (yield Statement(SELECT_UNSTARTED, (key.name,))))]
+            holders = yield from _read_holders(key)
         yield from _move_into_turns(holders)
     return changed
+
+
+def _is_any_behind(arrivals: Sequence[Row], counts: Sequence[Row]) -> bool:
+    """Whether an arriving share had clearly fewer unstarted jobs in its queue than another has in
+    all. Otherwise its turns come last anyway, so adding to a backlog need not read the holders."""
+    in_queue = {(queue_id, priority, share): count for queue_id, priority, share, count in counts}
+    totals: dict[int, Counter[str]] = defaultdict(Counter)
+    for (_, priority, share), count in in_queue.items():
+        totals[priority][share] += count
+    largest = {priority: each.most_common(2) for priority, each in totals.items()}
+    for (queue_id, priority, share), arrived in Counter(row[2:] for row in arrivals).items():
+        most = max((n for other, n in largest.get(priority, ()) if other != share), default=0)
+        before = max(in_queue.get((queue_id, priority, share), 0) - arrived, 0)
+        if before + 1 < most * _NEARLY_ALL:
+            return True
+    return False
+
+
+def _read_holders(key: LimitKeyState) -> OperationSteps[list[_Holder]]:
+    return [*starmap(_Holder, (yield Statement(SELECT_UNSTARTED, (key.name,))))]
 
 
 def _move_slots(

@@ -1,0 +1,97 @@
+"""Tracks the thread calls and subprocesses of a child's async handlers.
+
+Canceling an asyncio task stops neither. They remain the work of their handler, so its attempt lasts
+until they have ended.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from functools import wraps
+from typing import Any, Final, ParamSpec, TypeVar
+
+import psutil
+
+from mqlite.receiver.execution.task_runner import current_batch
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_MAX_UNCHECKED_PROCESSES: Final = 64
+_pool_threads: Final[set[int]] = set()
+
+
+class StartedWork:
+    """What one handler has started and may still run. Any thread can add to it."""
+
+    __slots__ = ("processes", "thread_calls")
+
+    def __init__(self) -> None:
+        self.thread_calls: set[Future[Any]] = set()
+        self.processes: set[psutil.Process] = set()
+
+    def is_running(self) -> bool:
+        if self.processes:
+            self.update_processes()
+        return bool(self.thread_calls or self.processes)
+
+    def update_processes(self) -> None:
+        """Forgets the processes that have ended, and adds the descendants of the others. A handler
+        that kills a shell often leaves its command running, which then has no parent to show it."""
+        for process in self.processes.copy():
+            with suppress(psutil.Error):
+                if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                    self.processes.update(process.children(recursive=True))
+                    continue
+            self.processes.discard(process)
+
+    def kill_processes(self) -> None:
+        for process in self.processes.copy():
+            with suppress(psutil.Error):
+                process.kill()
+
+
+def _work_of_current_handler() -> StartedWork | None:
+    work: StartedWork | None = getattr(current_batch.get(), "started_work", None)
+    return work
+
+
+class CallTrackingThreadPool(ThreadPoolExecutor):
+    """The event loop's default executor, which runs the calls of `asyncio.to_thread`."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            thread_name_prefix="asyncio",
+            initializer=lambda: _pool_threads.add(threading.get_ident()),
+        )
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        future = super().submit(fn, *args, **kwargs)
+        if work := _work_of_current_handler():
+            work.thread_calls.add(future)
+            future.add_done_callback(work.thread_calls.discard)
+        return future
+
+
+def count_untracked_threads() -> int:
+    return threading.active_count() - len(_pool_threads)
+
+
+def track_subprocesses() -> None:
+    """Extends `Popen`, which asyncio uses too. Its audit event would not have the process id."""
+    start: Any = subprocess.Popen.__init__
+
+    @wraps(start)
+    def start_and_track(popen: Any, /, *args: Any, **kwargs: Any) -> None:
+        start(popen, *args, **kwargs)
+        if work := _work_of_current_handler():
+            with suppress(psutil.Error):
+                work.processes.add(psutil.Process(popen.pid))
+            if len(work.processes) % _MAX_UNCHECKED_PROCESSES == 0:
+                work.update_processes()
+
+    subprocess.Popen.__init__ = start_and_track  # type: ignore[method-assign, assignment]
