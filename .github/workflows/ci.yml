@@ -40,8 +40,8 @@ jobs:
       # The other tests rely on a POSIX shell, signals and devices.
       - if: runner.os == 'Windows'
         run: |
-          python -m pip install --editable . pytest pytest-timeout
-          python -m pytest tests/test_platforms.py -k "not can_be_collected"
+          python -m pip install --editable '.[broker]' pytest pytest-timeout
+          python -m pytest tests/test_platforms.py
   debian:
     strategy:
       fail-fast: false
