@@ -104,6 +104,9 @@ test-repeats: programs
 test-random: programs
 	MQLITE_RANDOM_SEEDS=1 $(PYTEST) $(SEEDED_TESTS)
 
+test-windows:
+	sh tools/test_windows.sh
+
 test-libsql: $(READY)
 	-@sh tools/get_programs.sh
 	$(BIN)/pytest -n 2 -q -m libsql tests/contract tests/receiver tests/observation
