@@ -34,7 +34,7 @@ def reject(document_id: str, reason: str) -> mqlite.Reject:
     return mqlite.Reject(reason)
 
 
-@app.task
+@app.task(priority=1)
 def document(tenant: str) -> list[str]:
     task = mqlite.current_task()
     texts = json.loads((UPLOADS / task.id).read_bytes())
@@ -44,7 +44,7 @@ def document(tenant: str) -> list[str]:
         raise mqlite.Reject(error.job.error) from None
 
 
-@app.task
+@app.task(priority=1)
 def remove_upload(document_id: str) -> None:
     (UPLOADS / document_id).unlink(missing_ok=True)
 

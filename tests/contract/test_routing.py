@@ -221,6 +221,7 @@ class TestOnAFile:
             return matches(*args)
 
         monkeypatch.setattr(routing, "monotonic", lambda: clock.now)
+        monkeypatch.setattr(routing, "thread_time", lambda: clock.now)
         monkeypatch.setattr(message_filter.Filter, "matches", take_a_second)
         mq.subscribe("t", "s", expr=COSTLY)
         with pytest.raises(mqlite.MessageTooLarge, match="20 seconds"):

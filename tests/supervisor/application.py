@@ -4,6 +4,7 @@ import asyncio
 import ctypes
 import json
 import mmap
+import multiprocessing
 import os
 import signal
 import sqlite3
@@ -166,6 +167,13 @@ async def run_in_shell(name):
         shell.kill()
 
 
+async def run_for_others(name):
+    """Stands for a consumer task that the first job creates, and that serves later jobs."""
+    command = await asyncio.create_subprocess_exec("sleep", "600")
+    note("descendant", name, command.pid)
+    await command.wait()
+
+
 async def work_async(message):
     action, name = message.json()
     note("began", name)
@@ -182,6 +190,14 @@ async def work_async(message):
             reset_signals()
         elif action == "shell":
             await run_in_shell(name)
+        elif action == "consumer":
+            kept.append(asyncio.create_task(run_for_others(name)))
+            await asyncio.sleep(600)
+        elif action == "multiprocessing":
+            process = multiprocessing.get_context("spawn").Process(target=time.sleep, args=(600,))
+            process.start()
+            note("descendant", name, process.pid)
+            await asyncio.sleep(600)
     finally:
         note("ended", name)
 

@@ -48,6 +48,23 @@ def test_a_subprocess_ends_before_the_cleanup_and_spares_the_other_jobs(site):
     assert site.names("began").count("neighbor") == 1
 
 
+@pytest.mark.parametrize("action", ["consumer", "multiprocessing"])
+def test_a_process_that_other_jobs_may_use_ends_after_them_and_before_the_cleanup(site, action):
+    site.start(grace="200ms", drain_timeout="10m", concurrency=2, **{"async": True})
+    site.enqueue("wait", "neighbor")
+    site.until("began", "neighbor")
+    enqueue_with_cleanup(site, action, "canceled")
+    shared = site.until("descendant", "canceled")
+    site.mq.cancel_job("canceled")
+    site.until("ended", "canceled")
+    assert site.mq.receive("cleanups", wait="2s") == []
+    assert alive(shared)
+    site.open("neighbor")
+    eventually(lambda: site.mq.list_jobs("cleanups"))
+    assert not alive(shared)
+    assert site.names("began").count("neighbor") == 1
+
+
 @pytest.mark.realtime
 def test_a_timed_out_attempt_lasts_until_its_subprocess_has_ended(site):
     options = {"async": True, "grace": "200ms", "drain_timeout": "10m"}

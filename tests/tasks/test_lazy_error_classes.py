@@ -61,6 +61,7 @@ def nested_object():
         step("card", decline)
     except stripe.CardError as error:
         intent = error.error.payment_intent
+        assert "lost_card" in f"{error.error}"
         return [error.error.decline_code, intent and intent.id, intent["id"], repr(error)]
 
 def be_late():

@@ -49,6 +49,7 @@ from mqlite.broker.rest import contract as rest
 from mqlite.broker.routes import (
     DEFAULT_RETAIN_COMPLETED_MS,
     NO_CONTENT,
+    FastPathRoute,
     HttpApi,
     HttpResponse,
     HttpRoute,
@@ -285,7 +286,10 @@ class Broker:
         delivered = False
         try:
             try:
-                response = _with_permissions(await pending_response, call)
+                response = await pending_response
+                # The fast path writes fixed headers, and both paths must send the same response.
+                if not isinstance(call.route, FastPathRoute):
+                    response = _with_permissions(response, call)
                 self.move_budget_to_response(response, call)
             except Exception as error:
                 response = self.handle_error(error, call)

@@ -185,7 +185,7 @@ def _run_pass(
 def _describe_cleanups(total: BulkProgress) -> str:
     return (
         f"the matches include {total.cleanups} on_cancel job(s) of earlier cancels, and a canceled"
-        f" cleanup does not run; to leave them out, add the filter expr='{_WITHOUT_CLEANUPS}'"
+        f" cleanup does not run; to leave them out, add the filter expression '{_WITHOUT_CLEANUPS}'"
     )
 
 

@@ -231,10 +231,10 @@ class Child:
             # asyncio's thread that has waited for a subprocess needs a moment to end too.
             self._loop.call_later(_LEFT_WORK_POLL_S, self._report_end_of_left_work, batch)
             return
-        if _clock.elapsed() >= kill_at and batch.started_work.processes:
+        if _clock.elapsed() >= kill_at and (abandoned := batch.started_work.abandoned_processes()):
             # Later jobs might expect such a process, for example a browser that they share.
             self._retire("a subprocess of a stopped job had to be killed")
-            batch.started_work.kill_processes()
+            left_work.kill_all(abandoned)
         self._loop.call_later(_LEFT_WORK_POLL_S, self._poll_left_work, batch, kill_at)
 
     def _report_end_of_left_work(self, batch: ChildBatch) -> None:

@@ -6,12 +6,14 @@ until they have ended.
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from functools import wraps
+from multiprocessing.process import BaseProcess
 from typing import Any, Final, ParamSpec, TypeVar
 
 import psutil
@@ -32,7 +34,8 @@ class StartedWork:
 
     def __init__(self) -> None:
         self.thread_calls: set[Future[Any]] = set()
-        self.processes: set[psutil.Process] = set()
+        self.processes: dict[psutil.Process, Callable[[], bool]] = {}
+        """Each with a function that says whether only the stopped handler has a use for it."""
 
     def is_running(self) -> bool:
         if self.processes:
@@ -42,17 +45,27 @@ class StartedWork:
     def update_processes(self) -> None:
         """Forgets the processes that have ended, and adds the descendants of the others. A handler
         that kills a shell often leaves its command running, which then has no parent to show it."""
-        for process in self.processes.copy():
+        for process, is_abandoned in self.processes.copy().items():
             with suppress(psutil.Error):
                 if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                    self.processes.update(process.children(recursive=True))
+                    self.processes |= dict.fromkeys(process.children(recursive=True), is_abandoned)
                     continue
-            self.processes.discard(process)
+            self.processes.pop(process, None)
 
-    def kill_processes(self) -> None:
-        for process in self.processes.copy():
-            with suppress(psutil.Error):
-                process.kill()
+    def add_process(self, pid: int, is_abandoned: Callable[[], bool]) -> None:
+        with suppress(psutil.Error):
+            self.processes[psutil.Process(pid)] = is_abandoned
+        if len(self.processes) % _MAX_UNCHECKED_PROCESSES == 0:
+            self.update_processes()
+
+    def abandoned_processes(self) -> list[psutil.Process]:
+        return [each for each, is_abandoned in self.processes.copy().items() if is_abandoned()]
+
+
+def kill_all(processes: list[psutil.Process]) -> None:
+    for process in processes:
+        with suppress(psutil.Error):
+            process.kill()
 
 
 def _work_of_current_handler() -> StartedWork | None:
@@ -82,16 +95,32 @@ def count_untracked_threads() -> int:
 
 
 def track_subprocesses() -> None:
-    """Extends `Popen`, which asyncio uses too. Its audit event would not have the process id."""
-    start: Any = subprocess.Popen.__init__
+    """Extends `Popen`, which asyncio uses too, and `multiprocessing.Process`. Their audit events
+    would not have the process id."""
+    open_process: Any = subprocess.Popen.__init__
+    start_process = BaseProcess.start
 
-    @wraps(start)
-    def start_and_track(popen: Any, /, *args: Any, **kwargs: Any) -> None:
-        start(popen, *args, **kwargs)
+    @wraps(open_process)
+    def open_and_track(popen: Any, /, *args: Any, **kwargs: Any) -> None:
+        open_process(popen, *args, **kwargs)
         if work := _work_of_current_handler():
-            with suppress(psutil.Error):
-                work.processes.add(psutil.Process(popen.pid))
-            if len(work.processes) % _MAX_UNCHECKED_PROCESSES == 0:
-                work.update_processes()
+            # A task that outlives the handler which created it may be working for other jobs.
+            starter = _current_asyncio_task()
+            work.add_process(popen.pid, lambda: starter is None or starter.done())
 
-    subprocess.Popen.__init__ = start_and_track  # type: ignore[method-assign, assignment]
+    @wraps(start_process)
+    def start_and_track(process: Any) -> None:
+        start_process(process)
+        if work := _work_of_current_handler():
+            # The process may belong to a pool that other jobs use.
+            work.add_process(process.pid, lambda: False)
+
+    subprocess.Popen.__init__ = open_and_track  # type: ignore[method-assign, assignment]
+    BaseProcess.start = start_and_track  # type: ignore[method-assign, assignment]
+
+
+def _current_asyncio_task() -> asyncio.Task[Any] | None:
+    try:
+        return asyncio.current_task()
+    except RuntimeError:
+        return None

@@ -42,7 +42,7 @@ def rebuild_exception(
 class _Rebuilder:
     def __init__(self, on_use: Callable[[str], None], on_shortened: Callable[[], None]) -> None:
         self._report_use = on_use
-        self._use_count = 0
+        self._use_count = self._missing_class_count = 0
         self._path = "error"
         self._on_masked: Any = lambda _: None if placeholders.is_muted.get() else on_shortened()
         self._on_shortened = on_shortened
@@ -175,6 +175,8 @@ class _Rebuilder:
         if "error_fields" in parts:
             read_field = self._value(parts["error_fields"]).get
             return self._placeholder({"_class": cls, "_is_true": True, "error_field": read_field})
+        self._missing_class_count += cls is None
+        missing_before = self._missing_class_count
         attributes = {
             name: self._part(f".{name}", each) for name, each in parts.get("attributes", {}).items()
         }
@@ -193,11 +195,17 @@ class _Rebuilder:
         elif base in (bytes, bytearray):
             content = content.encode("latin-1")
         value = _new_object(cls, content, attributes)
+        # Logging the error, or a part with an object of a class not yet imported, needs no new call.
+        shows: dict[str, Any] = {}
         if known.keys() & {"_repr", "_is_masked"} and self._uses_placeholder(repr, value):
-            # Logging the error must need no new call.
-            cls = _disguised_subclass(cls, {"__repr__": lambda _: repr(placeholder)})
-            return _new_object(cls, content, attributes) if cls else placeholder
-        return value
+            shows["__repr__"] = lambda _: repr(placeholder)
+        if self._missing_class_count > missing_before and self._uses_placeholder(str, value):
+            text = known.get("_repr", placeholders.NOT_STORED)
+            shows["__str__"] = lambda _: self._on_masked("") or text
+        if not shows:
+            return value
+        cls = _disguised_subclass(cls, shows)
+        return _new_object(cls, content, attributes) if cls else placeholder
 
     def _new_copy_class(self, cls: Any, text: str | None) -> Any:
         """Returns the class for a copy of one of its instances, or None if there can be no copy."""
