@@ -77,3 +77,13 @@ def test_a_timed_out_attempt_lasts_until_its_subprocess_has_ended(site):
     assert site.finished("slow").error.startswith("TimeoutError")
     assert not alive(site.until("descendant", "slow"))
     assert alive(child)
+
+
+@pytest.mark.realtime
+def test_jobs_that_time_out_together_get_no_grace_for_their_thread_calls(site):
+    site.declare({"limited": {"timeout": "1s", "async": True, "grace": "10m", "concurrency": 2}})
+    site.mq.create_queue("limited", max_delivery_count=1)
+    for name in "ab":
+        site.enqueue("wait", name, "limited")
+    site.start()
+    assert [site.finished(name).state for name in "ab"] == ["failed"] * 2

@@ -23,6 +23,7 @@ from mqlite.runtime.single_warnings import process_warnings
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, is_canceled_or_expired
 from mqlite.supervisor.encoding import decode_outcome
+from mqlite.supervisor.overdue_handlers import runs_normally
 from mqlite.supervisor.pool import ChildPool
 from mqlite.supervisor.pool_context import ChildControl
 
@@ -187,9 +188,10 @@ class ChildReportReader:
         self, assignment: Assignment, report: protocol.AttemptEnded
     ) -> None:
         """Tracked work gets the rest of the grace period. There is no waiting for other work, whose
-        end cannot be seen, nor after a timeout if killing the child harms no other job."""
+        end cannot be seen, nor after a timeout if killing the child harms no healthy job."""
         child, batch, now = assignment.child, assignment.batch, self._now()
-        is_worth_waiting = batch.timeout_error is None or len(child.running_assignments()) > 1
+        has_healthy_job = any(runs_normally(each, now) for each in child.running_assignments())
+        is_worth_waiting = batch.timeout_error is None or has_healthy_job
         if not (report.has_tracked_work and is_worth_waiting):
             assignment.grace_deadline_ms = 0
             return

@@ -72,7 +72,7 @@ class OverdueHandlerChecker:
         self, child: ChildHandle, other_running: list[Assignment], reason: str, now: int
     ) -> None:
         """Schedules a kill that leaves time for the handlers that are not overdue."""
-        if any(_runs_normally(assignment, now) for assignment in other_running):
+        if any(runs_normally(assignment, now) for assignment in other_running):
             # The kill endangers a healthy job. To keep that from happening again, this flag makes a
             # job that timed out here run its retries in a process of its own.
             child.overdue_handler_affected_others = True
@@ -120,7 +120,7 @@ def _describe_kill_reason(child: ChildHandle, overdue: Sequence[Assignment], now
     return reason
 
 
-def _runs_normally(assignment: Assignment, now: int) -> bool:
+def runs_normally(assignment: Assignment, now: int) -> bool:
     """Returns whether the handler was not asked to stop, and is not about to time out."""
     batch = assignment.batch
     times_out_at = (batch.began_at or now) + (batch.timeout_ms or NEVER)
