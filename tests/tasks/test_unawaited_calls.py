@@ -1,8 +1,10 @@
 """A durable call that is discarded without `await` fails a strict job, and is shown on any other."""
 
 import asyncio
+import gc
 import inspect
 from contextlib import suppress
+from types import CoroutineType
 
 import pytest
 
@@ -20,6 +22,16 @@ ARGUMENTS = {
     "await_signal": [],
     "agather": [[]],
 }
+
+
+@pytest.fixture(scope="module", autouse=True)
+def close_unawaited_calls():
+    """Otherwise a call in a reference cycle would warn in whichever later test collects it."""
+    yield
+    for each in gc.get_objects():
+        is_call = type(each) is CoroutineType and each.__qualname__.startswith("TaskContext.")
+        if is_call and inspect.getcoroutinestate(each) == inspect.CORO_CREATED:
+            each.close()
 
 
 def assert_reported(job, strict, call):
