@@ -190,8 +190,10 @@ class ChildReportReader:
         """Tracked work gets the rest of the grace period. There is no waiting for other work, whose
         end cannot be seen, nor after a timeout if killing the child harms no healthy job."""
         child, batch, now = assignment.child, assignment.batch, self._now()
-        has_healthy_job = any(runs_normally(each, now) for each in child.running_assignments())
-        is_worth_waiting = batch.timeout_error is None or has_healthy_job
+        if batch.timeout_error is not None:
+            is_worth_waiting = any(runs_normally(each, now) for each in child.running_assignments())
+        else:  # A job that has lost its lease may already be running in another worker.
+            is_worth_waiting = all(claim.canceled for claim in batch.claims)
         if not (report.has_tracked_work and is_worth_waiting):
             assignment.grace_deadline_ms = 0
             return
