@@ -190,6 +190,10 @@ class LocalExecutor:
         """
         if not self.listener.end_attempt(batch):
             return False
+        self._submit_results(batch, results)
+        return True
+
+    def _submit_results(self, batch: Batch, results: Sequence[HandlerResult]) -> None:
         # In a supervisor's child process, a timeout sets `timeout_error`. The call then fails even
         # if the handler returned.
         if batch.timeout_error is not None:
@@ -200,7 +204,6 @@ class LocalExecutor:
             if not isinstance(result, Exception | asyncio.CancelledError):
                 self.listener.stop_with_error(result)
         self.listener.submit_outcomes(batch, outcomes)
-        return True
 
     def interrupt(self, batch: Batch) -> None:
         """Asks the handler to end: its messages now appear `lost` to it, and it can no longer
@@ -240,11 +243,13 @@ class LocalExecutor:
         toward the limits, and another thread runs the next batch.
         """
         runs_in_thread = isinstance(batch.claims[0].message, Delivery)
-        if not self.finish_attempt(batch, [self.build_timeout_error(batch)] * len(batch.claims)):
+        if not self.listener.end_attempt(batch):
             return  # the attempt has already ended
-        batch.timeout_error = self.build_timeout_error(batch)
+        # The trace comes first, because a settled claim no longer has its message.
         if runs_in_thread:  # An async handler's own span ends with its cancellation.
-            trace_unfinished(batch, batch.timeout_error)
+            trace_unfinished(batch, self.build_timeout_error(batch))
+        self._submit_results(batch, [self.build_timeout_error(batch)] * len(batch.claims))
+        batch.timeout_error = self.build_timeout_error(batch)
         batch.timeout_error.__traceback__ = None  # It would keep the handler's variables alive.
         self.interrupt(batch)
         with self.lock:
