@@ -121,6 +121,22 @@ def handle_until_empty(world: World, handle: Handle, queue: str = "q", **options
     return driven
 
 
+def advance_with_renewals(
+    world: World, message: Any, steps: int = 6, *, maintain: bool = True
+) -> None:
+    """Let much more time pass than the 30 s lease of the only message, as fast as renewals come."""
+    sql = "SELECT locked_until FROM mqlite_messages"
+    for _ in range(steps):
+        known_deadline = message.claim.deadline
+        renewed = world.clock.advance(11_000) + 30_000
+        if maintain:
+            world.maintain()
+        eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])
+        # If the clock jumped before the response had arrived, the request would seem to have taken
+        # 11 s. After two such requests, the holder rightly considers its lease expired.
+        eventually(lambda known=known_deadline: message.claim.deadline > known)
+
+
 def only(world: World, queue: str = "q") -> MessageData:
     """The one message of the queue, in whatever state."""
     [message] = world.mq.peek(queue)

@@ -28,6 +28,7 @@ from mqlite.receiver.dispatcher.renewer import Renewer
 from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.types.messages import RenewResult
+from receiver.driving import advance_with_renewals
 from support.patience import PATIENCE_S, eventually
 
 
@@ -284,13 +285,8 @@ def received(world: World) -> Iterator[list[Delivery]]:
 def test_messages_can_be_worked_on_for_as_long_as_it_takes(
     world: World, received: list[Delivery]
 ) -> None:
-    sql = "SELECT locked_until FROM mqlite_messages"
     received[0].complete()
-    for _ in range(6):
-        world.clock.advance(11_000)
-        renewed = world.clock.now() + 30_000
-        eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])
-    world.maintain()
+    advance_with_renewals(world, received[1])
     assert not received[1].lost
     received[1].complete()
     assert world.mq.stats("q").total == 0
@@ -300,16 +296,12 @@ def test_messages_can_be_worked_on_for_as_long_as_it_takes(
 def test_messages_of_tasks_are_kept_whatever_the_event_loop_does(world: World) -> None:
     async def work() -> None:
         with mq.keeping(await mq.receive("q")) as [message]:
-            for _ in range(6):
-                world.clock.advance(11_000)
-                renewed = world.clock.now() + 30_000
-                eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])  # blocks it
+            advance_with_renewals(world, message, maintain=False)  # This blocks the event loop.
             assert not message.lost
             await message.complete()
 
     blocking: Any = world.mq
     mq = blocking.inner
-    sql = "SELECT locked_until FROM mqlite_messages"
     world.mq.create_queue("q", lock_duration="30s")
     world.mq.send("q", "one")
     blocking.loop.run(work())

@@ -12,7 +12,7 @@ from contract.ways import World
 from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
 from mqlite.receiver.dispatcher import run_loop
 from mqlite.types.messages import RenewResult
-from receiver.driving import Driven, Gate, call, only
+from receiver.driving import Driven, Gate, advance_with_renewals, call, only
 from support import insight
 from support.patience import PATIENCE_S, eventually, start
 
@@ -29,14 +29,6 @@ def locked_until(world: World) -> int:
     return only(world).locked_until_ms
 
 
-def advance_with_renewals(world: World, step: int = 11_000, steps: int = 9) -> None:
-    """Let much more time pass than a lease lasts, as fast as renewals come."""
-    for _ in range(steps):
-        world.later(step)
-        renewed = world.clock.now() + LOCK_MS
-        eventually(lambda renewed=renewed: locked_until(world) == renewed)
-
-
 def test_a_lease_is_renewed_well_before_its_end(world: World) -> None:
     async def handle(message: Any) -> None:
         seen.append(message)
@@ -47,7 +39,7 @@ def test_a_lease_is_renewed_well_before_its_end(world: World) -> None:
     gate = Gate()
     driven = Driven(world, handle)
     gate.until_waiting()
-    advance_with_renewals(world)
+    advance_with_renewals(world, seen[0], steps=9)
     gate.open()
     eventually(lambda: world.mq.stats("q").total == 0)
     driven.stop()
@@ -76,18 +68,15 @@ def test_leases_are_renewed_in_batches(world: World) -> None:
 @pytest.mark.parametrize("way", ["async", "http_async"])
 def test_a_handler_that_blocks_its_event_loop_starves_nothing(world: World) -> None:
     async def handle(message: Any) -> None:
-        began.set()
+        seen.append(message)
         go_on.wait()
 
-    began, go_on = threading.Event(), threading.Event()
+    seen: list[Any] = []
+    go_on = threading.Event()
     driven = Driven(world, handle)
-    sql = "SELECT locked_until FROM mqlite_messages"
     try:
-        assert began.wait(PATIENCE_S)
-        for _ in range(6):
-            world.clock.advance(11_000)
-            renewed = world.clock.now() + LOCK_MS
-            eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])
+        eventually(lambda: seen)
+        advance_with_renewals(world, seen[0], maintain=False)
     finally:
         go_on.set()
     eventually(lambda: driven.counts.completed == 1)
@@ -98,16 +87,16 @@ def test_a_handler_that_blocks_its_event_loop_starves_nothing(world: World) -> N
 @pytest.mark.parametrize("way", ["sync", "http"])
 def test_a_handler_that_never_waits_starves_nothing(world: World) -> None:
     def handle(message: Any) -> None:
-        began.set()
+        seen.append(message)
         while not done:
             pass
 
     done = False
-    began = threading.Event()
+    seen: list[Any] = []
     receiver = world.mq.receiver("q")
     run = start(receiver.run, handle)
-    began.wait()
-    advance_with_renewals(world, steps=4)
+    eventually(lambda: seen)
+    advance_with_renewals(world, seen[0], steps=4)
     done = True
     eventually(lambda: receiver.counts.completed == 1)
     receiver.stop()
@@ -246,10 +235,11 @@ def test_a_renewal_that_fails_is_tried_again_while_the_lease_lasts(
     gate.until_waiting()
     world.clock.advance(11_000)
     eventually(lambda: driven.errors == [Unavailable])
+    [claim] = insight.held(driven.receiver)
+    eventually(lambda: claim.renew_at > world.clock.elapsed())  # The retry is scheduled.
     failing = not recovers
     world.clock.advance(6_000)
     if recovers:
-        [claim] = insight.held(driven.receiver)
         eventually(lambda: claim.deadline > world.clock.elapsed() + 13_000)
     world.clock.advance(13_000)
     if not recovers:
