@@ -86,6 +86,11 @@ def until_renewed(message: Delivery, deadline: int) -> None:
     eventually(lambda: message.claim.deadline >= deadline)
 
 
+def until_retry_is_scheduled(queue: Queue, message: Delivery) -> None:
+    """If the clock moves earlier, the pause before the retry counts from the new time."""
+    eventually(lambda: message.claim.renew_at > queue.clock.elapsed())
+
+
 @pytest.fixture
 def queue() -> Iterator[Queue]:
     earlier_threads = {*threading.enumerate()}
@@ -158,10 +163,12 @@ def test_a_failed_renewal_is_tried_again_while_the_lease_lasts(queue: Queue) -> 
     told: list[BaseException] = []
     with queue.keeping(queue.messages(2, 6_000), on_error=lambda e, _: told.append(e)) as held:
         queue.clock.advance(2_000)
-        eventually(lambda: len(queue.batches) == 1)
+        until_retry_is_scheduled(queue, held[1])
+        assert len(queue.batches) == 1
         assert not held[0].lost
         queue.clock.advance(1_000)
-        eventually(lambda: len(queue.batches) == 2)
+        until_retry_is_scheduled(queue, held[1])
+        assert len(queue.batches) == 2
         queue.failure = None
         queue.clock.advance(1_000)
         until_renewed(held[0], queue.clock.elapsed() + 29_000)
@@ -175,10 +182,11 @@ def test_a_failed_renewal_is_tried_again_while_the_lease_lasts(queue: Queue) -> 
 def test_a_permanent_error_is_reported_once(queue: Queue) -> None:
     queue.failure = NotFound("gone")
     told: list[BaseException] = []
-    with queue.keeping(queue.messages(), on_error=lambda error, _: told.append(error)):
+    with queue.keeping(queue.messages(), on_error=lambda error, _: told.append(error)) as [message]:
         for count in range(1, 4):
             queue.clock.advance(10_000 if count == 1 else 5_000)
-            eventually(lambda count=count: len(queue.batches) == count)
+            until_retry_is_scheduled(queue, message)
+            assert len(queue.batches) == count
     assert told == [queue.failure]
 
 
