@@ -36,6 +36,9 @@ JOB_STATE_BY_MESSAGE_STATE: Final = {
 }
 """Maps a message's state to its job's state, for the states whose names differ."""
 
+INVALID_RESULT_REASON: Final = "InvalidResult"
+"""Why a job fails whose result cannot be stored or read. The job's error begins with it."""
+
 HANDLER_NOT_NEEDED_ERROR: Final = "not needed: no job before it has failed"
 """A job with `if_failed` runs only if a job before it has failed. Otherwise it is canceled with
 this error."""

@@ -44,6 +44,7 @@ from mqlite.receiver.state import Claim
 from mqlite.requests.base import run_requests
 from mqlite.requests.settling import ReleaseBatch, release_batch
 from mqlite.serialization.encoders import encode_json
+from mqlite.types.jobs import INVALID_RESULT_REASON
 from mqlite.types.limits import MAX_RECEIVE_BATCH, MAX_TEXT_BYTES
 from mqlite.types.messages import SettleResult
 
@@ -363,7 +364,7 @@ def _shrink_settlement(claim: Claim, error: MessageTooLarge) -> bool:
     report = claim.attempt_report
     if claim.result is not None and len(claim.result) > len(encode_json(report)):
         # Another attempt would only repeat the job's effects.
-        claim.outcome, claim.result = Reject("InvalidResult", str(error)), None
+        claim.outcome, claim.result = Reject(INVALID_RESULT_REASON, str(error)), None
     elif report is not None:
         claim.attempt_report = None
         claim.lane.reporter.report_message_error("attempt not recorded", error, claim.message)

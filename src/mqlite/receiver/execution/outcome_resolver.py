@@ -32,6 +32,7 @@ from mqlite.receiver.replies import build_reply
 from mqlite.receiver.reports import HANDLER_FAILED
 from mqlite.receiver.state import Claim, QueueLane
 from mqlite.receiver.tracebacks import describe_failure
+from mqlite.types.jobs import INVALID_RESULT_REASON
 from mqlite.types.limits import MAX_ERROR_BYTES
 
 
@@ -102,7 +103,9 @@ class OutcomeResolver:
             except Unavailable as error:  # transient, so the job is retried
                 result = error
             except Exception as error:  # encoding can run application code, which may raise
-                result = Reject("InvalidResult", str(error))  # a retry would fail the same way
+                result = Reject(
+                    INVALID_RESULT_REASON, str(error)
+                )  # a retry would fail the same way
             if not (isinstance(result, Complete) or claim.settled or claim.lost):
                 trace_failure([claim], result)
 

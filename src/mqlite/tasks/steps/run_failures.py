@@ -12,6 +12,7 @@ from mqlite.tasks.steps.concurrency import current_caller
 from mqlite.tasks.steps.record_errors import linked_exceptions
 from mqlite.tasks.steps.resumable import JobRun
 from mqlite.tasks.steps.step_warnings import strict_refusal
+from mqlite.types.jobs import INVALID_RESULT_REASON
 
 _MISSING_VALUE_ERRORS: Final = (NameError, AttributeError, TypeError, LookupError, AssertionError)
 """What a `finally` block raises if it uses a value that the interrupted block has yet to set."""
@@ -86,7 +87,7 @@ def prepare_retry(run: JobRun, error: BaseException, *, is_last_attempt: bool) -
     for cause in causes:
         if any(each.data.kind == "unstorable" for each in run.step_errors.find([cause])):
             # Another attempt could only repeat the step's effects.
-            deciding = Reject("InvalidResult", str(cause))
+            deciding = Reject(INVALID_RESULT_REASON, str(cause))
             deciding.__cause__ = error
 
     is_rejected = isinstance(deciding, Reject)
