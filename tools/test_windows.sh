@@ -65,7 +65,7 @@ if [ $# -gt 0 ]; then
     exit
 fi
 pytest tests/test_platforms.py # includes the README's programs, workers and the broker
-# docs/platforms.md describes the two faults whose tests are left out.
-pytest -m 'not slow' -k 'not disconnects_after_the_claim and not drops_the_response' \
+# One test needs a connection reset; see Wine's gaps in docs/platforms.md.
+pytest -m 'not slow' -k 'not drops_the_response' \
     tests/broker/test_polls.py tests/client/test_retries.py tests/contract/test_lifecycle.py \
     tests/stores/sqlite/test_maintenance.py tests/tasks/test_retries.py

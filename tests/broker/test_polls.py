@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -132,16 +133,21 @@ def test_a_poll_returns_what_it_has_claimed_during_a_shutdown(
 
 @BOTH_MODES
 @pytest.mark.parametrize("wait", [0, 20_000])
+@pytest.mark.parametrize("has_uvloop", [True, False], ids=["default loop", "asyncio"])
 def test_a_message_is_released_when_its_client_disconnects_after_the_claim(
-    api: Api, mq: Embedded, mode: int, wait: int
-) -> None:
+    mq, mode, wait, has_uvloop, monkeypatch
+):
+    if not has_uvloop:
+        monkeypatch.setitem(sys.modules, "uvloop", None)
     body = b'{"queue":"q","wait_time_ms":%d,"receive_mode":%d}' % (wait, mode)
-    api.send("q", b"a")
-    connection = connect(api.url)
-    when_claimed(mq, connection.close)
-    connection.sendall(post_bytes("Receive", body))
-    eventually(lambda: connection.fileno() == -1)
-    eventually(lambda: mq.stats("q").active == 1)
+    mq.create_queue("q")
+    mq.send("q", b"a")
+    with serving(mq, tokens=[TOKEN]) as url:
+        connection = connect(url)
+        when_claimed(mq, connection.close)
+        connection.sendall(post_bytes("Receive", body))
+        eventually(lambda: connection.fileno() == -1)
+        eventually(lambda: mq.stats("q").active == 1)
     assert mq.receive("q")[0].delivery_count == 1
 
 

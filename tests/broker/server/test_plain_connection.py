@@ -34,6 +34,7 @@ from broker.support import TOKEN, Api, connect, exchange, post_bytes, read_all
 from broker.test_polls import (
     POLL,
     test_a_client_that_pipelined_behind_its_poll_and_goes_away,
+    test_a_message_is_released_when_its_client_disconnects_after_the_claim,
     test_a_poll_whose_client_disconnects_claims_nothing,
     test_a_send_ends_the_wait,
     test_messages_return_to_the_queue_when_a_shutdown_cuts_off_the_response,

@@ -207,16 +207,11 @@ class FastPathCall:
                 self._send_response(response)
             else:
                 # The response carries messages that are now leased to this client. If the client
-                # has disconnected, the messages must return to their queue. Send the response a
-                # little later, so that the event loop can notice a disconnect first.
+                # has disconnected, the messages must return to their queue. The commit may have
+                # blocked the event loop, whose next iteration runs `call_soon` callbacks before it
+                # handles socket events, such as a disconnect. So wait for two iterations.
                 call_soon = asyncio.get_running_loop().call_soon
-                if self._call.is_only_request:
-                    # The store may have run the request immediately, inside the socket's read
-                    # callback. In its next iteration, the loop runs `call_soon` callbacks before
-                    # it handles socket events, such as a disconnect. So wait for two iterations.
-                    call_soon(call_soon, partial(self._send_response, response))
-                else:
-                    call_soon(self._send_response, response)
+                call_soon(call_soon, partial(self._send_response, response))
 
     def set_exception(self, error: BaseException, /) -> None:
         if isinstance(error, BudgetFull):

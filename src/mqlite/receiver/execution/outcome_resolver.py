@@ -103,9 +103,8 @@ class OutcomeResolver:
             except Unavailable as error:  # transient, so the job is retried
                 result = error
             except Exception as error:  # encoding can run application code, which may raise
-                result = Reject(
-                    INVALID_RESULT_REASON, str(error)
-                )  # a retry would fail the same way
+                # A retry would fail the same way.
+                result = Reject(INVALID_RESULT_REASON, str(error))
             if not (isinstance(result, Complete) or claim.settled or claim.lost):
                 trace_failure([claim], result)
 
