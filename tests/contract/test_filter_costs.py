@@ -116,13 +116,15 @@ def test_a_slow_filter_does_not_delay_a_publish_to_another_topic(
 def test_the_wait_for_filters_is_bounded(
     tmp_path: Path, gate: Gate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sending, "DEFAULT_LOCK_TIMEOUT_S", 0.01)
-
     async def publish() -> None:
         async with topics(tmp_path) as mq:
-            first, second = held_up(mq, gate, 2)
-            with pytest.raises(mqlite.Unavailable, match="'slow'") as refused:
-                await second
+            [first] = held_up(mq, gate, 1)
+            await asyncio.to_thread(gate.entered.wait)
+            # Only this call gets the short timeout, because any thread may be slow to start.
+            with monkeypatch.context() as patch:
+                patch.setattr(sending, "DEFAULT_LOCK_TIMEOUT_S", 0.01)
+                with pytest.raises(mqlite.Unavailable, match="'slow'") as refused:
+                    await mq.send("slow", LARGE)
             assert refused.value.reason == "overloaded"
             gate.open.set()
             assert await first > 0

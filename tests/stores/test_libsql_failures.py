@@ -62,8 +62,7 @@ def test_a_long_restart_is_a_transient_error(server: HranaServer, mq: mqlite.Emb
         mqlite.open(server.url)
 
 
-def test_a_wrong_address_is_no_restart(server: HranaServer, monkeypatch):
-    monkeypatch.setattr("mqlite.stores.libsql.store.DEFAULT_LOCK_TIMEOUT_S", 0.1)
+def test_a_wrong_address_is_no_restart(server: HranaServer):
     for body in (b"<html>", b"""{"error": "Namespace `shpo` doesn't exist"}"""):
         response = b"HTTP/1.1 404 Not Found\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
         server.interfere = lambda _, response=response: response
