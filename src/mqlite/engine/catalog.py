@@ -19,13 +19,30 @@ from mqlite.runtime.quoting import quote_name
 from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
 SETTING_NAMES: Final = tuple(SETTING_TYPES)
-"""The names of the fields of `QueueConfig`, which are also columns of `mqlite_queues`."""
+"""The names of the fields of `QueueConfig`."""
+SETTING_COLUMNS: Final = tuple(name for name in SETTING_NAMES if name != "block_on_dead_letter")
+"""The settings that are columns of `mqlite_queues`. The last setting has a table of its own."""
 _IS_TOPIC_PAUSED: Final = """
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 """
+
+
+def blocks_sql(queue_id: str) -> str:
+    """Returns the SQL condition that a queue has `block_on_dead_letter`. `queue_id` is SQL."""
+    return f"EXISTS (SELECT 1 FROM mqlite_blocking_queues AS b WHERE b.queue_id = {queue_id})"
+
+
 _QUEUE_COLUMNS: Final = ", ".join(
-    ("id", "name", "kind", "paused", _IS_TOPIC_PAUSED, *SETTING_NAMES)
+    (
+        "id",
+        "name",
+        "kind",
+        "paused",
+        _IS_TOPIC_PAUSED,
+        *SETTING_COLUMNS,
+        blocks_sql("mqlite_queues.id"),
+    )
 )
 _BOOLEAN_SETTING_INDEXES: Final = tuple(
     index for index, type_ in enumerate(SETTING_TYPES.values()) if type_ is bool

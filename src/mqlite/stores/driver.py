@@ -155,7 +155,9 @@ class Driver(ABC):
 
     def run(self, operation: Operation[T]) -> T:
         """Returns the operation's result. Raises its errors, and those of the database library."""
-        steps = operation.create_steps()
+        return self._drive_on_any_schema(operation.create_steps())
+
+    def _drive_on_any_schema(self, steps: OperationSteps[T]) -> T:
         return self._drive(missing_tables.treat_as_empty(steps) if self.may_lack_tables else steps)
 
     def take_effects(self) -> list[Effect]:
@@ -217,7 +219,7 @@ class Driver(ABC):
         """Looks up a queue or topic by name, in the cache and then in the database."""
         target = self._name_cache.get_by_name(step.name)
         if target is None:
-            target = self._drive(catalog.load_queue_or_topic(step.name))
+            target = self._drive_on_any_schema(catalog.load_queue_or_topic(step.name))
             if target is not None:
                 self._name_cache.remember(target)
         return target
@@ -225,7 +227,7 @@ class Driver(ABC):
     def _get_queue_by_id(self, step: GetQueueById) -> Queue | None:
         queue = self._name_cache.get_queue_by_id(step.id)
         if queue is None:
-            queue = self._drive(catalog.load_queue_by_id(step.id))
+            queue = self._drive_on_any_schema(catalog.load_queue_by_id(step.id))
             if queue is not None:
                 self._name_cache.remember(queue)
         return queue

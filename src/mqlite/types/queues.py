@@ -59,6 +59,9 @@ class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
     """
     claim_order: Annotated[ClaimOrder, "sequence or due_time"] = "sequence"
     """Whether messages of equal priority are delivered by sequence number or by due time."""
+    block_on_dead_letter: Annotated[bool, "a dead letter keeps its FIFO group waiting"] = False
+    """If true, the later messages of a dead letter's FIFO group wait until it is redriven or purged,
+    and no limit deletes it. Dead letters from before the setting was turned on block nothing."""
 
 
 SETTING_TYPES: Final[dict[str, Any]] = get_type_hints(QueueConfig)
@@ -91,6 +94,7 @@ class QueueSettings(TypedDict, total=False):
     retain_completed: Duration
     keep_leases: bool
     claim_order: ClaimOrder
+    block_on_dead_letter: bool
 
 
 UNLIMITED_DELIVERIES: Final = 1_000_000

@@ -10,7 +10,7 @@ import msgspec
 
 from mqlite.engine.catalog import (
     SELECT_QUEUES,
-    SETTING_NAMES,
+    SETTING_COLUMNS,
     Queue,
     Topic,
     find_topic_of_queue,
@@ -33,6 +33,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, QueueChanged, QueueNotEmpty
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS, WorkerReport, name_workers_below
 from mqlite.types.queues import (
     PYTHON_ONLY_SETTINGS,
     SETTING_TYPES,
@@ -47,13 +48,20 @@ MAX_DURATION_MS: Final = 2**62
 _MAX_DELIVERIES: Final = 2**31 - 1
 
 INSERT_QUEUE: Final = Sql.write(f"""
-    INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTING_NAMES)})
-    VALUES (?, ?, ?, ?, {", ".join("?" * len(SETTING_NAMES))})
+    INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTING_COLUMNS)})
+    VALUES (?, ?, ?, ?, {", ".join("?" * len(SETTING_COLUMNS))})
+    RETURNING id
 """)
 UPDATE_QUEUE: Final = Sql.write(f"""
-    UPDATE mqlite_queues SET updated_at = ?, {", ".join(f"{name} = ?" for name in SETTING_NAMES)}
+    UPDATE mqlite_queues SET updated_at = ?, {", ".join(f"{name} = ?" for name in SETTING_COLUMNS)}
      WHERE id = ?
 """)
+START_BLOCKING: Final = Sql.write("INSERT INTO mqlite_blocking_queues (queue_id) VALUES (?)")
+STOP_BLOCKING: Final = Sql.write("DELETE FROM mqlite_blocking_queues WHERE queue_id = ?")
+SELECT_LIVE_WORKERS: Final = Sql.no_lock(
+    "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
+)
+_BLOCKING_FEATURE_LEVEL: Final = 2
 SET_PAUSED: Final = Sql.write("UPDATE mqlite_queues SET paused = ?, updated_at = ? WHERE id = ?")
 RELEASE_ALL_LEASES: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
@@ -134,14 +142,19 @@ def _check_config(config: QueueConfig) -> None:
         raise InvalidArgument(f"retry_jitter must be 0 to 1, got {config.retry_jitter}")
     if 0 < config.retry_max_delay_ms < config.retry_initial_delay_ms:
         raise InvalidArgument("retry_max_delay_ms must not be below retry_initial_delay_ms")
+    if config.block_on_dead_letter and not config.dead_letter_on_expire:
+        raise InvalidArgument(
+            "block_on_dead_letter needs dead_letter_on_expire: if an expired message were"
+            " discarded, the rest of its group would go on without it"
+        )
 
 
 @operation()
 def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> OperationSteps[str | None]:
     """Creates a queue, or updates the settings of an existing one of the same kind.
 
-    `settings` are fields of `QueueConfig`. Returns a warning if an update cuts tasks short. Raises
-    InvalidArgument, NameConflict.
+    `settings` are fields of `QueueConfig`. Returns a warning about the new settings, if there is
+    one. Raises InvalidArgument, NameConflict.
     """
     check_name(name)
     kind = kind or "queue"
@@ -152,17 +165,13 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Operation
     if isinstance(queue, Topic):
         raise NameConflict(f"{name!r} is a topic")
     if queue is None:
-        yield from insert_queue(name, kind, new_config)
-    elif queue.kind != kind:
+        return (yield from insert_queue(name, kind, new_config))
+    if queue.kind != kind:
         raise NameConflict(
             f"{name!r} already exists as a {queue.kind}; to change its settings pass kind "
             f"{queue.kind}"
         )
-    else:
-        config = merge_settings(settings, queue.config)
-        yield from update_settings(queue, config)
-        return _describe_new_cutoffs(queue, config)
-    return None
+    return (yield from update_settings(queue, merge_settings(settings, queue.config)))
 
 
 def _describe_new_cutoffs(queue: Queue, config: QueueConfig) -> str | None:
@@ -178,17 +187,40 @@ def _describe_new_cutoffs(queue: Queue, config: QueueConfig) -> str | None:
     return after if queue.kind == "queue" and is_for_tasks and after != before else None
 
 
-def insert_queue(name: str, kind: str, config: QueueConfig) -> OperationSteps[None]:
+def insert_queue(name: str, kind: str, config: QueueConfig) -> OperationSteps[str | None]:
+    """Creates a queue. Returns a warning if running workers would ignore one of its settings."""
     now: int = yield GET_TIME
-    yield Statement(INSERT_QUEUE, (name, kind, now, now, *msgspec.structs.astuple(config)))
+    [(queue_id,)] = yield Statement(INSERT_QUEUE, (name, kind, now, now, *_column_values(config)))
     yield CatalogChanged(name)
+    return (yield from _start_blocking(queue_id, name)) if config.block_on_dead_letter else None
 
 
-def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
-    """Replaces a queue's settings. If the queue becomes or stops being `strict_fifo` (one FIFO
-    group for all messages), its messages are regrouped."""
+def _column_values(config: QueueConfig) -> list[Any]:
+    return [getattr(config, name) for name in SETTING_COLUMNS]
+
+
+def _start_blocking(queue_id: int, name: str) -> OperationSteps[str | None]:
+    """Stores `block_on_dead_letter`. Returns a warning that names the workers that ignore it."""
+    yield Statement(START_BLOCKING, (queue_id,))
     now: int = yield GET_TIME
-    yield Statement(UPDATE_QUEUE, (now, *msgspec.structs.astuple(config), queue.id))
+    rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
+    workers = [msgspec.json.decode(report, type=WorkerReport) for (report,) in rows]
+    if names := name_workers_below(_BLOCKING_FEATURE_LEVEL, workers):
+        return (
+            f"workers of an older version ignore block_on_dead_letter of queue {name!r}, so its"
+            f" groups may not wait until you upgrade them: {names}"
+        )
+    return None
+
+
+def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[str | None]:
+    """Replaces a queue's settings. If the queue becomes or stops being `strict_fifo` (one FIFO
+    group for all messages), its messages are regrouped.
+
+    Returns a warning if the new settings cut tasks short, or if running workers would ignore one.
+    """
+    now: int = yield GET_TIME
+    yield Statement(UPDATE_QUEUE, (now, *_column_values(config), queue.id))
     yield CatalogChanged(queue.name)
     if config.ordering_mode != queue.config.ordering_mode:
         topic = yield from find_topic_of_queue(queue)
@@ -200,6 +232,13 @@ def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[None]:
         if is_strict_fifo:
             # A strict FIFO queue must not hold jobs that have a concurrency or rate limit.
             yield from job_limits.check_no_limited_jobs(queue)
+    warnings = [_describe_new_cutoffs(queue, config)]
+    if config.block_on_dead_letter and not queue.config.block_on_dead_letter:
+        warnings.append((yield from _start_blocking(queue.id, queue.name)))
+    elif queue.config.block_on_dead_letter and not config.block_on_dead_letter:
+        yield from fifo.release_blocked_groups(queue.id)
+        yield Statement(STOP_BLOCKING, (queue.id,))
+    return "; ".join(filter(None, reversed(warnings))) or None
 
 
 @operation()
@@ -273,6 +312,8 @@ def mark_deleted(queue: Queue) -> OperationSteps[None]:
     now: int = yield GET_TIME
     yield Statement(RELEASE_ALL_LEASES, (queue.id,))
     yield Statement(MARK_DELETED, (now, queue.id))
+    if queue.config.block_on_dead_letter:
+        yield Statement(STOP_BLOCKING, (queue.id,))
     yield from schedules.delete_schedules_of_target(queue.name)
     yield CatalogChanged(queue.name)
     yield QueueDeleted(queue.id, queue.name)

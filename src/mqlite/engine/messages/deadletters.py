@@ -230,7 +230,7 @@ def redrive_chunk(
         return ChunkResult(message_count=0, resume_after_seq=resume_after_seq)
     if target:
         target_queue = yield from require_queue(target)
-        superseded_job_ids = yield from move_to_queue(target_queue, letters)
+        superseded_job_ids = yield from move_to_queue(queue, target_queue, letters)
     else:
         superseded_job_ids = yield from redrive_in_place(queue, letters)
     yield CountMessageEvent("redriven", queue.id, len(letters))

@@ -129,7 +129,7 @@ def redrive_in_place(
 
 
 def move_to_queue(
-    target: Queue, letters: Sequence[LockedDeadLetter]
+    source: Queue, target: Queue, letters: Sequence[LockedDeadLetter]
 ) -> OperationSteps[Collection[str]]:
     """Copies dead letters to `target` as new messages, and deletes the originals. Returns the ids
     of the superseded jobs."""
@@ -150,6 +150,7 @@ def move_to_queue(
     yield removal.delete_rows_step(refs)
     ungrouped_count = 0 if target.is_strict_fifo else sum(each.group_id is None for each in letters)
     yield from _make_claimable(target, letters, ungrouped_count)
+    yield from fifo.advance_groups(source.id, refs)  # releases the groups that they have blocked
 
     new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
     if moves := [(new_seq_by_job_id[ref.job_id], ref.seq) for ref in refs if ref.job_id]:

@@ -196,7 +196,7 @@ def reject(
         failed = [(ref, delivery_count)]
         yield from failure_history.record_failures(failed, now, error, report, rejected=True)
     yield from removal.dead_letter(
-        queue.id, [ref], reason, description=description or None, at_ms=now
+        queue, [ref], reason, description=description or None, at_ms=now
     )
     yield CountMessageEvent("rejected", queue.id)
     yield receipts.final_insert_statement(seq, request_digest, now)

@@ -13,6 +13,11 @@ An earlier message can return to its group, for example by a redrive, while a la
 The returning message becomes the head, and the leased one is then *overtaken*. No receiver may claim
 the head until that lease has ended, so whatever ends it must wake a receiver.
 
+A dead letter normally leaves its group. With `block_on_dead_letter` it keeps its place instead. Once
+it is the head, the group is *blocked*: no claim takes a dead letter, and nothing is promoted past
+it. So sends and claims need not know the setting, and whatever removes the dead letter promotes the
+next message as usual.
+
 In the table `mqlite_messages`, the column `line` holds the name of a message's group. That is
 normally the `group_id` that the sender gave. A *strict* FIFO queue instead delivers all its
 messages one at a time, so they form a single group, whose name is the empty string.
@@ -36,7 +41,7 @@ from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.state_ranges import (
     INDEX_RANGE_CONDITIONS,
 )
-from mqlite.engine.statements import LockKeySpec, Sql
+from mqlite.engine.statements import LockKeySpec, Sql, no_text_index
 from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 
 
@@ -182,23 +187,27 @@ COUNT_CLAIMABLE: Final = Sql.no_lock(f"""
     ) AS ready
 """)
 """Counts a queue's claimable messages, up to a limit."""
-_NOT_DEAD_LETTER_CONDITIONS: Final = [
-    condition for name, condition in INDEX_RANGE_CONDITIONS.items() if name != "dead_lettered"
+IS_BLOCKING_SQL: Final = f"state = 'dead_lettered' AND {no_text_index('line')} IS NOT NULL"
+"""The condition that a message is a dead letter that has kept its place in its group. It reads the
+index of dead letters, which is smaller than that of the groups."""
+_GROUPABLE_CONDITIONS: Final = [
+    IS_BLOCKING_SQL if name == "dead_lettered" else condition
+    for name, condition in INDEX_RANGE_CONDITIONS.items()
 ]
-"""SQL conditions that together cover all messages except dead letters. Each condition can use an
-index, so each gets a statement of its own.
+"""SQL conditions that together cover all messages except the dead letters that have left their
+groups. Each condition can use an index, so each gets a statement of its own.
 """
 ASSIGN_SINGLE_GROUP: Final = tuple(
     Sql.exclusive(
         f"UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = ? AND {condition}"
     )
-    for condition in _NOT_DEAD_LETTER_CONDITIONS
+    for condition in _GROUPABLE_CONDITIONS
 )
 """Puts all of a queue's messages into the single group of a strict queue."""
 ASSIGN_SENDERS_GROUPS: Final = tuple(
     Sql.exclusive(f"""UPDATE mqlite_messages SET line = group_id, head = CASE WHEN group_id IS NULL THEN 1 ELSE 0 END
          WHERE queue_id = ? AND {condition}""")
-    for condition in _NOT_DEAD_LETTER_CONDITIONS
+    for condition in _GROUPABLE_CONDITIONS
 )
 """The reverse: puts each message into the group that its sender gave it, if any."""
 PROMOTE_ALL: Final = Sql.write("""
@@ -207,6 +216,11 @@ PROMOTE_ALL: Final = Sql.write("""
                     WHERE queue_id = ? AND line IS NOT NULL GROUP BY line)
 """)
 """Makes the first message of each of a queue's groups its head."""
+UNGROUP_DEAD_LETTERS: Final = Sql.exclusive(
+    f"UPDATE mqlite_messages SET line = NULL, head = 1 WHERE queue_id = ? AND {IS_BLOCKING_SQL}"
+)
+"""Takes a queue's dead letters out of their groups. It waits for the other writers, because one that
+has read the old setting could add a blocking dead letter."""
 
 _MAX_RECEIVERS_TO_WAKE: Final = 10_000
 
@@ -292,13 +306,20 @@ def correct_heads(queue_id: int, groups: Collection[str]) -> OperationSteps[None
 
 
 def reassign_fifo_groups(queue_id: int, *, strict: bool) -> OperationSteps[None]:
-    """Regroups all messages except dead letters, after the queue became or stopped being strict."""
+    """Regroups the messages, after the queue became or stopped being strict."""
     for sql in ASSIGN_SINGLE_GROUP if strict else ASSIGN_SENDERS_GROUPS:
         yield Statement(sql, (queue_id,))
     if strict:
         yield Statement(PROMOTE, (queue_id, ""))
     else:
         yield Statement(PROMOTE_ALL, (queue_id,))
+    yield from wake_receivers(queue_id)
+
+
+def release_blocked_groups(queue_id: int) -> OperationSteps[None]:
+    """Lets every group go on without its dead letters."""
+    yield Statement(UNGROUP_DEAD_LETTERS, (queue_id,))
+    yield Statement(PROMOTE_ALL, (queue_id,))
     yield from wake_receivers(queue_id)
 
 

@@ -3,7 +3,8 @@
 Removing a message can have three consequences:
 
 - If the message belongs to a job, the job ends.
-- If the message is in a FIFO group, the group's next message can be delivered.
+- If the message is in a FIFO group, the group's next message can be delivered, unless the message
+  becomes a dead letter in a queue with `block_on_dead_letter`.
 - If the message is deleted, so are the history of its failures and its payload.
 
 `dead_letter`, `finish_messages` and `purge_messages_of_deleted_queue` each perform a complete
@@ -31,24 +32,24 @@ REASON_MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
 REASON_TTL_EXPIRED: Final = "TTLExpired"
 REASON_APP_REQUESTED: Final = "AppRequested"
 
-DEAD_LETTER: Final = Sql.write(
-    """
+_DEAD_LETTER: Final = """
     UPDATE mqlite_messages
-       SET state = 'dead_lettered', line = NULL, head = 1, lock_token = NULL, locked_until = 0,
+       SET state = 'dead_lettered', {leave_group}lock_token = NULL, locked_until = 0,
            failure_count = failure_count + ?, dead_letter_reason = ?,
            dead_letter_description = coalesce(?, dead_letter_description),
            dead_lettered_at = ?
      WHERE seq = ?
-    """,
-    stores_error_text=True,
+    """
+DEAD_LETTER: Final = Sql.write(
+    _DEAD_LETTER.format(leave_group="line = NULL, head = 1, "), stores_error_text=True
 )
-"""Dead-letters a message.
-
-`line = NULL, head = 1` takes the message out of its FIFO group.
+"""Dead-letters a message, and takes it out of its FIFO group.
 
 The parameters are the number of failures to add, the reason, the description, the time and the
 sequence number. A NULL description keeps the old description.
 """
+DEAD_LETTER_IN_GROUP: Final = Sql.write(_DEAD_LETTER.format(leave_group=""), stores_error_text=True)
+"""Like `DEAD_LETTER`, but the message keeps its place in its group, so that later messages wait."""
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
 DELETE_SEVERAL: Final = Sql.write(f"""
     DELETE FROM mqlite_messages WHERE {in_list("seq")}
@@ -56,7 +57,7 @@ DELETE_SEVERAL: Final = Sql.write(f"""
 
 
 def dead_letter(
-    queue_id: int,
+    queue: Queue,
     refs: Sequence[MessageRef],
     reason: str,
     *,
@@ -72,15 +73,14 @@ def dead_letter(
     treats the rejection as the cause of the dead letter only if the two times are equal.
     """
     now: int = at_ms or (yield GET_TIME)
-    yield ExecuteMany(
-        DEAD_LETTER, [(added_failures, reason, description, now, ref.seq) for ref in refs]
-    )
-    yield CountMessageEvent("dead_lettered", queue_id, len(refs))
+    sql = DEAD_LETTER_IN_GROUP if queue.config.block_on_dead_letter else DEAD_LETTER
+    yield ExecuteMany(sql, [(added_failures, reason, description, now, ref.seq) for ref in refs])
+    yield CountMessageEvent("dead_lettered", queue.id, len(refs))
     job_error = description or reason
     if description and reason != REASON_MAX_DELIVERIES:
         job_error = f"{reason}: {description}"
     yield from end_jobs(refs, "failed", job_error)
-    yield from fifo.advance_groups(queue_id, refs)
+    yield from fifo.advance_groups(queue.id, refs)
 
 
 def finish_messages(

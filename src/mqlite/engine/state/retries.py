@@ -124,7 +124,7 @@ def retry_or_dead_letter(
                 " max_delivery_count; set its max_counts to 'failures'"
             )
         yield from removal.dead_letter(
-            queue.id,
+            queue,
             to_dead_letter,
             removal.REASON_MAX_DELIVERIES,
             description=error or None,
