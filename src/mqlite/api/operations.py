@@ -108,6 +108,8 @@ class OutboxOperations:
 
     send = make_sync_method(sending.send)
     send_batch = make_sync_method(sending.send_batch)
+    publish = make_sync_method(publishing.publish)
+    publish_batch = make_sync_method(publishing.publish_batch)
     enqueue = make_sync_method(jobs.enqueue)
     enqueue_batch = make_sync_method(jobs.enqueue_batch)
     signal_job = make_sync_method(resumable.signal_job)
@@ -121,11 +123,9 @@ class OutboxOperations:
 
 class TransactionOperations(OutboxOperations):
     """The operations that are available inside a transaction: those of `OutboxOperations`, and also
-    publishing, canceling and settling. To settle a received message is to end its lease, for
-    example by completing it."""
+    canceling and settling. To settle a received message is to end its lease, for example by
+    completing it."""
 
-    publish = make_sync_method(publishing.publish)
-    publish_batch = make_sync_method(publishing.publish_batch)
     cancel_message = make_sync_method(publishing.cancel_message)
     cancel = make_sync_method(sending.cancel)
     cancel_job = make_sync_method(jobs.cancel_job)
@@ -143,6 +143,8 @@ class AsyncOutboxOperations:
 
     send = make_async_method(sending.send)
     send_batch = make_async_method(sending.send_batch)
+    publish = make_async_method(publishing.publish)
+    publish_batch = make_async_method(publishing.publish_batch)
     enqueue = make_async_method(jobs.enqueue)
     enqueue_batch = make_async_method(jobs.enqueue_batch)
     signal_job = make_async_method(resumable.signal_job)
@@ -157,8 +159,6 @@ class AsyncOutboxOperations:
 class AsyncTransactionOperations(AsyncOutboxOperations):
     """`TransactionOperations` for async callers."""
 
-    publish = make_async_method(publishing.publish)
-    publish_batch = make_async_method(publishing.publish_batch)
     cancel_message = make_async_method(publishing.cancel_message)
     cancel = make_async_method(sending.cancel)
     cancel_job = make_async_method(jobs.cancel_job)
@@ -213,6 +213,7 @@ class BaseMQ(TransactionOperations, BaseHandle):
     """All operations, for sync callers."""
 
     create_queue = make_sync_method(queues.create_queue)
+    update_queue = make_sync_method(queues.update_queue)
     delete_queue = make_sync_method(queues.delete_queue)
     pause_queue = make_sync_method(queues.pause_queue)
     resume_queue = make_sync_method(queues.resume_queue)
@@ -343,6 +344,7 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     """All operations, for async callers."""
 
     create_queue = make_async_method(queues.create_queue)
+    update_queue = make_async_method(queues.update_queue)
     delete_queue = make_async_method(queues.delete_queue)
     pause_queue = make_async_method(queues.pause_queue)
     resume_queue = make_async_method(queues.resume_queue)

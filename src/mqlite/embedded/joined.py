@@ -1,7 +1,7 @@
 """`mq.join` and `mqlite.outbox`: sends and settlements in the application's own transaction.
 
 `join` needs a handle from `mqlite.open`, and can both send and settle. `outbox` needs only the
-application's connection, and can only send.
+application's connection, and can only send and publish.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ class AsyncConnection(Protocol):
 
 
 class Outbox(OutboxOperations):
-    """Sends messages inside the caller's transaction. The sends take effect when the caller
-    commits; a sequence number means nothing until then."""
+    """Sends and publishes messages inside the caller's transaction. They take effect when the
+    caller commits; a sequence number means nothing until then."""
 
     def __init__(
         self, transaction: JoinedTransaction, send_builder: SendOperationBuilder, clock: Clock

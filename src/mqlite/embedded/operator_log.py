@@ -48,6 +48,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     controls.UpdateJob: "id priority scheduled_at_ms delay_ms",
     activity.DrainWorker: "id",
     queues.CreateQueue: "name",
+    queues.UpdateQueue: "name",
     queues.DeleteQueue: "name",
     queues.PauseQueue: "name",
     queues.ResumeQueue: "name",
@@ -62,6 +63,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     topics.PauseTopic: "name",
     topics.ResumeTopic: "name",
     topics.Subscribe: "topic name",
+    topics.DeclareSubscription: "topic name",
     topics.Unsubscribe: "topic name",
     schedules.CreateSchedule: "queue schedule.name",
     schedules.UpdateSchedule: "queue name",
@@ -79,6 +81,7 @@ _SETUP_REQUESTS: Final = (
     queues.CreateQueue,
     topics.CreateTopic,
     topics.Subscribe,
+    topics.DeclareSubscription,
     schedules.CreateSchedule,
 )
 """Applications send these at every start, so they are logged only if they come over HTTP."""

@@ -11,6 +11,7 @@ from typing import Any
 from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import filters
 from mqlite.engine.admin import (
+    declarations,
     topics as engine_topics,
 )
 from mqlite.engine.messages import deadletters as engine_deadletters, send
@@ -23,18 +24,47 @@ from mqlite.requests import (
     schedules,
     topics,
 )
+from mqlite.requests.settings import explicit_settings
 from mqlite.types.limits import DEFAULT_PEEK_MESSAGES, MAX_PEEK_MESSAGES, ReserveMemory
 from mqlite.types.messages import MESSAGE_STATES, PeekedMessages
 from mqlite.types.queues import FilterTest
 from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
 
 
-def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[None]:
+def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[str | None]:
     expr = request.filter.expr if request.filter else ""
+    yield from _compile_ahead(expr)
+    warning: str | None = yield engine_topics.subscribe(request.topic, request.name, expr)
+    return warning
+
+
+def declare_subscription(
+    database: OpenDatabase, request: topics.DeclareSubscription
+) -> TransactionPlan[str | None]:
+    yield from _compile_ahead(request.expr)
+    warning: str | None = yield declarations.declare_subscription(
+        request.topic,
+        request.name,
+        request.expr,
+        explicit_settings(request.config),
+        explicit_settings(request.defaults),
+    )
+    return warning
+
+
+def check_subscription(
+    database: OpenDatabase, request: topics.CheckSubscription
+) -> TransactionPlan[topics.SubscriptionCheck]:
+    differences = yield declarations.check_subscription(
+        request.topic, request.name, request.expr, explicit_settings(request.config)
+    )
+    return topics.SubscriptionCheck(differences is not None, differences or {})
+
+
+def _compile_ahead(expr: str) -> TransactionPlan[None]:
+    """Compiling is slow, so do it before the transaction, which then finds the filter cached."""
     if expr:
-        # Compiling is slow, so do it before the transaction, which then finds the filter cached.
         yield BlockingCall(partial(filters.compile_or_placeholder, expr))
-    yield engine_topics.subscribe(request.topic, request.name, expr)
 
 
 def peek(

@@ -25,6 +25,7 @@ from mqlite.engine.activity import (
     workers,
 )
 from mqlite.engine.admin import (
+    declarations,
     inventory,
     keys as engine_keys,
     queues as engine_queues,
@@ -45,7 +46,7 @@ from mqlite.engine.messages import (
     send,
     undo_claims,
 )
-from mqlite.engine.messages.views import queue_stats, readiness
+from mqlite.engine.messages.views import queue_stats, readiness, successors
 from mqlite.engine.schedules import run_history, runs, schedules as engine_schedules
 from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
@@ -157,6 +158,10 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
         r.queue, r.seq_number, r.lock_token, r.progress, r.note
     ),
     queues.CreateQueue: _create_queue,
+    queues.UpdateQueue: lambda r: declarations.update_queue(
+        r.name, settings.explicit_settings(r.config)
+    ),
+    receiving.HasSuccessors: lambda r: successors.has_successors(r.queue, r.seq_numbers),
     queues.DeleteQueue: lambda r: engine_queues.delete_queue(
         r.name, r.generation, r.discard_messages
     ),
@@ -273,6 +278,8 @@ database, for example to read its size limit."""
 _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
     CheckName: lambda database, r: name_hints.get_hint(r.kind, r.name, r.value),
     topics.Subscribe: plans.subscribe,
+    topics.DeclareSubscription: plans.declare_subscription,
+    topics.CheckSubscription: plans.check_subscription,
     topics.TestFilter: plans.test_filter,
     schedules.RunSchedule: lambda database, r: runs.run_now(_schedule_ref(r), force=r.force),
     schedules.NextRuns: plans.next_runs,

@@ -18,11 +18,13 @@ from .builtins import BUILTINS
 from .builtins.registry import LoopRule, TypeRule
 from .errors import ExprTypeError, suggest_name
 from .gotime.methods import method_signature
+from .lexer import NUMBER_HINT, SQL_STYLE_HINT, SQL_WORDS
 from .nodes import Node, is_literal
 from .trampoline import Walk, completed_walk
 from .type_rules import ArgumentMismatch, KeyTypeError
 from .types import UNKNOWN, Env, Signature, Type, TypeCheckError
 
+_COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")
 _LITERAL_TYPES: dict[type, Type] = {
     type(None): types.NIL,
     bool: types.BOOL,
@@ -81,6 +83,7 @@ class _Checker(nodes.Visitor[Type]):
         rule: Callable[..., Type],
         *rule_arguments: Any,
         key_node_at_fault: Node | None = None,
+        hint: str | None = None,
     ) -> Type:
         """Calls `rule`, which computes a result type from operand types.
 
@@ -90,7 +93,7 @@ class _Checker(nodes.Visitor[Type]):
         try:
             return rule(*rule_arguments)
         except TypeCheckError as rule_error:
-            raise self._error_at(node, str(rule_error)) from None
+            raise self._error_at(node, str(rule_error), hint) from None
         except KeyTypeError as rule_error:
             raise self._error_at(key_node_at_fault or node, str(rule_error)) from None
 
@@ -138,6 +141,8 @@ class _Checker(nodes.Visitor[Type]):
             candidates = [*self.env.variables, *let_names]
         suggestion = suggest_name(name, candidates)
         hint = None if suggestion is None else f'did you mean "{suggestion}"?'
+        if name.upper() in SQL_WORDS:
+            hint = SQL_STYLE_HINT
         return self._error_at(node, f"unknown name {name}", hint)
 
     def visit_loop_variable(self, node: nodes.LoopVariable) -> Walk[Type]:
@@ -160,7 +165,9 @@ class _Checker(nodes.Visitor[Type]):
         right: Type = yield self.visit(node.right)
         if node.op == "matches" and isinstance(node.right, nodes.Literal):
             self._check_regex(node, node.right.value)
-        return self._apply_rule(node, type_rules.binary_type, node.op, left, right)
+        is_text_and_number = (left.is_number or right.is_number) and types.STRING in (left, right)
+        hint = NUMBER_HINT if is_text_and_number and node.op in _COMPARISONS else None
+        return self._apply_rule(node, type_rules.binary_type, node.op, left, right, hint=hint)
 
     def _check_regex(self, node: nodes.Binary, pattern: object) -> None:
         if isinstance(pattern, str):

@@ -37,6 +37,14 @@ _NUMBER = re.compile(
 _OPERATOR = re.compile(r"\|\|?|\?[?.]?|::?|\.\.?|[&!=*<>][&=*]?|[-+/%^,;]|#+")
 
 
+SQL_WORDS = frozenset(("AND", "OR", "NOT", "IN", "IS", "LIKE", "BETWEEN", "EXISTS", "NULL"))
+NUMBER_HINT = "to compare text, such as a property, with a number, write int(...) around it"
+SQL_STYLE_HINT = (
+    "a filter is not SQL: write == for =, != for <>, && for AND, || for OR, ! for NOT, in [...] for"
+    f" IN (...), nil for NULL, and startsWith or contains for LIKE; {NUMBER_HINT}"
+)
+
+
 class Token(NamedTuple):
     """One token; `offset` counts code points from the start of the source."""
 
@@ -348,4 +356,13 @@ class TokenCursor:
         return ExprSyntaxError(message, self.source, (token or self.current).offset)
 
     def unexpected_token_error(self) -> ExprSyntaxError:
-        return self.error(f"unexpected token {self.current}")
+        token = self.current
+        recent = self.tokens[max(self.position - 1, 0) : self.position + 1]
+        text = "".join(each.value for each in recent if each.kind == OPERATOR)
+        is_sql = (
+            token[:2] == (OPERATOR, "=")
+            or text == "<>"
+            or any(each.kind == IDENTIFIER and each.value.upper() in SQL_WORDS for each in recent)
+        )
+        hint = SQL_STYLE_HINT if is_sql else None
+        return ExprSyntaxError(f"unexpected token {token}", self.source, token.offset, hint)

@@ -34,6 +34,13 @@ DEFAULT_WAIT_S: Final = 20
 DEFAULT_DRAIN_TIMEOUT_S: Final = 30
 DEFAULT_GRACE_S: Final = 2
 MAX_WEIGHT: Final = 1_000_000
+DEFAULT_RETRIES: Final = 9
+DEFAULT_BACKOFF_MS: Final = 2_000
+"""The delay before the first retry of a task or a subscriber. The delay doubles for each further
+retry, so the default nine retries take about 17 minutes in total."""
+DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
+BACKOFF_JITTER: Final = 0.25
+"""Each delay varies by this share, so that jobs do not all retry together."""
 
 RetryDelay = Duration | Callable[[BaseMessage], Duration]
 

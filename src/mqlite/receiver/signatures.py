@@ -287,16 +287,21 @@ def resolve_annotation(handler: Handler, annotation: Any, *, include_extras: boo
     """
     if annotation is Parameter.empty:
         return Any
+    try:
+        return evaluate_annotation(handler, annotation, include_extras=include_extras)
+    except Exception:  # an annotation can be any expression
+        return Any
+
+
+def evaluate_annotation(handler: Handler, annotation: Any, *, include_extras: bool) -> Any:
+    """Like `resolve_annotation`, but raises the error of an annotation that is undefined."""
     while (inner := _unwrap_once(handler)) is not None:
         handler = inner
     module_globals = getattr(handler, "__globals__", {})
-    try:
-        # `get_type_hints` fails if any annotation of an object cannot be resolved, so give it an
-        # object that has only this annotation.
-        holder = SimpleNamespace(__annotations__={"it": annotation})
-        return get_type_hints(holder, module_globals, include_extras=include_extras)["it"]
-    except Exception:  # an annotation can be any expression
-        return Any
+    # `get_type_hints` fails if any annotation of an object cannot be resolved, so give it an object
+    # that has only this annotation.
+    holder = SimpleNamespace(__annotations__={"it": annotation})
+    return get_type_hints(holder, module_globals, include_extras=include_extras)["it"]
 
 
 def return_type_of(handler: Handler) -> Any:

@@ -6,18 +6,35 @@ remove the new queue.
 
 from __future__ import annotations
 
-from typing import Unpack
+from typing import Final, Unpack
 
-from mqlite.errors import NotFound
+from msgspec.structs import asdict
+
+from mqlite.errors import NotFound, Unsupported
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.settings import ConfigFields, to_stored_settings
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.types.queues import QueueInfo, QueueKind, QueueSettings
+from mqlite.types.queues import PYTHON_ONLY_SETTINGS, QueueInfo, QueueKind, QueueSettings
+
+_SHORT_OPTION_NAMES: Final = {
+    "lock_duration_ms": "--lock",
+    "max_delivery_count": "--max-delivery",
+    "default_ttl_ms": "--ttl",
+    "dedup_window_ms": "--dedup",
+    "ordering_mode": "--ordering",
+}
 
 
 class CreateQueue(Request[str | None]):
     """Its result is a warning about the new settings, if there is one."""
+
+    name: str = ""
+    config: ConfigFields | None = None
+
+
+class UpdateQueue(Request[str | None]):
+    """Changes only the settings that `config` has. Its result is that of `CreateQueue`."""
 
     name: str = ""
     config: ConfigFields | None = None
@@ -47,11 +64,37 @@ def create_queue(
     """Create a queue, or update the settings of an existing one of the same kind.
 
     In an update, an omitted setting is reset to its default, as in the original Go version of
-    mqlite. The exceptions are the `retry_` settings, `max_counts`, `retain_completed`,
-    `keep_leases` and `claim_order`, which keep their values. An update that can cut tasks short
-    logs a warning. Raises NameConflict.
+    mqlite. The exceptions are the settings that this version lacks, such as the `retry_` settings,
+    which keep their values. `update_queue` resets nothing. An update that can cut tasks short logs
+    a warning. Raises NameConflict.
     """
-    if warning := (yield build_create_request(name, kind=kind, **settings)):
+    log_warning((yield build_create_request(name, kind=kind, **settings)))
+
+
+def update_queue(name: str, **settings: Unpack[QueueSettings]) -> RequestGenerator[None]:
+    """Change the given settings of a queue or subscription, and keep all others. An update that can
+    cut tasks short logs a warning. Raises NotFound."""
+    changes = to_stored_settings(settings)
+    try:
+        warning = yield UpdateQueue(name=name, config=ConfigFields(**changes))
+    except Unsupported:
+        # The Go broker has only CreateQueue, which resets what it is not given.
+        queue = _find_queue((yield ListQueues()), name)
+        kept = {k: v for k, v in asdict(queue.config).items() if k not in PYTHON_ONLY_SETTINGS}
+        warning = yield CreateQueue(
+            name=name, config=ConfigFields(kind=queue.kind, **kept | changes)
+        )
+    log_warning(warning)
+
+
+def option_name_of(setting: str) -> str:
+    """Returns the option of `mqlite create-queue` for a field of `QueueConfig`."""
+    return _SHORT_OPTION_NAMES.get(setting, "--" + setting.removesuffix("_ms").replace("_", "-"))
+
+
+def log_warning(warning: str | None) -> None:
+    """Logs a response's warning, if it has one, in the caller's process."""
+    if warning:
         get_logger("mqlite").warning("%s", warning)
 
 
@@ -82,9 +125,13 @@ def delete_queue(
 
 def current_generation(queues: list[QueueInfo], name: str) -> str:
     """Returns the generation of the named queue in a listing. Raises NotFound."""
+    return _find_queue(queues, name).generation
+
+
+def _find_queue(queues: list[QueueInfo], name: str) -> QueueInfo:
     for queue in queues:
         if queue.name == name:
-            return queue.generation
+            return queue
     raise NotFound(f"queue {name!r} does not exist")
 
 

@@ -77,6 +77,14 @@ class WaitForMessages(WatchRequest[Readiness]):
     """The queues that the previous response reported as missing."""
 
 
+class HasSuccessors(Request[bool]):
+    """Whether the leases of these messages keep other messages from being received: one of their
+    FIFO groups has a further message that is due, or the queue is `strict_fifo`."""
+
+    queue: str = ""
+    seq_numbers: list[Int64] = []
+
+
 class CancelReceive(Request[None]):
     """Undoes a receive whose response the client will not read."""
 

@@ -5,10 +5,15 @@ A subscription's messages are in its *backing queue*, which has the subscription
 
 from __future__ import annotations
 
+from typing import Any
+
+import msgspec
+
 from mqlite.durations import normalize_time, to_epoch_ms
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator, StrictStruct
-from mqlite.requests.queues import ListQueues, current_generation
+from mqlite.requests.queues import ListQueues, current_generation, log_warning
+from mqlite.requests.settings import ConfigFields
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage
 from mqlite.types.queues import FilterTest, SubscriptionInfo, TopicInfo
@@ -21,10 +26,41 @@ class SubscriptionFilter(StrictStruct):
     expr: str = ""
 
 
-class Subscribe(Request[None]):
+class Subscribe(Request[str | None]):
+    """Its result is a warning about the filter, if there is one."""
+
     topic: str = ""
     name: str = ""
     filter: SubscriptionFilter | None = None
+
+
+class DeclareSubscription(Request[str | None]):
+    """Creates a subscription with the settings in `defaults` and `config`. In an existing one, it
+    changes only the filter and the settings in `config`. Its result is a warning, if there is
+    one."""
+
+    topic: str = ""
+    name: str = ""
+    expr: str = ""
+    config: ConfigFields | None = None
+    defaults: ConfigFields | None = None
+
+
+class SubscriptionCheck(msgspec.Struct, frozen=True):
+    """The result of `CheckSubscription`."""
+
+    exists: bool
+    differences: dict[str, Any] = {}
+    """The stored values that differ from the request's, under `expr` or a setting's name."""
+
+
+class CheckSubscription(Request[SubscriptionCheck]):
+    """Reports what `DeclareSubscription` would change."""
+
+    topic: str = ""
+    name: str = ""
+    expr: str = ""
+    config: ConfigFields | None = None
 
 
 class Unsubscribe(Request[None]):
@@ -102,12 +138,14 @@ def list_topics() -> Request[list[TopicInfo]]:
     return ListTopics()
 
 
-def subscribe(topic: str, name: str, *, expr: str = "") -> Request[None]:
+def subscribe(topic: str, name: str, *, expr: str = "") -> RequestGenerator[None]:
     """Create a subscription and its backing queue, or replace its filter, a boolean expression over
-    the message. A blank filter accepts everything. Raises InvalidArgument with the position of a
-    filter's error, and NameConflict."""
+    the message. A blank filter accepts everything. A filter that makes a call of `mqlite_send` fail
+    logs a warning. Raises InvalidArgument with the position of a filter's error, and
+    NameConflict."""
     checks.validate_text(expr, "expr")
-    return Subscribe(topic=topic, name=name, filter=SubscriptionFilter(expr=expr) if expr else None)
+    subscription_filter = SubscriptionFilter(expr=expr) if expr else None
+    log_warning((yield Subscribe(topic=topic, name=name, filter=subscription_filter)))
 
 
 def unsubscribe(

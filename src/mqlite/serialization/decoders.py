@@ -22,6 +22,7 @@ from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 import msgspec
 
 from mqlite.errors import InvalidArgument
+from mqlite.serialization import tagged_unions
 
 _UNION_ORIGINS: Final = (Union, UnionType)
 _MAX_ERROR_CHARS: Final = 500
@@ -38,6 +39,11 @@ class _MsgspecSupport(NamedTuple):
     custom_classes: Sequence[Any] = ()
     """The custom classes inside the type, such as `Path` in `list[Path]`. Also empty if the type
     was not searched, because it is itself a pydantic class or msgspec refuses to inspect it."""
+
+
+class _TaggedUnion(NamedTuple):
+    tag: str
+    member_by_value: dict[Any, Any]
 
 
 def describe_mismatch(error: Exception) -> str:
@@ -76,6 +82,9 @@ def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
 
     Raises InvalidArgument if no decoder supports the type.
     """
+    if isinstance(annotation, _TaggedUnion):
+        decoders = {value: make_decoder(cls) for value, cls in annotation.member_by_value.items()}
+        return tagged_unions.make_tag_decoder(annotation.tag, decoders)
     support = _msgspec_support(annotation)
     if support.is_complete:
         return msgspec.json.Decoder(annotation).decode
@@ -92,6 +101,25 @@ def make_decoder(annotation: Any) -> Callable[[bytes], Any]:
     if classes and all(_is_pydantic_class(each) or _is_path(each) for each in classes):
         return msgspec.json.Decoder(annotation, dec_hook=_decode_custom).decode
     raise InvalidArgument(f"type cannot be decoded from JSON: {explanation}")
+
+
+def require_tag(annotation: Any) -> Any:
+    """Returns the type for `make_decoder`, such that a tag chooses the member of a union of
+    classes. Raises InvalidArgument if such a union has no tag."""
+    members = tagged_unions.union_members(annotation)
+    classes = [*filter(tagged_unions.is_json_object, members)]
+    if len(classes) < 2 or tagged_unions.has_discriminator(annotation):
+        return annotation
+    if all(getattr(getattr(cls, "__struct_config__", None), "tag_field", None) for cls in classes):
+        return annotation
+    if found := tagged_unions.find_tag(members):
+        return _TaggedUnion(*found)
+    names = " | ".join(getattr(member, "__name__", str(member)) for member in members)
+    raise InvalidArgument(
+        f"the union {names} needs a tag that says which class a message has; declare each as"
+        " msgspec.Struct with tag=True, or give each a field such as type: Literal['placed'] with"
+        " a value of its own"
+    )
 
 
 def make_annotation_decoder(annotation: Any) -> Callable[[bytes], Any]:

@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 
-from msgspec.structs import asdict
-
 from mqlite.errors import PermissionDenied
 from mqlite.receiver import reconciler
 from mqlite.receiver.reports import log
 from mqlite.requests import queues
 from mqlite.requests.base import ForHint, RequestGenerator
-from mqlite.requests.settings import ConfigFields
 from mqlite.tasks.rules import TaskRules
 from mqlite.types.queues import TASK_QUEUE_SETTINGS, UNLIMITED_DELIVERIES, describe_task_cutoffs
 
@@ -33,10 +30,7 @@ def set_lock_duration(names: Collection[str], duration_ms: int) -> RequestGenera
     try:
         for queue in (yield queues.list_queues()):
             if queue.name in names and queue.config.lock_duration_ms != duration_ms:
-                settings = asdict(queue.config) | {"lock_duration_ms": duration_ms}
-                yield queues.CreateQueue(
-                    name=queue.name, config=ConfigFields(kind=queue.kind, **settings)
-                )
+                yield from queues.update_queue(queue.name, lock_duration=f"{duration_ms}ms")
     except PermissionDenied:
         log.warning(
             "this key may not manage queues; lock_duration applies only once an administrator has"

@@ -13,6 +13,12 @@ from typing import Any, Final, cast
 from mqlite.api.messages import BaseMessage
 from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument, WorkerCrashed
+from mqlite.receiver.options import (
+    BACKOFF_JITTER,
+    DEFAULT_BACKOFF_MS,
+    DEFAULT_MAX_BACKOFF_MS,
+    DEFAULT_RETRIES,
+)
 from mqlite.receiver.outcomes import Abandon, Reject
 from mqlite.receiver.reports import error_type_name, log
 from mqlite.requests import checks
@@ -23,14 +29,9 @@ from mqlite.types.limits import MAX_ERROR_BYTES
 from mqlite.types.queues import UNLIMITED_DELIVERIES
 
 MAX_ATTEMPTS: Final = UNLIMITED_DELIVERIES
-DEFAULT_RETRIES: Final = 9
-DEFAULT_BACKOFF: Final = "2s"
-"""The delay before the first retry. The delay doubles for each further retry, so the default nine
-retries take about 17 minutes in total."""
-DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
+_DEFAULT_BACKOFF: Final = f"{DEFAULT_BACKOFF_MS}ms"
 NO_ATTEMPTS_LEFT: Final = "no attempts are left"
-_JITTER: Final = (0.75, 1.25)
-"""Each delay varies by a random factor in this range, so that jobs do not all retry together."""
+_JITTER: Final = (1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
 
 
 def attempt_number_of(message: BaseMessage) -> int:
@@ -62,10 +63,10 @@ class RetryPolicy:
         self.max_attempts = 1 + checks.validate_integer(retries, "retries", 0, MAX_ATTEMPTS - 1)
         self.max_attempts_with_crashes = self.max_attempts + extra_attempts_after_crash
         self._retry_on = _parse_retry_on(options.get("retry_on", BaseException))
-        backoff = options.get("backoff", DEFAULT_BACKOFF)
+        backoff = options.get("backoff", _DEFAULT_BACKOFF)
         self._backoff_function = backoff if callable(backoff) else None
         # With a backoff function, the two delays below are used only if that function fails.
-        self._first_delay_ms = to_ms(DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
+        self._first_delay_ms = to_ms(_DEFAULT_BACKOFF if callable(backoff) else backoff, "backoff")
         max_backoff_ms = checks.to_positive_ms(options.get("max_backoff"), "max_backoff")
         self._max_delay_ms = max_backoff_ms or max(DEFAULT_MAX_BACKOFF_MS, self._first_delay_ms)
 

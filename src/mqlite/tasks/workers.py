@@ -31,6 +31,6 @@ class TaskWorkers(Workers):
 
     def establish(self, mq: Any) -> RequestGenerator[None]:
         """Yields the database requests that a worker makes before it takes its first job."""
-        if self._schedules:  # declared with `Workers.cron`, not by periodic tasks
+        if self._schedules or self._subscriptions:  # Tasks declare neither of these.
             yield from super().establish(mq)
         yield from self._startup_requests(mq)

@@ -28,10 +28,11 @@ from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import QueueLane
 from mqlite.requests.base import run_requests, run_requests_async
+from mqlite.requests.checks import validate_bool
 from mqlite.stores import migration_policy
 from mqlite.tasks.app import App
 from mqlite.tasks.task import Task
-from mqlite.testing import apps
+from mqlite.testing import apps, inline
 from mqlite.testing.inline import InlineRunner
 from mqlite.types.times import Duration
 
@@ -155,66 +156,98 @@ def later(mq: Embedded | AsyncEmbedded | App, duration: Duration) -> None:
     handle.core.store.maintain()
 
 
-def drain(mq: Embedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]) -> Counts:
+def drain(
+    mq: Embedded,
+    queue: str,
+    handler: Handler,
+    *,
+    raise_errors: bool | None = None,
+    **options: Unpack[ReceiverOptions],
+) -> Counts:
     """Call `handler` for each message that is due in `queue`, and return the counts of the
     outcomes.
 
     Each message is treated as `mq.receiver(queue, **options).run(handler)` would treat it. If the
     handler fails and there is no retry delay, the message is due again immediately. `drain` then
-    retries the message until the queue gives up and makes it a dead letter.
+    retries the message until the queue gives up and makes it a dead letter. `raise_errors` is as
+    for `work`.
     """
     require_sync_handle(mq, suggested_method="drain_async")
-    runner = InlineRunner(mq, _require_sync_handler(_make_queue_handler(queue, handler, options)))
+    queue_handler = _require_sync_handler(_make_queue_handler(queue, handler, options))
+    runner = InlineRunner(mq, queue_handler, raise_errors=_should_raise(raise_errors))
     while runner.handle_next_batch():
         pass
     return runner.counts
 
 
 async def drain_async(
-    mq: AsyncEmbedded, queue: str, handler: Handler, **options: Unpack[ReceiverOptions]
+    mq: AsyncEmbedded,
+    queue: str,
+    handler: Handler,
+    *,
+    raise_errors: bool | None = None,
+    **options: Unpack[ReceiverOptions],
 ) -> Counts:
     """`drain` for an async handle. The handler may be sync or async."""
     require_async_handle(mq, suggested_method="drain")
     with mq.blocking() as sync_mq:
-        runner = InlineRunner(sync_mq, _make_queue_handler(queue, handler, options), mq)
+        queue_handler = _make_queue_handler(queue, handler, options)
+        runner = InlineRunner(sync_mq, queue_handler, mq, raise_errors=_should_raise(raise_errors))
         while await runner.handle_next_batch_async():
             pass
     return runner.counts
 
 
-def work(mq: Embedded | App, workers: Workers | None = None) -> dict[str, Counts]:
+def work(
+    mq: Embedded | App, workers: Workers | None = None, *, raise_errors: bool | None = None
+) -> dict[str, Counts]:
     """Run all handlers until no message is due in their queues. Return the counts of the outcomes
     for each queue.
 
     - If `mq` is a handle, this runs the handlers that were declared with `mq.worker`. Pass
-      `workers` to run its handlers instead. The declared cron schedules are created first. Raises
-      InvalidArgument if there are no handlers.
+      `workers` to run its handlers instead. The declared subscriptions and cron schedules are
+      created first. Raises InvalidArgument if there are no handlers.
     - If `mq` is an app inside `open_app`, this runs the app's jobs, both sync and async.
 
     Messages that the handlers send to each other's queues are handled too.
+
+    With `raise_errors`, a handler's exception is raised here once its message is settled, and so is
+    a body that does not fit the handler's type. It defaults to the argument of `open_app` for an
+    app, and otherwise to that of the pytest marker `mqlite`, or to false.
     """
     if isinstance(mq, App):
-        return apps.require_inline_connection(mq).work()
+        with apps.require_inline_connection(mq).raising_errors(raise_errors) as connection:
+            return connection.work()
     require_sync_handle(mq, suggested_method="work_async")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    run_requests(mq, workers.establish(mq))  # creates the declared schedules
-    runners = [InlineRunner(mq, _require_sync_handler(each)) for each in queue_handlers]
+    run_requests(mq, workers.establish(mq))
+    should_raise = _should_raise(raise_errors)
+    runners = [
+        InlineRunner(mq, _require_sync_handler(each), raise_errors=should_raise)
+        for each in queue_handlers
+    ]
     while any(runner.handle_next_batch() for runner in runners):
         pass
     return {runner.queue: runner.counts for runner in runners}
 
 
-async def work_async(mq: AsyncEmbedded | App, workers: Workers | None = None) -> dict[str, Counts]:
+async def work_async(
+    mq: AsyncEmbedded | App, workers: Workers | None = None, *, raise_errors: bool | None = None
+) -> dict[str, Counts]:
     """`work` for an async handle. The handlers may be sync or async."""
     if isinstance(mq, App):
-        return await apps.require_inline_connection(mq).work_async()
+        with apps.require_inline_connection(mq).raising_errors(raise_errors) as connection:
+            return await connection.work_async()
     require_async_handle(mq, suggested_method="work")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    await run_requests_async(mq, workers.establish(mq))  # creates the declared schedules
+    await run_requests_async(mq, workers.establish(mq))
     with mq.blocking() as sync_mq:
-        runners = [InlineRunner(sync_mq, each, mq) for each in queue_handlers]
+        should_raise = _should_raise(raise_errors)
+        runners = [
+            InlineRunner(sync_mq, each, mq, raise_errors=should_raise) for each in queue_handlers
+        ]
         while await _handle_next_batch_of_any(runners):
             pass
     return {runner.queue: runner.counts for runner in runners}
@@ -227,6 +260,12 @@ async def _handle_next_batch_of_any(runners: list[InlineRunner]) -> bool:
         if await runner.handle_next_batch_async():
             return True
     return False
+
+
+def _should_raise(raise_errors: bool | None) -> bool:
+    if raise_errors is None:
+        return inline.raise_errors_by_default
+    return validate_bool(raise_errors, "raise_errors")
 
 
 def _make_queue_handler(queue: str, handler: Handler, options: ReceiverOptions) -> QueueHandler:

@@ -139,6 +139,16 @@ class InlineConnection(AppConnection):
         self._warn_of_held_jobs()
         return self._task_calls.list_arguments(task)
 
+    @contextmanager
+    def raising_errors(self, raise_errors: bool | None) -> Iterator[InlineConnection]:
+        """Overrides `raise_errors` inside the block, unless it is None."""
+        usual = self._raise_errors
+        self._raise_errors = usual if raise_errors is None else raise_errors
+        try:
+            yield self
+        finally:
+            self._raise_errors = usual
+
     def work(self) -> dict[str, Counts]:
         """Runs jobs until none is due. Returns the counts of their outcomes, by queue."""
         if self._must_start_async_hooks():

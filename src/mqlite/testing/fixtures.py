@@ -7,19 +7,35 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from mqlite.clock import ManualClock
 from mqlite.embedded import AsyncEmbedded, Embedded
 from mqlite.tasks.app import App
-from mqlite.testing import open_app, open_file, open_memory
+from mqlite.testing import inline, open_app, open_file, open_memory
 
 
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
-        "markers", "mqlite(raise_errors=True, hooks=False): options of the task_queue fixture"
+        "markers",
+        "mqlite(raise_errors=True, hooks=False): options of the task_queue fixture; raise_errors also applies to handlers",
     )
+
+
+def _marker_options(test: pytest.Item) -> dict[str, Any]:
+    """A marker on the test overrides one on its class or module."""
+    markers = reversed([*test.iter_markers("mqlite")])
+    return {name: value for marker in markers for name, value in marker.kwargs.items()}
+
+
+@pytest.fixture(autouse=True)
+def _mqlite_marker(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Makes the marker's `raise_errors` the default of `testing.work` and `testing.drain`."""
+    inline.raise_errors_by_default = bool(_marker_options(request.node).get("raise_errors"))
+    yield
+    inline.raise_errors_by_default = False
 
 
 @pytest.fixture
@@ -37,9 +53,7 @@ def task_queue(request: pytest.FixtureRequest, mqlite_app: App, mq: Embedded) ->
     Use `@pytest.mark.mqlite(...)` to pass other options to `open_app`. A marker on the test
     overrides one on its class or module.
     """
-    options = {"raise_errors": True, "empty": True}
-    for marker in reversed([*request.node.iter_markers("mqlite")]):
-        options |= marker.kwargs
+    options = {"raise_errors": True, "empty": True} | _marker_options(request.node)
     with open_app(mqlite_app, mq, **options) as opened:
         yield opened
 

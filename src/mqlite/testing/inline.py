@@ -18,7 +18,7 @@ from mqlite.receiver.attempt_reports import build_attempt_report
 from mqlite.receiver.deliveries import AsyncDelivery
 from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.outcome_settlement import settle
-from mqlite.receiver.outcomes import HandlerResult, Outcome
+from mqlite.receiver.outcomes import Complete, HandlerResult, InvalidPayload, Outcome, Reject
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
@@ -29,13 +29,26 @@ from mqlite.types.limits import MAX_RECEIVE_BATCH
 _UNTIMED: Final = 0
 """Stands in for the times of a handler call, which only a real worker measures."""
 
+raise_errors_by_default = False
+"""Whether `work` and `drain` raise a handler's errors unless their caller decides. The pytest marker
+sets it. It is no context variable, because an async test can run in another context."""
+
 
 class InlineRunner:
     """Passes the due messages of one queue to a handler, and settles them as a worker would."""
 
     def __init__(
-        self, mq: MQ, queue_handler: QueueHandler, async_mq: AsyncMQ | None = None
+        self,
+        mq: MQ,
+        queue_handler: QueueHandler,
+        async_mq: AsyncMQ | None = None,
+        *,
+        raise_errors: bool = False,
     ) -> None:
+        """With `raise_errors`, a handler's failure is raised once its message is settled."""
+        self._raise_errors = raise_errors
+        if raise_errors:
+            queue_handler.keep_tracebacks()
         self.queue = queue_handler.lane.queue
         self._mq = mq
         self._handler = queue_handler
@@ -100,7 +113,8 @@ class InlineRunner:
 
     def _settle_batch(self, batch: Batch, results: list[HandlerResult]) -> None:
         """Settles the batch, given the handler's result for each message."""
-        for claim, outcome in self._handler.resolve_outcomes(batch, results):
+        outcomes = self._handler.resolve_outcomes(batch, results)
+        for claim, outcome in outcomes:
             report = build_attempt_report(
                 batch, claim.message, ended_at=_UNTIMED, error_details=claim.exception_details
             )
@@ -113,6 +127,14 @@ class InlineRunner:
                 result, (Exception, asyncio.CancelledError) if is_canceled else Exception
             ):
                 raise result
+        if self._raise_errors and not is_canceled:
+            for result, (_, outcome) in zip(results, outcomes, strict=True):
+                # An outcome is no error if the handler chose it. The worker chooses one for a body
+                # that it cannot decode, and for a return value that it cannot store.
+                if isinstance(result, InvalidPayload) or not isinstance(result, Outcome):
+                    raise result
+                if isinstance(result, Complete) and isinstance(outcome, Reject):
+                    raise outcome
 
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         """Sends the message's reply, if it has one, and stores its outcome."""

@@ -182,7 +182,7 @@ RPCS: Final = (
     _queue_rpc(receiving.Peek, responses.Peeked, READ),
     _queue_rpc(receiving.Stats, QueueStats, READ),
     _admin_rpc(queues.CreateQueue, responses.QueueSaved, REPEATABLE),
-    _admin_rpc(topics.Subscribe, responses.Done, REPEATABLE),
+    _admin_rpc(topics.Subscribe, responses.QueueSaved, REPEATABLE),
     _admin_rpc(queues.ListQueues, responses.Queues, READ),
     _admin_rpc(
         topics.ListSubscriptions,
@@ -344,6 +344,10 @@ RPCS: Final = (
     _queue_rpc(controls.ListLimits, single_field_response_type("limits", list[LimitInfo]), READ),
     _settlement_rpc(controls.PauseOwnLimit),
     _admin_rpc(CheckName, single_field_response_type("hint", str), READ),
+    _admin_rpc(queues.UpdateQueue, responses.QueueSaved, REPEATABLE),
+    _admin_rpc(topics.DeclareSubscription, responses.QueueSaved, REPEATABLE),
+    _queue_rpc(topics.CheckSubscription, topics.SubscriptionCheck, READ),
+    _queue_rpc(receiving.HasSuccessors, single_field_response_type("has_successors", bool), READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

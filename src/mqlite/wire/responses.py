@@ -85,7 +85,7 @@ class ListedJobs(ResponseBody[JobList]):
 
 
 class QueueSaved(ResponseBody[str | None]):
-    """The response of CreateQueue, which is empty unless the new settings cut tasks short."""
+    """The response to a change of a queue or subscription, which is empty without a warning."""
 
     warning: str | None = None
 

@@ -5,4 +5,6 @@ from typing import TYPE_CHECKING
 from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
-    __getattr__ = defer_submodules(__name__, "inventory", "keys", "queues", "space", "topics")
+    __getattr__ = defer_submodules(
+        __name__, "declarations", "inventory", "keys", "queues", "space", "sql_senders", "topics"
+    )

@@ -16,7 +16,7 @@ from uuid import uuid4
 
 import msgspec
 
-from mqlite.engine.admin import queues
+from mqlite.engine.admin import queues, sql_senders
 from mqlite.engine.catalog import (
     Queue,
     Topic,
@@ -159,9 +159,10 @@ def _delete_subscription_and_unused_topic(topic: str, queue: Queue) -> Operation
 
 
 @operation()
-def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[None]:
+def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[str | None]:
     """Creates a subscription and a backing queue that are both called `queue_name`, or replaces an
-    existing subscription's filter expression. Raises InvalidArgument, NameConflict."""
+    existing subscription's filter expression. Returns a warning if the filter makes a call of
+    `mqlite_send` fail. Raises InvalidArgument, NameConflict."""
     check_name(topic, field="topic")
     check_name(queue_name, field="name")
     if topic == queue_name:
@@ -181,6 +182,7 @@ def subscribe(topic: str, queue_name: str, expr: str = "") -> OperationSteps[Non
         )
     yield from _subscribe_or_update_filter(queue, topic, expr)
     yield CatalogChanged(topic)
+    return (yield from sql_senders.describe_broken_senders(topic)) if expr else None
 
 
 def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:

@@ -10,8 +10,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
-from msgspec.structs import asdict
-
 from mqlite.errors import NotFound, QueueChanged
 from mqlite.integrations.celery.database import SharedDatabase
 from mqlite.integrations.celery.declarations import QueueDeclaration
@@ -20,9 +18,8 @@ from mqlite.integrations.celery.heartbeats import (
 )
 from mqlite.integrations.celery.routing import RoutingTable
 from mqlite.requests.base import run_requests
-from mqlite.requests.queues import CreateQueue, build_create_request
+from mqlite.requests.queues import build_create_request
 from mqlite.requests.receiving import stats
-from mqlite.requests.settings import ConfigFields
 from mqlite.types.limits import MAX_PEEK_MESSAGES, MAX_RECEIVE_BATCH
 from mqlite.types.messages import MessageData
 from mqlite.types.queues import QueueSettings
@@ -69,9 +66,7 @@ class QueueAdmin:
         mq = self._database.mq
         for existing in mq.list_queues():
             if existing.name == queue.name and existing.config.lock_duration_ms != queue.lease_ms:
-                settings = asdict(existing.config) | {"lock_duration_ms": queue.lease_ms}
-                config = ConfigFields(kind=existing.kind, **settings)
-                mq.do(CreateQueue(name=queue.name, config=config))  # updates an existing queue
+                mq.update_queue(queue.name, lock_duration=f"{queue.lease_ms}ms")
 
     def purge(self, name: str) -> int:
         """Deletes the ready and scheduled messages, and returns their number."""

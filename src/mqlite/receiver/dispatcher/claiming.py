@@ -15,11 +15,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
+from mqlite.errors import MqliteError, Unsupported
 from mqlite.receiver.dispatcher.hints import QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.receive_requests import PendingReceive, ReceiveSender
 from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Batch, Claim
+from mqlite.requests.receiving import HasSuccessors
 from mqlite.runtime.threads import new_daemon_thread
 
 if TYPE_CHECKING:
@@ -49,6 +51,7 @@ class Claimer:
         wait_for_queues: bool,
     ) -> None:
         self.timer = scheduler.add(self._on_timer)
+        self._mq = mq
         self._remote = mq.remote
         self._now = mq.clock.elapsed
         self._inflight = inflight
@@ -60,6 +63,7 @@ class Claimer:
         self._stop_with_error = stop_with_error
         self._sender = ReceiveSender(mq, inflight, hints, wait_for_queues=wait_for_queues)
         self._pending: PendingReceive | None = None
+        self._is_go_broker = False
 
     @property
     def waits_for_response(self) -> bool:
@@ -142,8 +146,29 @@ class Claimer:
         if batch is not None and len(batch.claims) < lane.settings.batch:
             queue_may_have_more = len(claims) == pending.max_messages
             has_time_to_wait = now < batch.claimed_at + lane.settings.batch_wait_ms
-            if queue_may_have_more or has_time_to_wait:
+            if queue_may_have_more or (
+                has_time_to_wait and not self._holds_back_messages(batch, claims)
+            ):
                 self._inflight.set_partial_batch(lane, batch)
                 return
         self._inflight.set_partial_batch(lane, None)
         self._start_or_release([batch] if batch else [])
+
+    def _holds_back_messages(self, batch: Batch, new_claims: list[Claim]) -> bool:
+        """Whether messages wait behind the new claims in their FIFO groups. They cannot arrive
+        while the batch is held, so waiting would limit each group to one message a batch_wait."""
+        # A strict FIFO queue has an order without group ids, and delivers one message at a time.
+        seqs = [
+            claim.message.seq_number
+            for claim in new_claims
+            if claim.message.group_id or len(batch.claims) == 1
+        ]
+        if not seqs or self._is_go_broker:
+            return False
+        try:
+            request = HasSuccessors(queue=batch.lane.queue, seq_numbers=seqs)
+            # A shutdown interrupts a broker's request by closing `claim_handle`.
+            return (self._queue_hints.claim_handle if self._remote else self._mq).do(request)
+        except MqliteError as error:  # The next receive reports an outage.
+            self._is_go_broker = isinstance(error, Unsupported)
+            return False

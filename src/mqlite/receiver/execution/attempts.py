@@ -60,6 +60,10 @@ class QueueHandler:
         self._prepare_call = make_call_preparer(handler, lane.settings.type, lane.settings.batch)
         self._outcome_resolver = OutcomeResolver(lane)
 
+    def keep_tracebacks(self) -> None:
+        """Keeps the `__traceback__` of the handler's exceptions, for a caller that raises them."""
+        self._outcome_resolver.keeps_traceback_objects = True
+
     def make_claims(
         self,
         messages: Sequence[BaseMessage],

@@ -43,7 +43,7 @@ class OutcomeResolver:
         self._retry_delay = lane.settings.retry_delay
         self._reporter = lane.reporter
         self._records_traceback_text = lane.settings.tracebacks
-        self._keeps_traceback_objects = lane.settings.on_error is not None
+        self.keeps_traceback_objects = lane.settings.on_error is not None
         """Whether exceptions keep their `__traceback__`, for the application's `on_error` callback
         to inspect."""
 
@@ -64,7 +64,7 @@ class OutcomeResolver:
 
         # Free the tracebacks. An `Outcome` has one too, if the handler raised it.
         for result in results:
-            if result.__traceback__ is not None and not self._keeps_traceback_objects:
+            if result.__traceback__ is not None and not self.keeps_traceback_objects:
                 _drop_tracebacks(result)
         return outcomes
 

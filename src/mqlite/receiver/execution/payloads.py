@@ -8,9 +8,9 @@ application chose. A batch handler takes a list of those. After the call, each m
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, get_args, get_origin
 
 import msgspec
 
@@ -20,6 +20,7 @@ from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, to_
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,
     effective_signature,
+    evaluate_annotation,
     is_generator,
     may_be_message,
     parameters_of,
@@ -27,6 +28,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
+from mqlite.serialization.tagged_unions import union_members
 
 HandlerArgs = tuple[Any, ...]
 """The positional arguments of a handler call. Empty if no message could be decoded; the handler
@@ -134,6 +136,42 @@ def annotated_payload_type(handler: Handler) -> type | None:
     if not isinstance(annotation, type) or annotation is list or may_be_message(annotation):
         return None
     return annotation
+
+
+def infer_payload_type(handler: Handler, *, is_batch: bool) -> Any:
+    """Returns the type that the annotation of the handler's first parameter gives a payload, or
+    None if the handler takes the message. Raises InvalidArgument."""
+    _check_callable(handler)
+    parameters = parameters_of(handler)
+    if not parameters or parameters[0].annotation is inspect.Parameter.empty:
+        return None
+    name, annotation = parameters[0].name, parameters[0].annotation
+    try:
+        payload_type = evaluate_annotation(handler, annotation, include_extras=True)
+    except Exception as error:  # an annotation can be any expression
+        raise InvalidArgument(
+            f"cannot resolve the annotation of handler parameter {name!r}: {error}; define or import"
+            " it in the module, above the handler and outside `if TYPE_CHECKING`, or pass type="
+        ) from None
+    if is_batch:
+        if (get_origin(payload_type) or payload_type) not in (list, Sequence, Collection, Iterable):
+            raise InvalidArgument(
+                f"with batch, handler parameter {name!r} gets a list, but is annotated as"
+                f" {inspect.formatannotation(payload_type)}; annotate it as list[...]"
+            )
+        if not get_args(payload_type):
+            return None
+        [payload_type] = get_args(payload_type)
+    for member in union_members(payload_type):
+        if _is_message_class(member):
+            return None
+        if not is_batch and any(_is_message_class(item) for item in get_args(member)):
+            raise InvalidArgument(f"handler parameter {name!r} takes several messages; pass batch=")
+    return Any if payload_type is object else payload_type
+
+
+def _is_message_class(annotation: Any) -> bool:
+    return isinstance(annotation, type) and issubclass(annotation, BaseMessage)
 
 
 def check_message_handler(handler: Handler) -> None:

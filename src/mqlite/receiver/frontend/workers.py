@@ -8,10 +8,9 @@ command normally runs the handlers in child processes instead.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial, update_wrapper
 from typing import (
-    TYPE_CHECKING,
     Any,
     Protocol,
     TypeVar,
@@ -19,10 +18,15 @@ from typing import (
     overload,
 )
 
+from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 from mqlite.cron import Cron
 from mqlite.errors import InvalidArgument, WrongProcess
 from mqlite.receiver.execution.attempts import QueueHandler
-from mqlite.receiver.execution.payloads import annotated_payload_type, make_call_preparer
+from mqlite.receiver.execution.payloads import (
+    annotated_payload_type,
+    infer_payload_type,
+    make_call_preparer,
+)
 from mqlite.receiver.frontend.declared import (
     BatchHandlerDecorator,
     HandlerDecorator,
@@ -58,13 +62,12 @@ from mqlite.receiver.schedules import (
 )
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import QueueLane
+from mqlite.receiver.subscribers import SubscriberOptions, Subscription, split_declaration
 from mqlite.requests import base
 from mqlite.requests.schedules import build_schedule_config
+from mqlite.serialization.decoders import require_tag
 from mqlite.types.schedules import ScheduleSettings
 from mqlite.types.times import Duration
-
-if TYPE_CHECKING:
-    from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 
 T = TypeVar("T")
 
@@ -98,6 +101,7 @@ class Workers:
         self.hooks = Hooks()
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
         """The declared handlers, by the name of their queue."""
+        self._subscriptions: dict[str, Subscription] = {}
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
         """The settings and counters of each queue, once the handlers have been started."""
@@ -142,6 +146,36 @@ class Workers:
             worker.routed = False
             worker.uses_loop = is_async(handler)
             self._workers[queue] = worker
+            return worker
+
+        return declare
+
+    def subscriber(
+        self, topic: str, name: str, *, expr: str = "", **options: Unpack[SubscriberOptions]
+    ) -> RawHandlerDecorator:
+        """Declare the subscription `name` of a topic, with the decorated function as its handler.
+
+        The annotation of the function's first parameter is the type that the JSON body is decoded
+        to. A union of classes needs a tag. A parameter that is annotated as `Delivery`, or not at
+        all, gets the message. `expr` is the filter, and `options` are those of `worker` and the
+        settings of `create_queue`.
+
+        A worker's start, or `prepare(mq)`, creates the topic and the subscription, which retries a
+        message nine times with a growing pause. After that it updates only the filter and the
+        settings that are given here. Raises InvalidArgument.
+        """
+        subscription, handler_options = split_declaration(topic, name, expr, options)
+        validate_receiver_options(name, handler_options)
+
+        def declare(handler: Handler) -> Worker[Any, ..., Any]:
+            payload_type = handler_options.get("type")
+            if payload_type is None:
+                payload_type = infer_payload_type(
+                    handler, is_batch=bool(handler_options.get("batch"))
+                )
+            typed_options: ReceiverOptions = {**handler_options, "type": require_tag(payload_type)}
+            worker = self.worker(name, **typed_options)(handler)
+            self._subscriptions[name] = subscription
             return worker
 
         return declare
@@ -273,7 +307,7 @@ class Workers:
         return await self.run_here_async(mq, handle_signals=handle_signals)
 
     def run_here(self, mq: BaseMQ, *, handle_signals: bool, wait_for_queues: bool = False) -> bool:
-        """Create the cron schedules, and run the handlers in this process.
+        """Create the subscriptions and cron schedules, and run the handlers in this process.
 
         This method does the work of `run`. The `mqlite worker` command calls it directly, in order
         to set `wait_for_queues`. A missing queue is normally an error, but with `wait_for_queues`
@@ -294,8 +328,11 @@ class Workers:
             return await run_until_stopped_async(starter, handle_signals=handle_signals)
 
     def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
-        """Create or update the declared cron schedules. This generator yields the necessary
-        requests, and its caller runs them on `mq`."""
+        """Create or update the declared subscriptions and cron schedules. This generator yields the
+        necessary requests, and its caller runs them on `mq`."""
+        for queue, subscription in self._subscriptions.items():
+            if queue in self._workers:  # `limit` may have removed its handler.
+                yield from subscription.establish()
         # With direct access to the database, do this even if no schedule is declared, to warn about
         # stored schedules whose function is gone. A broker (`mq.remote`) requires an extra
         # permission for reading schedules, which a worker without schedules should not need.
@@ -317,9 +354,31 @@ class Workers:
             raise WrongProcess("these workers were started before a fork")
         return self._dispatcher
 
-    def prepare(self) -> list[QueueHandler]:
-        """Returns a `QueueHandler` for each queue: the object through which a dispatcher calls that
-        queue's handler. Raises InvalidArgument."""
+    @overload
+    def prepare(self, mq: None = None) -> list[QueueHandler]: ...
+    @overload
+    def prepare(self, mq: BaseMQ) -> None: ...
+    @overload
+    def prepare(self, mq: AsyncBaseMQ) -> Awaitable[None]: ...
+    def prepare(self, mq: BaseMQ | AsyncBaseMQ | None = None) -> Any:
+        """Create or update the declared subscriptions and cron schedules on `mq`, as a worker's
+        start does. With an async handle, await the result. Raises InvalidArgument, NameConflict,
+        and NotFound if a subscription is missing and the key may not create it.
+
+        Without `mq`, return the object through which a dispatcher calls each queue's handler.
+        """
+        if mq is None:
+            return self._make_queue_handlers()
+        if not isinstance(mq, BaseMQ | AsyncBaseMQ):
+            raise InvalidArgument(
+                f"prepare takes a handle from mqlite.open or mqlite.connect, got {type(mq).__name__}"
+            )
+        self.declared()  # Raises if there is nothing to prepare.
+        if isinstance(mq, AsyncBaseMQ):
+            return base.run_requests_async(mq, self.establish(mq))
+        return base.run_requests(mq, self.establish(mq))
+
+    def _make_queue_handlers(self) -> list[QueueHandler]:
         queue_handlers = [
             QueueHandler(
                 QueueLane(validate_receiver_options(worker.queue, worker.options), self.pool),

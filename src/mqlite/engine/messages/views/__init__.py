@@ -6,4 +6,6 @@ from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
     # These modules are imported on first use, so that a program that only sends starts faster.
-    __getattr__ = defer_submodules(__name__, "browse", "delivery_listing", "paging", "queue_stats")
+    __getattr__ = defer_submodules(
+        __name__, "browse", "delivery_listing", "paging", "queue_stats", "successors"
+    )

@@ -1,0 +1,32 @@
+"""Finds out whether leased messages keep later messages of their FIFO groups waiting."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.names import check_range
+from mqlite.engine.statements import Sql, in_list, no_index
+from mqlite.engine.steps import OperationSteps, Statement, operation
+from mqlite.types.limits import MAX_RECEIVE_BATCH
+
+SELECT_WITH_SUCCESSOR: Final = Sql.no_lock(f"""
+    SELECT m.seq FROM mqlite_messages AS m
+     WHERE {in_list("m.seq")} AND {no_index("m.queue_id")} = ?
+       AND (SELECT later.state FROM mqlite_messages AS later
+             WHERE later.queue_id = m.queue_id AND later.line = m.line AND later.seq > m.seq
+             ORDER BY later.seq LIMIT 1) = 'active'
+""")
+"""Selects those of the given messages whose successor in their group is due."""
+
+
+@operation(read_only=True)
+def has_successors(queue_name: str, seqs: Sequence[int]) -> OperationSteps[bool]:
+    """Serves the request `HasSuccessors`. Raises InvalidArgument, NotFound."""
+    check_range("the length of seq_numbers", len(seqs), 0, MAX_RECEIVE_BATCH)
+    queue = yield from require_queue(queue_name)
+    return queue.is_strict_fifo or bool(
+        (yield Statement(SELECT_WITH_SUCCESSOR, (json.dumps(seqs), queue.id)))
+    )

@@ -1,0 +1,144 @@
+"""The subscriptions that `@workers.subscriber` declares, and how a worker's start applies them."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
+from mqlite.receiver import reconciler
+from mqlite.receiver.options import (
+    BACKOFF_JITTER,
+    DEFAULT_BACKOFF_MS,
+    DEFAULT_MAX_BACKOFF_MS,
+    DEFAULT_RETRIES,
+    ReceiverOptions,
+)
+from mqlite.receiver.reports import log
+from mqlite.requests import checks
+from mqlite.requests.base import ForHint, RequestGenerator
+from mqlite.requests.queues import log_warning, option_name_of
+from mqlite.requests.settings import ConfigFields, to_stored_settings
+from mqlite.requests.topics import CheckSubscription, DeclareSubscription, SubscriptionCheck
+from mqlite.types.queues import QueueSettings
+
+_SETTINGS_BY_TASK_OPTION: Final = {
+    "retries": "max_delivery_count, which includes the first attempt",
+    "backoff": "retry_initial_delay",
+    "max_backoff": "retry_max_delay",
+    "ttl": "default_ttl",
+}
+
+
+class SubscriberOptions(ReceiverOptions, QueueSettings, total=False):
+    """The options of `Workers.subscriber`: those of a handler, and the settings of its queue."""
+
+
+class Subscription(NamedTuple):
+    """A declared subscription. `settings` has only the declared ones, in their stored form."""
+
+    topic: str
+    name: str
+    expr: str
+    settings: Mapping[str, Any]
+
+    def default_settings(self) -> dict[str, Any]:
+        """Returns the settings of a new subscription, as far as they are not declared."""
+        # A default must not conflict with a declared bound of the retry delay.
+        first_ms = self.settings.get("retry_initial_delay_ms", 0)
+        longest_ms = self.settings.get("retry_max_delay_ms") or DEFAULT_BACKOFF_MS
+        return {
+            "max_delivery_count": 1 + DEFAULT_RETRIES,
+            "max_counts": "failures",
+            "retry_initial_delay_ms": min(DEFAULT_BACKOFF_MS, longest_ms),
+            "retry_max_delay_ms": max(DEFAULT_MAX_BACKOFF_MS, first_ms),
+            "retry_jitter": BACKOFF_JITTER,
+        }
+
+    def establish(self) -> RequestGenerator[None]:
+        """Makes the stored subscription match this one. Without the permission, it warns of
+        differences, and raises NotFound if the subscription is missing."""
+        # An old worker's new child must not undo what a newer version of the program has set.
+        if reconciler.is_suspended():
+            return
+        fields: dict[str, Any] = {"topic": self.topic, "name": self.name, "expr": self.expr}
+        fields["config"] = ConfigFields(**self.settings)
+        stored: SubscriptionCheck = yield CheckSubscription(**fields)
+        if stored.exists and not stored.differences:
+            return
+        try:
+            defaults = ConfigFields(**self.default_settings())
+            log_warning((yield ForHint(DeclareSubscription(**fields, defaults=defaults))))
+        except PermissionDenied:
+            if not stored.exists:
+                raise NotFound(
+                    f"the subscription {self.name!r} of topic {self.topic!r} does not exist, and"
+                    f" this key may not create it; {self._remedy(is_new=True)}"
+                ) from None
+            log.warning(
+                "the subscription %r differs from its declaration, and this key may not update it:"
+                " %s; %s",
+                self.name,
+                self._describe(stored.differences),
+                self._remedy(is_new=False),
+            )
+        except InvalidArgument as error:
+            raise InvalidArgument(f"subscriber {self.name!r}: {error}") from None
+        else:
+            if stored.exists:
+                log.info(
+                    "updated the subscription %r: %s", self.name, self._describe(stored.differences)
+                )
+
+    def _describe(self, stored_values: Mapping[str, Any]) -> str:
+        declared = {"expr": self.expr, **self.settings}
+        return ", ".join(
+            f"{name} (stored {value!r}, declared {declared.get(name)!r})"
+            for name, value in stored_values.items()
+        )
+
+    def _remedy(self, *, is_new: bool) -> str:
+        """Says how an administrator applies the declaration, from Python or from a shell."""
+        settings = {**self.default_settings(), **self.settings} if is_new else self.settings
+        filter_options = [f"--expr={self.expr}"] if self.expr else []
+        shell = _format_command("subscribe", [self.topic, self.name], filter_options)
+        if settings:
+            options = [_format_option(name, value) for name, value in settings.items()]
+            shell += " && " + _format_command(
+                "create-queue", [self.name], ["--kind=subscription", *options]
+            )
+        return f"with a key that has manage, call workers.prepare(mq), or run: {shell}"
+
+
+def _format_command(command: str, names: list[str], options: list[str]) -> str:
+    looks_like_option = any(name.startswith("-") for name in names)
+    words = [*options, "--", *names] if looks_like_option else [*names, *options]
+    return shlex.join(["mqlite", command, *words])
+
+
+def _format_option(name: str, value: Any) -> str:
+    unit = "ms" if name.endswith("_ms") and value >= 0 else ""
+    return f"{option_name_of(name)}={str(value).lower()}{unit}"
+
+
+def split_declaration(
+    topic: str, name: str, expr: str, options: SubscriberOptions
+) -> tuple[Subscription, ReceiverOptions]:
+    """Splits the arguments of `subscriber` into the subscription and the handler's options. Raises
+    InvalidArgument."""
+    if task_options := options.keys() & _SETTINGS_BY_TASK_OPTION.keys():
+        option = min(task_options)
+        raise InvalidArgument(
+            f"{option} is an option of tasks; a subscriber takes {_SETTINGS_BY_TASK_OPTION[option]}"
+        )
+    checks.check_known_keys(options, SubscriberOptions, "option")
+    settings: Any = {k: v for k, v in options.items() if k in QueueSettings.__annotations__}
+    handler_options: Any = {k: v for k, v in options.items() if k not in settings}
+    subscription = Subscription(
+        checks.validate_text(topic, "topic"),
+        checks.validate_text(name, "name"),
+        expr if checks.validate_text(expr, "expr").strip() else "",
+        to_stored_settings(settings),
+    )
+    return subscription, handler_options
