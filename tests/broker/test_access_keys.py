@@ -206,6 +206,7 @@ def test_responses_have_the_documented_fields(url: str, clock: ManualClock) -> N
         "created_at_ms": clock.now(),
         "expires_at_ms": 0,
         "revoked_at_ms": 0,
+        "queues": None,
     }
     assert post(url, "ListKeys", {}).json == {"keys": [made["key"]]}
     other = {"id": "f" * 32, "name": "n", "permissions": ["manage"], "expires_at_ms": 2**53}

@@ -71,7 +71,7 @@ def looked_up(slow: Any) -> Callable[[str], asyncio.Task[Any]]:
     managed = AccessKeyVerifier(slow)
 
     async def rights(token: str) -> object:
-        found, _ = await managed.look_up(hashlib.sha256(token.encode()).digest())
+        found, *_ = await managed.look_up(hashlib.sha256(token.encode()).digest())
         return found
 
     def start(token: str) -> asyncio.Task[Any]:

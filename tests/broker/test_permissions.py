@@ -51,6 +51,7 @@ NEEDED: Final = {
         "ReportProgress",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
         *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
+        *("CheckSubscription", "HasSuccessors"),
     ),
     "send or listen": (
         "GetJob",

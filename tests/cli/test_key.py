@@ -56,6 +56,15 @@ def test_a_key_is_made_listed_and_revoked(ok: Ok) -> None:
 
 
 @pytest.mark.usefixtures("mode")
+def test_a_key_for_named_queues_is_made_and_listed(ok: Ok, cli: Run) -> None:
+    create = ("key", "create", "--name", "n", "--permissions", "send")
+    assert " queues=orders,billing.* " in ok(*create, "--queue", "orders", "--queue", "billing.*")
+    assert ok("key", "list").endswith(" name=n queues=orders,billing.*\n")
+    assert cli(*create, "--queue", "").code != 0  # as from a variable that is not set
+    assert [key["queues"] for key in as_json(ok, "list")["keys"]] == [["orders", "billing.*"]]
+
+
+@pytest.mark.usefixtures("mode")
 def test_the_secret_is_shown_once_and_on_standard_output(cli: Run) -> None:
     made = cli("key", "create", "--id", ID, "--name", "a b", "--permissions", "manage")
     assert re.fullmatch(

@@ -39,6 +39,22 @@ def test_a_key_is_made_used_and_revoked(guarded: Tab, mq: Embedded) -> None:
     guarded.check_looks()
 
 
+def test_a_key_for_named_queues_is_made_and_listed(guarded: Tab, mq: Embedded) -> None:
+    guarded.go("#/keys")
+    guarded.fill("Token", ADMINISTRATOR)
+    guarded.click("Sign in")
+    guarded.click("New key")
+    guarded.fill("Name", "billing")
+    guarded.fill("Queues", "orders\n\n billing.*\n")
+    guarded.check_looks()
+    guarded.answer("Create key")
+    guarded.see("mqk_")
+    guarded.answer("Done")
+    guarded.see("orders, billing.*")
+    guarded.check_looks()
+    assert [key.queues for key in mq.list_keys().keys] == [("orders", "billing.*")]
+
+
 def test_a_monitor_sees_topics_and_can_change_nothing(guarded: Tab, mq: Embedded) -> None:
     mq.subscribe("events", "billing", expr="subject == 'secret'")
     guarded.fill("Token", MONITOR)

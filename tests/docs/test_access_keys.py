@@ -9,6 +9,7 @@ import shlex
 import pytest
 
 import mqlite
+from mqlite.broker.queue_access import NAMES_BY_REQUEST_TYPE
 from mqlite.broker.rest import contract as rest
 from mqlite.cli import COMMAND_GROUPS, main
 from mqlite.requests.activity import Heartbeat
@@ -74,6 +75,24 @@ def test_every_endpoint_that_needs_less_than_manage_is_listed():
         if each.required_permission != "manage"
     ]
     assert documented(2) == sorted(endpoints)
+
+
+def test_everything_that_a_key_for_named_queues_may_use_is_listed():
+    rows = pages.rows(pages.section("docs/access-keys.md", "Keys for named queues"))[1:]
+    operations, endpoints = (
+        sorted((name, row[0].strip("`")) for row in rows for name in pages.quoted(row[column]))
+        for column in (2, 3)
+    )
+    assert operations == sorted(
+        (rpc.name.split("/")[1], rpc.permission)
+        for rpc in RPCS
+        if rpc.request_type in NAMES_BY_REQUEST_TYPE
+    )
+    assert endpoints == sorted(
+        (each.name, each.required_permission)
+        for each in rest.TABLE.endpoints
+        if each.for_named_queues
+    )
 
 
 def test_every_listed_command_has_an_example():

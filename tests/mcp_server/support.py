@@ -102,6 +102,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
         "id": "e734810a9f634d75bd8a029c1f7e5062",
         "name": "producer",
         "permissions": ["send"],
+        "queues": ["q"],
         "expires_at_ms": 4102444800000,
     },
     "list_keys": {"after_id": "e7" * 16, "limit": 10, "sort": "id_asc"},

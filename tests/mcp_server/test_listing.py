@@ -82,7 +82,7 @@ DOCUMENTED: dict[str, tuple[list[str], list[str]]] = {
             "cursor",
         ],
     ),
-    "create_key": (["id", "name", "permissions"], ["expires_at_ms"]),
+    "create_key": (["id", "name", "permissions"], ["expires_at_ms", "queues"]),
     "list_keys": ([], ["after_id", "limit", "sort"]),
     "revoke_key": (["id"], []),
 }
@@ -164,6 +164,7 @@ def test_arrays_and_closed_vocabularies(listed: dict[str, Tool]) -> None:
         ("bulk_step", "action"): ["retry", "cancel", "delete"],
         ("bulk_step", "states"): {"type": "string", "enum": [*JOB_STATES]},
         ("create_key", "permissions"): {"type": "string", "enum": ["send", "listen", "manage"]},
+        ("create_key", "queues"): {"type": "string"},
         ("list_keys", "sort"): ["id_asc", "created_desc"],
     }
 

@@ -57,7 +57,14 @@ from mqlite.broker.routes import (
 )
 from mqlite.durations import to_ms
 from mqlite.embedded.operator_log import named_operator
-from mqlite.errors import Closed, MqliteError, NotFound, PermissionDenied, Unsupported
+from mqlite.errors import (
+    Closed,
+    GroupRequired,
+    MqliteError,
+    NotFound,
+    PermissionDenied,
+    Unsupported,
+)
 from mqlite.requests.checks import validate_bool
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.types.times import Duration
@@ -226,7 +233,8 @@ class Broker:
         if isinstance(permissions_or_digest, bytes):
             # The token looks like an access key, a credential that is stored in the database. Look
             # the key up by its digest.
-            call.permissions, call.key_id = await self.key_verifier.look_up(permissions_or_digest)
+            key = await self.key_verifier.look_up(permissions_or_digest)
+            call.permissions, call.key_id, call.key_queues = key
         else:
             call.permissions = permissions_or_digest
         call.authenticated_at_s = time.perf_counter()
@@ -251,6 +259,12 @@ class Broker:
 
         Raises if the permission or the method is wrong, or if the broker is stopping or overloaded.
         """
+        if call.key_queues is not None and not route.checks_key_queues:
+            # Only the route for unknown paths needs no permission.
+            operation = route.label if route.required_permission else "this path"
+            raise PermissionDenied(
+                f"a key for named queues only sends and receives messages; it cannot use {operation}"
+            )
         if (
             route.required_permission is not None
             and route.required_permission not in call.permissions
@@ -330,6 +344,9 @@ class Broker:
             error = _INTERNAL_ERROR
         elif error.status in _AUTH_ERROR_STATUSES:
             call.log_fields += _client_log_fields(error, call)
+        elif call.key_queues is not None and isinstance(error, GroupRequired):
+            # The engine's text may name a subscription, which the key must not learn of.
+            error = GroupRequired("the queue, or a subscription of the topic, requires a group_id")
         call.error_code = error.code
         call.log_fields += ("code", error.code)
         response = self.api_for_path(call.path).error_response(error, call.path)

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, Literal, NamedTuple, get_args
 from mqlite.broker.asgi import Header
 from mqlite.broker.crossorigin import Cors, CrossOriginProtection
 from mqlite.engine.admin import keys
-from mqlite.engine.admin.keys import TokenLookup
+from mqlite.engine.admin.keys import KeyQueues, TokenLookup
 from mqlite.errors import InvalidArgument, Unauthenticated
 from mqlite.observation.vocabulary import AuthenticationOutcome
 from mqlite.requests.checks import validate_bearer_token
@@ -190,8 +190,8 @@ class AccessKeyVerifier:
         self._batch_task: asyncio.Task[None] | None = None
         """The task that runs the batches. It ends when no lookup is waiting."""
 
-    async def look_up(self, digest: bytes) -> tuple[GrantedPermissions, str]:
-        """Returns the permissions and the id of the key with this digest.
+    async def look_up(self, digest: bytes) -> tuple[GrantedPermissions, str, KeyQueues]:
+        """Returns the permissions, id and queues of the key with this digest.
 
         Raises CredentialRefused for an invalid key. Database errors propagate, so access is denied
         while the database is unreadable.
@@ -234,13 +234,13 @@ class AccessKeyVerifier:
                 lookup.future.set_result(result)
 
 
-def verify_key(lookup: TokenLookup) -> tuple[GrantedPermissions, str]:
-    """Returns the permissions and the id of a key that was looked up. Raises CredentialRefused if
+def verify_key(lookup: TokenLookup) -> tuple[GrantedPermissions, str, KeyQueues]:
+    """Returns the permissions, id and queues of a key that was looked up. Raises CredentialRefused if
     the key is not valid."""
-    key_id, permissions_or_refusal = lookup
+    key_id, permissions_or_refusal, queues = lookup
     if isinstance(permissions_or_refusal, str):  # The reason why the key is refused.
         raise CredentialRefused("the bearer token is not valid", permissions_or_refusal, key_id)
-    return expand_key_permissions(permissions_or_refusal), key_id
+    return expand_key_permissions(permissions_or_refusal), key_id, queues
 
 
 def expand_key_permissions(permissions: Iterable[Permission]) -> GrantedPermissions:

@@ -106,6 +106,10 @@ def check_write_permission(request: Request[Any], permissions: GrantedPermission
                     _require_producer_access(key, permissions, allowed_for_producer=may_delete)
 
 
+def is_command_queue(name: str) -> bool:
+    return _COMMAND_QUEUE.search(name) is not None
+
+
 def _possible_kinds(key: str) -> set[_DataKind]:
     """Returns the kinds of Celery data that a key may hold; the set is empty for a user's own key.
 

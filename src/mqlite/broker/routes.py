@@ -57,6 +57,9 @@ class HttpRoute(msgspec.Struct, frozen=True):
     """The broker keeps part of the budget free for settlements."""
     only_reads: bool = False
     """Whether a read-only broker accepts the operation."""
+    checks_key_queues: bool = False
+    """Whether `handle` applies `ServerCall.key_queues`. A key for named queues may use no other
+    route."""
 
 
 class FastPathRoute(HttpRoute, frozen=True, kw_only=True):
@@ -126,6 +129,8 @@ class ServerCall(msgspec.Struct):
     permissions: GrantedPermissions = frozenset()
     key_id: str = ""
     """The id of the client's access key, if it used one."""
+    key_queues: keys.KeyQueues = None
+    """The names and prefixes to which that key is limited, if it is a key for named queues."""
 
     # What the request holds until `release_resources` is called.
     is_counted_in_budget: bool = False

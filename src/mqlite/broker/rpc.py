@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.broker import celery_access
+from mqlite.broker import celery_access, queue_access
 from mqlite.broker.asgi import JSON_CONTENT_TYPE
 from mqlite.broker.requestlog import LogFields
 from mqlite.broker.routes import (
@@ -89,6 +89,8 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
     """Runs a request and returns its response struct. Raises the operation's errors, and
     `BudgetFull` if the broker has no memory to spare for the response."""
     call.log_fields = request_log_fields(request)
+    if call.key_queues is not None:
+        await queue_access.restrict(call, request)
     # Celery keeps its control commands and task results in mqlite. A client without the permission
     # `manage` may change them only in limited ways.
     celery_access.check_write_permission(request, call.permissions)
@@ -117,7 +119,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             return await call.monitoring.observe(call.permissions)
     # Run any other request. For a long operation, such as purging a queue, `work_ms` limits how
     # long the broker works before it responds.
-    result = await dispatch_async(call.core, request, call, budget_ms=rpc.work_ms or None)
+    result = await queue_access.dispatch(call, request, budget_ms=rpc.work_ms or None)
     if isinstance(request, Peek | ReceiveDeferred):
         call.log_fields += ("msgs", len(result))
     elif isinstance(request, CreateKey | RevokeKey):
@@ -143,7 +145,7 @@ def _hide_arguments_unless_permitted(job: Job, call: ServerCall) -> None:
 
 def _poll(call: ServerCall, request: Receive | WatchRequest[Any]) -> Awaitable[Any]:
     """Runs a request that may wait. The wait ends if the client disconnects."""
-    run = partial(dispatch_async, call.core, request, call)
+    run = partial(queue_access.dispatch, call, request)
     if request.wait_time_ms > 0:
         return call.poll_runner.run(run, call.scope, call.asgi_receive)
     return run()
@@ -305,6 +307,7 @@ def _build_route(rpc: Rpc) -> HttpRoute:
         "takes_body": rpc.takes_fields,
         "is_settlement": rpc.settles,
         "only_reads": rpc.safety is READ,
+        "checks_key_queues": rpc.request_type in queue_access.NAMES_BY_REQUEST_TYPE,
     }
     if rpc.request_type is Receive:
         return FastPathRoute(

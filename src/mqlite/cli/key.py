@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from typing import Final, cast
@@ -39,6 +39,13 @@ _MAX_DATETIME_MS: Final = 253_402_300_799_999
 )
 @option("--name", required=True, help="what it is for; need not be unique")
 @option("--permissions", required=True, metavar="list", help="send, listen, send,listen, or manage")
+@option(
+    "--queue",
+    "queues",
+    multiple=True,
+    metavar="queue",
+    help="allow only messages of this queue or topic, or of a prefix*; may be repeated",
+)
 @option("--id", "id_", metavar="id", help="its public id (default: a new one)")
 @option("--expires", metavar="time", help="RFC 3339 time, or a duration from now (default: never)")
 @option(
@@ -48,6 +55,7 @@ def create(
     session: CommandSession,
     name: str,
     permissions: str,
+    queues: Sequence[str],
     id_: str | None,
     expires: str | None,
     expires_at_ms: int | None,
@@ -62,7 +70,9 @@ def create(
     permission_names = cast("list[Permission]", [word.strip() for word in permissions.split(",")])
     expiry = _expiry(expires, expires_at_ms)
     with session.connect() as mq, _add_key_id_to_errors(id_):
-        created = mq.create_key(id_, name=name, permissions=permission_names, expires_at=expiry)
+        created = mq.create_key(
+            id_, name=name, permissions=permission_names, expires_at=expiry, queues=queues or None
+        )
     try:
         _show_created(session.out, created)
         # Flush now, so that a write error is raised here, where the key's id can be added to it.
@@ -110,6 +120,7 @@ def _show_created(out: Output, created: CreatedKey) -> None:
         id=key.id,
         name=key.name,
         permissions=",".join(key.permissions),
+        **({} if key.queues is None else {"queues": ",".join(key.queues)}),
         expires=_time_text(key.expires_at_ms),
         token=created.token,
     )
@@ -139,10 +150,11 @@ def list_keys(session: CommandSession, after_id: str, limit: int, sort: KeySort 
 
 
 def _key_line(key: AccessKey) -> str:
+    queues = "" if key.queues is None else f" queues={format_value(','.join(key.queues))}"
     return (
         f"{key.id} permissions={','.join(key.permissions):<11}"
         f" created={_time_text(key.created_at_ms)} expires={_time_text(key.expires_at_ms)}"
-        f" revoked={_time_text(key.revoked_at_ms)} name={format_value(key.name)}"
+        f" revoked={_time_text(key.revoked_at_ms)} name={format_value(key.name)}{queues}"
     )
 
 

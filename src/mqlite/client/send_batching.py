@@ -22,6 +22,7 @@ from mqlite.errors import (
     GroupRequired,
     InvalidArgument,
     MessageTooLarge,
+    PermissionDenied,
     Unsupported,
 )
 from mqlite.requests.base import Request
@@ -228,6 +229,11 @@ class RequestBatcher:
         except _PER_MESSAGE_ERRORS:
             await self._send_one_by_one(destination, batch)
         except BaseException as error:
+            # A key for named queues may be denied one message's `reply_to` or property.
+            if isinstance(error, PermissionDenied) and any(
+                queued.message.reply_to or queued.message.properties for queued in batch
+            ):
+                await self._send_one_by_one(destination, batch)
             for queued in batch:
                 _resolve(queued, error)
         else:

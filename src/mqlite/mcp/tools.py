@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.mcp.arguments import BOOLEAN, INTEGER, array_of, one_of
+from mqlite.mcp.arguments import BOOLEAN, INTEGER, STRING, array_of, one_of
 from mqlite.mcp.common_arguments import (
     BODY_ARGUMENTS,
     DESTRUCTIVE_IDEMPOTENT,
@@ -354,10 +354,12 @@ TOOLS: Final = (
         },
         optional={
             "expires_at_ms": "When it expires, in milliseconds since 1970 in UTC; 0 (the default)"
-            " is never."
+            " is never.",
+            "queues": "Limits a send or listen key to the messages of these queues and topics. A"
+            " name that ends with `*` is a prefix.",
         },
         send_request=create_key_and_report_id,
-        argument_types={"permissions": array_of(one_of(PERMISSIONS))},
+        argument_types={"permissions": array_of(one_of(PERMISSIONS)), "queues": array_of(STRING)},
     ),
     define_tool(
         keys.ListKeys,

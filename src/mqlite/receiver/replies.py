@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from mqlite.api.messages import BaseMessage
-from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, Unavailable
+from mqlite.errors import MqliteError, NotFound, OutcomeUnknown, PermissionDenied, Unavailable
 from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Claim
@@ -77,6 +77,8 @@ def send_replies(mq: BaseMQ, claims: Iterable[Claim]) -> None:
             pass
         except (Unavailable, OutcomeUnknown):
             raise
+        except PermissionDenied as error:  # Single replies and error replies would be denied too.
+            log.warning("cannot reply to %r: %s", queue, error)
         except MqliteError as error:
             if len(group) > 1:  # send them individually, to find the one that is refused
                 for claim in group:

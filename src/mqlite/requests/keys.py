@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mqlite.durations import normalize_time, to_epoch_ms
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator
 from mqlite.types.integers import Int64
@@ -26,6 +26,8 @@ class CreateKey(Request[CreatedKey]):
     name: str = ""
     permissions: list[str] = []
     expires_at_ms: Int64 = 0
+    queues: list[str] | None = None
+    """The default is None, so that an empty list reaches the broker, which refuses it."""
 
 
 class ListKeys(Request[KeyPage]):
@@ -44,19 +46,28 @@ def create_key(
     name: str,
     permissions: Iterable[Permission],
     expires_at: When | None = None,
+    queues: Iterable[str] | None = None,
 ) -> RequestGenerator[CreatedKey]:
     """Create a key with a public id from `generate_key_id`. Keep the id: if the response is lost,
     you need it to check whether the key was created, and to revoke it.
 
     The returned token cannot be retrieved again. The permission `manage` includes all others.
-    Raises KeyConflict if the id is taken.
+    With `queues`, the key only sends and receives messages, and only on those queues and topics. A
+    name that ends with `*` is a prefix, as in `["orders", "billing.*"]`.
+
+    Raises KeyConflict if the id is taken, and Unsupported if the broker is too old for `queues`.
     """
     created: CreatedKey = yield CreateKey(
         id=checks.validate_text(id, "id"),
         name=checks.validate_text(name, "name"),
         permissions=_permission_list(permissions),
         expires_at_ms=_expiry_ms(expires_at, (yield READ_CLOCK)),
+        queues=None if queues is None else _queue_list(queues),
     )
+    if queues is not None and created.key.queues is None:
+        # A broker that ignores unknown fields has created a key for all queues.
+        yield RevokeKey(id=id)
+        raise Unsupported(f"this broker cannot limit a key to queues, so the key {id} was revoked")
     return created
 
 
@@ -89,6 +100,13 @@ def _expiry_ms(expires_at: When | None, now: int) -> int:
     if expiry <= 0:  # 0 would be read as "never expires"
         raise InvalidArgument("expires_at must be in the future; leave it out for no expiry")
     return expiry
+
+
+def _queue_list(queues: Iterable[str]) -> list[str]:
+    """Returns the names as a list; the engine validates their form. Raises InvalidArgument."""
+    if isinstance(queues, str | bytes) or not isinstance(queues, Iterable):
+        raise InvalidArgument(f"queues must be a list of names, got {type(queues).__name__}")
+    return [checks.validate_text(name, "each name in queues") for name in queues]
 
 
 def _permission_list(permissions: Iterable[str]) -> list[str]:

@@ -1,7 +1,8 @@
 """Public types for access keys, and the generators of their ids and tokens.
 
-A key permits a broker's client to send, listen or manage. Its *id* is public. Its secret, the
-*token*, is returned only once, when the key is created, and is never stored in plain text.
+A key permits a broker's client to send, listen or manage, and may be limited to named queues. Its
+*id* is public. Its secret, the *token*, is returned only once, when the key is created, and is never
+stored in plain text.
 """
 
 from __future__ import annotations
@@ -19,13 +20,15 @@ PERMISSIONS: Final[tuple[Permission, ...]] = get_args(Permission)
 KEY_SORTS: Final[tuple[KeySort, ...]] = get_args(KeySort)
 
 MAX_KEY_NAME_BYTES: Final = 128
+MAX_KEY_QUEUES: Final = 100
 DEFAULT_KEY_PAGE: Final = 100
 MAX_KEY_PAGE: Final = 1000
 
 
 class AccessKey(msgspec.Struct, kw_only=True, frozen=True):
     """An access key, without its secret. `expires_at_ms` is 0 if it never expires, and
-    `revoked_at_ms` is 0 if it is not revoked."""
+    `revoked_at_ms` is 0 if it is not revoked. `queues` has the names and prefixes to which it is
+    limited, and is None for a key that covers the whole broker."""
 
     id: str
     name: str
@@ -33,6 +36,7 @@ class AccessKey(msgspec.Struct, kw_only=True, frozen=True):
     created_at_ms: int
     expires_at_ms: int = 0
     revoked_at_ms: int = 0
+    queues: tuple[str, ...] | None = None
 
 
 class CreatedKey(msgspec.Struct, frozen=True):

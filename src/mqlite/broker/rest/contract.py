@@ -134,6 +134,7 @@ def _with_fast_path(
         route.decode_body,
         route.handle,
         route.method,
+        checks_key_queues=route.checks_key_queues,
         try_submit=partial(_try_submit_publish, path_parameters["topic"], query),
         to_response=partial(_build_publish_response, raw_path),
     )

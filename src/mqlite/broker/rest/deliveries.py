@@ -15,6 +15,7 @@ from mqlite.broker.rest.endpoints import (
     split_page,
 )
 from mqlite.durations import format_rfc3339
+from mqlite.engine.admin import key_guards
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.messages import deliveries
 from mqlite.engine.messages.claimed import ClaimedMessages
@@ -43,7 +44,12 @@ _DEFAULT_TIMEOUT: Final = "30s"
 _DEFAULT_CLAIM_LIMIT: Final = 10
 _NOT_FOUND_MESSAGE: Final = "delivery not found"
 _settlement_endpoint: Final = partial(
-    endpoint, "POST", required_permission="listen", statuses=(200, 409), is_settlement=True
+    endpoint,
+    "POST",
+    required_permission="listen",
+    statuses=(200, 409),
+    is_settlement=True,
+    for_named_queues=True,
 )
 """Like `endpoint`, with the options that the settlements of a single delivery share."""
 
@@ -76,6 +82,7 @@ def _shared_delivery_fields(
     response_type=list[outputs.Delivery],
     statuses=(200, 409),
     query_parameters=("timeout", "lease", "limit"),
+    for_named_queues=True,
 )
 async def claim_deliveries(request: RestRequest) -> RestReply:
     """Claim deliveries, by priority and then by due time.
@@ -94,6 +101,8 @@ async def claim_deliveries(request: RestRequest) -> RestReply:
     # The engine calls this with the size of the messages, to keep the broker's memory bounded.
     reserve_memory = call.reservation.reserve_for_bodies
     operation = deliveries.claim(topic, subscriber, limit, lease_ms, reserve_memory)
+    if call.key_queues is not None:
+        operation = key_guards.claim_without_jobs(request.guard(operation))
 
     async def wait_and_claim() -> ClaimedMessages:
         claimed = await call.core.claimer.claim_async(
@@ -218,11 +227,15 @@ async def cancel_delivery(request: RestRequest, payload: inputs.DeliveryCancella
     request_type=inputs.Acks,
     response_type=list[outputs.ItemOutcome],
     is_settlement=True,
+    for_named_queues=True,
 )
 async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -> RestReply:
     """Acknowledge several deliveries, each independently."""
     items = [SettlementItem(each.message_id, each.receipt_token) for each in payload]
-    errors = await request.run(deliveries.acknowledge_batch(*request.topic_and_subscriber, items))
+    errors = await request.run(
+        deliveries.acknowledge_batch(*request.topic_and_subscriber, items),
+        [each.message_id for each in items],
+    )
     return RestReply(
         [
             _batch_item_outcome(item, "processed" if error is None else error)
@@ -238,6 +251,7 @@ async def ack_deliveries(request: RestRequest, payload: list[inputs.BatchAck]) -
     request_type=inputs.Nacks,
     response_type=list[outputs.ItemOutcome],
     is_settlement=True,
+    for_named_queues=True,
 )
 async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack]) -> RestReply:
     """Report several deliveries as failed, each independently."""
@@ -250,7 +264,10 @@ async def nack_deliveries(request: RestRequest, payload: list[inputs.BatchNack])
         )
         for index, each in enumerate(payload)
     ]
-    results = await request.run(deliveries.fail_batch(*request.topic_and_subscriber, items))
+    results = await request.run(
+        deliveries.fail_batch(*request.topic_and_subscriber, items),
+        [each.message_id for each in items],
+    )
     return RestReply(
         [
             _batch_item_outcome(item, _state_after_nack(result))
@@ -286,6 +303,7 @@ def _batch_item_outcome(
     "listen",
     response_type=outputs.Deliveries,
     query_parameters=PAGING_PARAMETERS,
+    for_named_queues=True,
 )
 async def list_deliveries(request: RestRequest) -> RestReply:
     """List deliveries that are not finished, newest message first."""
@@ -298,6 +316,7 @@ async def list_deliveries(request: RestRequest) -> RestReply:
     "listen",
     response_type=outputs.Deliveries,
     query_parameters=PAGING_PARAMETERS,
+    for_named_queues=True,
 )
 async def list_dead_letters(request: RestRequest) -> RestReply:
     """List dead letters, newest message first."""
@@ -314,6 +333,8 @@ async def _list_page(request: RestRequest, *, dead: bool) -> RestReply:
             reserve_memory=request.call.reservation.reserve_for_bodies,
         )
     )
+    if request.call.key_queues is not None:
+        key_guards.refuse_jobs(row.message for row in rows)
     # Only a client with `manage` sees receipt tokens, because anyone who has a token can settle
     # another consumer's delivery.
     show_tokens = "manage" in request.call.permissions
@@ -366,6 +387,7 @@ async def replay_dead_letters(request: RestRequest, payload: inputs.Replay) -> R
     "listen",
     response_type=outputs.DeliveryErrors,
     query_parameters=PAGING_PARAMETERS,
+    for_named_queues=True,
 )
 async def list_delivery_errors(request: RestRequest) -> RestReply:
     """List a delivery's failures, newest first."""

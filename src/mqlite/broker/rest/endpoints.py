@@ -20,11 +20,13 @@ from uuid import UUID
 
 import msgspec
 
+from mqlite.broker import queue_access
 from mqlite.broker.asgi import JSON_CONTENT_TYPE, Header
 from mqlite.broker.requestlog import LogFields
 from mqlite.broker.routes import NO_CONTENT, HttpResponse, HttpRoute, ServerCall
 from mqlite.embedded import operator_log
 from mqlite.engine import catalog
+from mqlite.engine.admin import key_guards
 from mqlite.engine.catalog import Topic
 from mqlite.engine.ids import RowKind, decode_row_uuid
 from mqlite.engine.steps import Operation
@@ -115,8 +117,36 @@ class RestRequest(msgspec.Struct):
     def topic_subscriber_and_id(self) -> tuple[str, str, str]:
         return *self.topic_and_subscriber, self.path_parameters["id"]
 
-    async def run(self, operation: Operation[T]) -> T:
-        return await self.call.core.store.run_async(operation)
+    async def run(self, operation: Operation[T], message_ids: Sequence[str] = ()) -> T:
+        return await self.call.core.store.run_async(self.guard(operation, message_ids))
+
+    def guard(self, operation: Operation[T], message_ids: Sequence[str] = ()) -> Operation[T]:
+        """Limits a subscriber's operation to what a key for named queues may do, if the client has
+        one. `message_ids` are the ids in the request's body."""
+        if self.call.key_queues is None:
+            return operation
+        return key_guards.on_allowed_subscription(
+            operation,
+            *self.topic_and_subscriber,
+            partial(queue_access.allows, self.call),
+            [*message_ids, self.path_parameters.get("id", "")],
+        )
+
+    async def check_key_queues(self) -> None:
+        """Checks the path's topic or subscriber against a key for named queues. The error is
+        PermissionDenied if the names alone exclude it, and otherwise NotFound."""
+        call = self.call
+        if "subscriber" not in self.path_parameters:
+            queue_access.require_names(call, [self.path_parameters["topic"]])
+            return
+        topic, name = self.topic_and_subscriber
+        # A subscription that mqlite's own API has created has a queue of its own name.
+        if not queue_access.allows(call, name):
+            queue_access.require_names(call, [f"{topic}/{name}"])
+        allows = partial(queue_access.allows, call)
+        await call.core.store.run_async(
+            key_guards.require_allowed_subscription(topic, name, allows)
+        )
 
     def query_parameter(self, name: str) -> str:
         """Returns a query parameter, or an empty string if it is missing."""
@@ -167,6 +197,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     is_body_optional: bool = False
     """Whether the body may be empty or null."""
     is_settlement: bool = False
+    for_named_queues: bool = False
+    """Whether a key for named queues may use it, on the path's subscriber or else its topic."""
 
     # Only the OpenAPI document uses these.
     response_type: Any = None
@@ -203,6 +235,7 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
             takes_body=self.request_type is not None,
             is_settlement=self.is_settlement,
             only_reads=only_reads,
+            checks_key_queues=self.for_named_queues,
         )
 
     async def _call_as_operator(
@@ -229,6 +262,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
         topic is reported before any error in the body."""
         request = RestRequest(call, path_parameters, query_string, raw_path)
         try:
+            if call.key_queues is not None:
+                await request.check_key_queues()
             if "topic" in path_parameters:
                 request.topic = await require_topic(call, path_parameters["topic"])
             if self.request_type is None:

@@ -7,6 +7,7 @@ from typing import Final
 
 import msgspec
 
+from mqlite.broker import queue_access
 from mqlite.broker.asgi import Header, mount_prefix
 from mqlite.broker.rest.endpoints import EndpointTable, RestReply, RestRequest, first_query_value
 from mqlite.durations import format_rfc3339
@@ -122,6 +123,7 @@ def publish_reply(published: Published, request_path: str) -> RestReply:
     response_type=outputs.PublishReceipt,
     statuses=(202, 200, 409, 429),
     query_parameters=("wait_for",),
+    for_named_queues=True,
 )
 async def publish_message(request: RestRequest, payload: inputs.Message) -> RestReply:
     """Publish a message to every subscriber.
@@ -140,6 +142,7 @@ async def publish_message(request: RestRequest, payload: inputs.Message) -> Rest
     response_type=list[outputs.PublishReceipt],
     statuses=(202, 200, 409, 429),
     query_parameters=("wait_for",),
+    for_named_queues=True,
 )
 async def publish_messages(request: RestRequest, payload: list[inputs.Message]) -> RestReply:
     """Publish messages, all or none."""
@@ -154,6 +157,8 @@ async def publish_messages(request: RestRequest, payload: list[inputs.Message]) 
 async def _publish(request: RestRequest, messages: Sequence[Publication]) -> list[Published]:
     topic_name = request.path_parameters["topic"]
     request.call.log_fields = ("topic", topic_name, "n", len(messages))
+    if request.call.key_queues is not None:
+        queue_access.refuse_reserved_properties(messages)
     publish = Publish(
         topic=topic_name,
         messages=[*messages],

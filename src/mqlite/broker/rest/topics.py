@@ -256,7 +256,9 @@ async def create_subscribers(request: RestRequest, payload: list[inputs.Subscrib
     return RestReply(payload, 201)
 
 
-@endpoint("GET", SUBSCRIBER_PATH, "listen", response_type=outputs.SubscriberDetail)
+@endpoint(
+    "GET", SUBSCRIBER_PATH, "listen", response_type=outputs.SubscriberDetail, for_named_queues=True
+)
 async def get_subscriber(request: RestRequest) -> RestReply:
     """Read a subscriber with its options."""
     queue, waiting_count, locked_count = await request.run(

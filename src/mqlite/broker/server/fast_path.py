@@ -163,7 +163,8 @@ class FastPathCall:
     ) -> None:
         """Continues `begin` once the access key has been looked up in the database."""
         try:
-            permissions, self._call.key_id = verify_key(lookup_future.result())
+            call = self._call
+            permissions, call.key_id, call.key_queues = verify_key(lookup_future.result())
             self._admit_and_submit(body, permissions)
         except BaseException as error:
             self.set_exception(error)
@@ -177,7 +178,8 @@ class FastPathCall:
         budget_share = broker.admit_request(call, self._route)
         accept_complete_body(call, body, budget_share, broker.limits.request_bytes)
         self._request = self._route.decode_body(body)
-        if not self._route.try_submit(call, self._request, self):
+        # Only the route's handler checks a key for named queues, which may need the database.
+        if call.key_queues is not None or not self._route.try_submit(call, self._request, self):
             self._continue_in_task()
 
     def _continue_in_task(self) -> None:

@@ -2,17 +2,21 @@
 
 A key's token is its secret. It is returned once, when the key is created, and only its digest is
 stored.
+
+A key for named queues is stored under a *marked* digest. Version 0.5 knows no such limit and never
+computes that digest, so it refuses the token, but can still list and revoke the key.
 """
 
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 from collections.abc import Sequence
 from typing import Final, Literal
 
 from mqlite.durations import MAX_MS
-from mqlite.engine.names import check_choice
+from mqlite.engine.names import check_choice, check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, FinalStatement, OperationSteps, Row, Statement, operation
 from mqlite.errors import InvalidArgument, KeyConflict, NotFound
@@ -21,6 +25,7 @@ from mqlite.types.keys import (
     KEY_SORTS,
     MAX_KEY_NAME_BYTES,
     MAX_KEY_PAGE,
+    MAX_KEY_QUEUES,
     PERMISSIONS,
     AccessKey,
     CreatedKey,
@@ -32,14 +37,28 @@ from mqlite.types.keys import (
 Permissions = tuple[Permission, ...]
 RefusalReason = Literal["invalid", "revoked", "expired"]
 
-TokenLookup = tuple[str, Permissions | RefusalReason]
-"""`(key_id, permissions)` for a valid token, and `(key_id, reason)` for a refused one. The id is
-empty if no key has the token."""
+KeyQueues = tuple[str, ...] | None
+"""As `AccessKey.queues`."""
+TokenLookup = tuple[str, Permissions | RefusalReason, KeyQueues]
+"""`(key_id, permissions, queues)` for a valid token, and `(key_id, reason, None)` for a refused one.
+The id is empty if no key has the token."""
 
-_KEY_COLUMNS: Final = "id, name, permissions, created_at, expires_at, revoked_at"
+_DIGEST_MARK: Final = b"queues:"
+_DIGEST_BYTES: Final = 32
+_QUEUES_COLUMN: Final = f"""CASE WHEN length(digest) > {_DIGEST_BYTES} THEN coalesce(
+    (SELECT patterns FROM mqlite_key_queues WHERE key_id = mqlite_keys.id), '[]') END"""
+"""A key's queues as JSON, or NULL if it has no such limit. A key that has lost its queues, as in a
+copy that version 0.5 made, allows nothing."""
+_KEY_COLUMNS: Final = f"id, name, permissions, created_at, expires_at, revoked_at, {_QUEUES_COLUMN}"
 
 SELECT_BY_DIGEST: Final = Sql.no_lock(
-    "SELECT id, permissions, expires_at, revoked_at FROM mqlite_keys WHERE digest = ?"
+    "SELECT id, permissions, expires_at, revoked_at, NULL FROM mqlite_keys WHERE digest = ?"
+)
+SELECT_BY_MARKED_DIGEST: Final = Sql.no_lock(f"""
+    SELECT id, permissions, expires_at, revoked_at, {_QUEUES_COLUMN} FROM mqlite_keys WHERE digest = ?
+""")
+INSERT_KEY_QUEUES: Final = Sql.write(
+    "INSERT INTO mqlite_key_queues (key_id, patterns) VALUES (?, ?)"
 )
 INSERT_KEY: Final = Sql.write("""
     INSERT INTO mqlite_keys (digest, id, name, permissions, created_at, expires_at)
@@ -69,7 +88,11 @@ def hash_token(token: bytes) -> bytes:
 
 @operation()
 def create(
-    key_id: str, name: str, permissions: Sequence[str], expires_at: int
+    key_id: str,
+    name: str,
+    permissions: Sequence[str],
+    expires_at: int,
+    queues: Sequence[str] | None = None,
 ) -> OperationSteps[CreatedKey]:
     """Creates a key with a new token. `expires_at` is in epoch milliseconds, or 0 for no expiry.
 
@@ -78,18 +101,27 @@ def create(
     check_key_id(key_id)
     _check_name(name)
     granted = _normalize_permissions(permissions)
+    patterns = None if queues is None else _normalize_queues(queues, granted)
     now: int = yield GET_TIME
     if not (expires_at == 0 or now < expires_at <= MAX_MS):
         looks_like_seconds = now < expires_at * 1000 <= MAX_MS
         hint = "; it counts milliseconds, not seconds" if looks_like_seconds else ""
         raise InvalidArgument(f"expires_at_ms must be in the future, or 0 for no expiry{hint}")
     token = generate_token()
-    row = (hash_token(token.encode()), key_id, name, ",".join(granted), now, expires_at)
-    inserted_rows = yield FinalStatement(Statement(INSERT_KEY, row))
+    digest = (b"" if patterns is None else _DIGEST_MARK) + hash_token(token.encode())
+    insert = Statement(INSERT_KEY, (digest, key_id, name, ",".join(granted), now, expires_at))
+    inserted_rows = yield (FinalStatement(insert) if patterns is None else insert)
     if not inserted_rows:
         raise KeyConflict(f"a key with the id {key_id} exists; its token cannot be shown again")
+    if patterns is not None:
+        yield FinalStatement(Statement(INSERT_KEY_QUEUES, (key_id, json.dumps(patterns))))
     key = AccessKey(
-        id=key_id, name=name, permissions=granted, created_at_ms=now, expires_at_ms=expires_at
+        id=key_id,
+        name=name,
+        permissions=granted,
+        created_at_ms=now,
+        expires_at_ms=expires_at,
+        queues=patterns,
     )
     return CreatedKey(key, token)
 
@@ -146,6 +178,13 @@ def look_up(digests: Sequence[bytes]) -> OperationSteps[list[TokenLookup]]:
     """Looks up tokens by their digests. A key is already expired at the exact time of its
     expiry."""
     rows_per_digest = yield tuple(Statement(SELECT_BY_DIGEST, (digest,)) for digest in digests)
+    # Only the other tokens need a second statement, so an ordinary key costs one.
+    if others := [index for index, rows in enumerate(rows_per_digest) if not rows]:
+        marked = [(_DIGEST_MARK + digests[index],) for index in others]
+        found = yield tuple(Statement(SELECT_BY_MARKED_DIGEST, each) for each in marked)
+        rows_per_digest = [*rows_per_digest]
+        for index, rows in zip(others, found, strict=True):
+            rows_per_digest[index] = rows
     now: int = yield GET_TIME
     return [_lookup_result(rows, now) for rows in rows_per_digest]
 
@@ -153,13 +192,15 @@ def look_up(digests: Sequence[bytes]) -> OperationSteps[list[TokenLookup]]:
 def _lookup_result(rows: list[Row], now: int) -> TokenLookup:
     """Returns the lookup result for a token's rows of `SELECT_BY_DIGEST`."""
     if not rows:
-        return "", "invalid"
-    [(key_id, permissions, expires_at, revoked_at)] = rows
+        return "", "invalid", None
+    [(key_id, permissions, expires_at, revoked_at, queues)] = rows
     if revoked_at:
-        return key_id, "revoked"
+        return key_id, "revoked", None
     if expires_at and expires_at <= now:
-        return key_id, "expired"
-    return key_id, _parse_permissions(permissions)
+        return key_id, "expired", None
+    if queues == "[]":
+        return key_id, "invalid", None
+    return key_id, _parse_permissions(permissions), _parse_queues(queues)
 
 
 def check_key_id(value: str, field: str = "id") -> None:
@@ -195,6 +236,31 @@ def _normalize_permissions(permissions: Sequence[str]) -> Permissions:
     return tuple(name for name in PERMISSIONS if name in permissions)
 
 
+def _normalize_queues(queues: Sequence[str], granted: Permissions) -> tuple[str, ...]:
+    """Returns the names and prefixes without duplicates. Raises InvalidArgument."""
+    if "manage" in granted:
+        raise InvalidArgument(
+            "queues cannot be combined with the permission manage, which covers the whole broker"
+        )
+    patterns = tuple(dict.fromkeys(queues))
+    if not patterns:
+        raise InvalidArgument("queues must not be empty; leave it out for a key without this limit")
+    if len(patterns) > MAX_KEY_QUEUES:
+        raise InvalidArgument(
+            f"queues must have at most {MAX_KEY_QUEUES} names, got {len(patterns)}; a prefix such as"
+            " 'billing.*' covers many"
+        )
+    for pattern in patterns:
+        check_name(pattern, "each name in queues")
+        if "*" in pattern[:-1]:
+            raise InvalidArgument("a name in queues may have * only at its end, as in 'billing.*'")
+    return patterns
+
+
+def _parse_queues(patterns: str | None) -> KeyQueues:
+    return None if patterns is None else tuple(json.loads(patterns))
+
+
 def _parse_permissions(permissions: str) -> Permissions:
     """Parses the stored, comma-separated permissions, which `_normalize_permissions` has already
     validated."""
@@ -202,7 +268,7 @@ def _parse_permissions(permissions: str) -> Permissions:
 
 
 def _key_from_row(row: Row) -> AccessKey:
-    key_id, name, permissions, created_at, expires_at, revoked_at = row
+    key_id, name, permissions, created_at, expires_at, revoked_at, queues = row
     return AccessKey(
         id=key_id,
         name=name,
@@ -210,6 +276,7 @@ def _key_from_row(row: Row) -> AccessKey:
         created_at_ms=created_at,
         expires_at_ms=expires_at,
         revoked_at_ms=revoked_at,
+        queues=_parse_queues(queues),
     )
 
 

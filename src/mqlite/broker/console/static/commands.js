@@ -39,8 +39,9 @@ export function mqlite({ method, body }) {
   const command = COMMANDS[method.split("/")[1]]?.(body);
   if (!command) return null;
   const [name, words, given = {}] = command;
-  if (![...words, ...Object.values(given)].every(isPossible)) return null;
+  if (![...words, ...Object.values(given).flat()].every(isPossible)) return null;
   const flags = Object.entries(given)
+    .flatMap(([flag, value]) => [value].flat().map((each) => [flag, each])) // a list repeats its flag
     .filter(([, value]) => value || value === 0)
     .flatMap(([flag, value]) => (value === true ? `--${flag}` : [`--${flag}`, quote(value)]));
   const dash = words.some((word) => String(word).startsWith("-")) ? ["--"] : [];
@@ -205,7 +206,7 @@ const COMMANDS = {
     const parts = body.name === body.schedule.name && scheduled(body);
     return parts ? ["schedules update", ...parts] : null;
   },
-  CreateKey: ({ id, name, permissions, expires_at_ms }) =>
-    ["key create", [], { id, name, permissions: permissions.join(","), expires: moment(expires_at_ms) }],
+  CreateKey: ({ id, name, permissions, queues, expires_at_ms }) =>
+    ["key create", [], { id, name, permissions: permissions.join(","), queue: queues?.length === 0 ? IMPOSSIBLE : queues, expires: moment(expires_at_ms) }],
   RevokeKey: ({ id }) => ["key revoke", [], { id }],
 };

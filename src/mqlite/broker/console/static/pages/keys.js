@@ -51,6 +51,7 @@ const COLUMNS = [
   { name: "name", label: "Name", value: ({ name }) => name },
   { name: "state", label: "State", value: state, cell: statusText },
   { name: "permissions", label: "Permissions", value: ({ permissions }) => permissions.join(", ") },
+  { name: "queues", label: "Queues", value: ({ queues }) => (queues ? queues.join(", ") || "(none)" : "(all)") },
   { name: "created", label: "Created", number: true, value: (key) => key.created_at_ms, cell: (key) => time(key.created_at_ms) },
   { name: "expires", label: "Expires", number: true, wide: true, value: (key) => key.expires_at_ms || Infinity, cell: (key) => time(key.expires_at_ms) },
   { name: "id", label: "Id", plain: true, wide: true, value: ({ id }) => id, cell: ({ id }) => copyable(id, h("code", id.slice(0, 8), "…")) },
@@ -75,6 +76,9 @@ const PERMISSIONS = [
 
 const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
 
+// Only an empty field means "no limit". Blank lines alone become an empty list, which the broker refuses.
+const limitTo = (text) => (text ? { queues: text.split("\n").map((line) => line.trim()).filter(Boolean) } : {});
+
 /** Opens the dialog that creates a key. Its token is kept only until the dialog closes. */
 const create = () =>
   dialog("New access key", (self) => {
@@ -86,9 +90,10 @@ const create = () =>
         { name: "name", label: "Name", hint: "Its owner or purpose" },
         { name: "permissions", label: "Permissions", kind: "choice", value: "send,listen", options: PERMISSIONS, half: true },
         { name: "expires_at_ms", label: "Expires", kind: "time", hint: "Empty: never", half: true },
+        { name: "queues", label: "Queues", kind: "area", attributes: { rows: 2 }, hint: "One queue, topic or prefix* per line; the key then handles only their messages. Empty: no limit" },
       ],
-      request: ({ permissions, ...values }) =>
-        request("AuthService/CreateKey", { id: newId(), permissions: permissions.split(","), ...values }),
+      request: ({ permissions, queues, ...values }) =>
+        request("AuthService/CreateKey", { id: newId(), permissions: permissions.split(","), ...values, ...limitTo(queues) }),
       submit: "Create key",
       done: ({ key, token }) => void Object.assign(made, { name: key.name, token }),
       cancel: () => self.close(),

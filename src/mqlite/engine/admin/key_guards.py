@@ -1,0 +1,140 @@
+"""Keeps an access key for named queues away from the jobs in those queues.
+
+Whoever holds a job's message reads the job's arguments and decides its result, which can start or
+cancel jobs in other queues. So a request that meets a job's message is refused, and changes nothing.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from mqlite.engine.catalog import Queue, require_backing_queue
+from mqlite.engine.ids import decode_row_uuid
+from mqlite.engine.messages.claimed import ClaimedMessages
+from mqlite.engine.messages.delivery_lookup import HAS_UUID_LENGTH
+from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.steps import (
+    FinalStatement,
+    Operation,
+    OperationSteps,
+    Statement,
+    TransactionPlan,
+    operation,
+)
+from mqlite.errors import NotFound, PermissionDenied
+from mqlite.runtime.quoting import quote_name
+from mqlite.types.messages import MessageData, PeekedMessages
+
+T = TypeVar("T")
+
+_QUEUE_NAME: Final = "(SELECT q.name FROM mqlite_queues AS q WHERE q.id = queue_id)"
+SELECT_JOB_IDS: Final = Sql.no_lock(f"""
+    SELECT {_QUEUE_NAME}, seq, job_id FROM mqlite_messages WHERE {in_list("seq")}
+    UNION ALL SELECT {_QUEUE_NAME}, seq, job_id FROM mqlite_jobs WHERE {in_list("seq")}
+""")
+"""Reads both tables, because a job outlives its message."""
+_HAS_MESSAGE_ID: Final = f"{in_list('message_id')} AND {HAS_UUID_LENGTH} AND queue_id = ?"
+SELECT_SEQS_BY_MESSAGE_ID: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_messages WHERE {_HAS_MESSAGE_ID}
+    UNION ALL SELECT seq FROM mqlite_finished WHERE {_HAS_MESSAGE_ID}
+""")
+
+
+def job_error() -> PermissionDenied:
+    return PermissionDenied(
+        "a key for named queues cannot use jobs, and this request met one in the queue; keep jobs in"
+        " a queue of their own"
+    )
+
+
+def refuse_jobs(messages: Iterable[MessageData]) -> None:
+    if any(message.job_id for message in messages):
+        raise job_error()
+
+
+@operation(read_only=True, is_settlement=True)
+def find_job_ids(seqs: Collection[int]) -> OperationSteps[dict[tuple[str, int], str]]:
+    """Returns job ids by queue name and sequence number. A plain message has the empty id, and is
+    left out once it is finished."""
+    listed = json.dumps([*seqs])
+    rows = yield Statement(SELECT_JOB_IDS, (listed, listed))
+    return {(queue, seq): job_id for queue, seq, job_id in rows}
+
+
+def claim_without_jobs(claim: Operation[ClaimedMessages]) -> Operation[ClaimedMessages]:
+    """Returns a claim that is rolled back with PermissionDenied if it takes a job. No part of it
+    commits early, and it is not merged with the claims of other clients."""
+
+    def claim_and_check() -> OperationSteps[ClaimedMessages]:
+        steps, result = claim.create_steps(), None
+        while True:
+            try:
+                step = steps.send(result)
+            except StopIteration as stop:
+                claimed: ClaimedMessages = stop.value
+                refuse_jobs(claimed)
+                return claimed
+            result = yield (step.step if isinstance(step, FinalStatement) else step)
+
+    return replace(
+        claim, create_steps=claim_and_check, try_without_write_lock=False, merge_spec=None
+    )
+
+
+def peek_without_jobs(peek: TransactionPlan[PeekedMessages]) -> TransactionPlan[PeekedMessages]:
+    """Runs a peek, and raises PermissionDenied if it reads a job. The check precedes the filter,
+    whose matches would otherwise reveal the job's arguments."""
+    result = None
+    while True:
+        try:
+            action = peek.send(result)
+        except StopIteration as stop:
+            page: PeekedMessages = stop.value
+            return page
+        result = yield action
+        if isinstance(result, PeekedMessages):
+            refuse_jobs(result)
+
+
+@operation(read_only=True, is_settlement=True)
+def require_allowed_subscription(
+    topic: str, name: str, allows: Callable[[str], bool]
+) -> OperationSteps[Queue]:
+    """Returns a subscription's backing queue, if `allows` accepts its name. Otherwise raises the
+    same NotFound as for a missing topic or subscription, so that the error reveals neither."""
+    try:
+        queue = yield from require_backing_queue(topic, name)
+        if allows(queue.name):
+            return queue
+    except NotFound:
+        pass
+    raise NotFound(
+        f"topic {quote_name(topic)} has no subscription {quote_name(name)} that this key may use"
+    )
+
+
+def on_allowed_subscription(
+    action: Operation[T],
+    topic: str,
+    name: str,
+    allows: Callable[[str], bool],
+    message_ids: Sequence[str],
+) -> Operation[T]:
+    """Returns an operation that first checks the subscription, and that none of the `/v1` message
+    ids is a job's. The subscription may have been replaced since the request was admitted."""
+
+    def check_and_run() -> OperationSteps[T]:
+        queue = yield from require_allowed_subscription(topic, name, allows).create_steps()
+        if ids := [*filter(None, message_ids)]:
+            rows = yield Statement(SELECT_SEQS_BY_MESSAGE_ID, (json.dumps(ids), queue.id) * 2)
+            seqs = {seq for (seq,) in rows} | {decode_row_uuid("message", id_) for id_ in ids}
+            job_ids = yield from find_job_ids(seqs).create_steps()
+            if any(job_ids.get((queue.name, seq)) for seq in seqs):
+                raise job_error()
+        return (yield from action.create_steps())
+
+    return replace(action, create_steps=check_and_run, is_quick=False, merge_spec=None)
