@@ -14,13 +14,16 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from starlette.applications import Starlette
+from starlette.routing import Mount
 
 import mqlite
 from broker.keying import AUTH, QUEUE, create
 from broker.support import TOKEN, TOKENS, Api, Reply
+from broker.test_mount import running
 from mqlite.broker.app import Broker
 from mqlite.broker.rest import contract as rest
-from mqlite.broker.serve import serving
+from mqlite.broker.serve import asgi, serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.admin import keys
@@ -150,6 +153,20 @@ def test_every_endpoint_is_denied_or_limited_to_the_names(shared: Shop, endpoint
 @pytest.mark.parametrize("path", ["/v1/topics/{}/nothing", "/v1/topics/{}/subscribers/mine/claim"])
 def test_a_wrong_path_or_method_reveals_no_topic(shared: Shop, path: str) -> None:
     assert_denied_alike(lambda name: shared.api.request("PUT", path.format(name)), "secret-topic")
+
+
+def test_a_mounted_broker_applies_the_names(shared: Shop) -> None:
+    app = Starlette(routes=[Mount("/mq", app=asgi(shared.mq, tokens=TOKENS))])
+    with running(app) as url:
+        api = Api(url, shared.token)
+        statuses = [
+            (
+                api.post_to(f"/mq{QUEUE}Send", {"queue": name, "messages": [{}]}).status,
+                api.post_to(f"/mq/v1/topics/{name}/messages", {"message": "m"}).status,
+            )
+            for name in ("events", "secret-topic")
+        ]
+    assert statuses == [(200, 202), (403, 403)]
 
 
 def test_metrics_are_denied(shared: Shop) -> None:
@@ -321,6 +338,7 @@ def test_a_job_in_an_allowed_queue_is_not_received_or_shown(shop: Shop) -> None:
         ("active", 0)
     ] * 2
     assert shop.mq.get_job(job).state == "queued"
+    assert shop.mq.receive(queue)[0].job_id == job.id
 
 
 @pytest.mark.parametrize("message_id", ["", "A" * 36])

@@ -7,7 +7,7 @@ a name exists. `rest/endpoints.py` applies the same rules to `/v1`.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Final
 
 from mqlite.broker import celery_access
@@ -157,7 +157,7 @@ async def _refuse_jobs(
 
 def dispatch(
     call: ServerCall, request: Request[Any], budget_ms: int | None = None
-) -> Awaitable[Any]:
+) -> Coroutine[Any, Any, Any]:
     """Like `dispatch_async`, but a key for named queues neither receives nor peeks at a job."""
     if call.key_queues is not None:
         if isinstance(request, receiving.Receive):

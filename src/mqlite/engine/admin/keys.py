@@ -48,7 +48,7 @@ _DIGEST_BYTES: Final = 32
 _QUEUES_COLUMN: Final = f"""CASE WHEN length(digest) > {_DIGEST_BYTES} THEN coalesce(
     (SELECT patterns FROM mqlite_key_queues WHERE key_id = mqlite_keys.id), '[]') END"""
 """A key's queues as JSON, or NULL if it has no such limit. A key that has lost its queues, as in a
-copy that version 0.5 made, allows nothing."""
+partial restore, allows nothing."""
 _KEY_COLUMNS: Final = f"id, name, permissions, created_at, expires_at, revoked_at, {_QUEUES_COLUMN}"
 
 SELECT_BY_DIGEST: Final = Sql.no_lock(
