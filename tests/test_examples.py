@@ -9,13 +9,14 @@ import runpy
 import shutil
 import signal
 import socket
+import sqlite3
 import subprocess
 import sys
 import threading
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -97,17 +98,19 @@ def test_example_programs_print_the_expected_output(name: str) -> None:
     assert ran.stdout == TESTED[name]
 
 
-def test_the_shops_own_tests() -> None:
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "shop"]
+@pytest.mark.parametrize("example", ["shop", "orders"])
+def test_an_examples_own_tests(example) -> None:
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", example]
     ran = subprocess.run(command, cwd=EXAMPLES, capture_output=True, text=True, timeout=PATIENCE_S)
     assert ran.returncode == 0, ran.stdout
 
 
-def test_the_tutorial_shows_the_shop_as_it_is() -> None:
-    shop = "\n".join(file.read_text() for file in (EXAMPLES / "shop").glob("*.py"))
-    shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tutorial.md"), re.M | re.S)
+@pytest.mark.parametrize(("page", "example"), [("tutorial", "shop"), ("events", "orders")])
+def test_a_guide_shows_its_example_as_it_is(page, example) -> None:
+    code = "\n".join(file.read_text() for file in (EXAMPLES / example).glob("*.py"))
+    shown = re.findall(r"^```python\n(.*?)^```$", pages.text(f"docs/{page}.md"), re.M | re.S)
     assert len(shown) >= 5
-    assert [part for part in shown if part not in shop] == []
+    assert [part for part in shown if part not in code] == []
 
 
 def test_the_shop_runs_with_two_web_processes_and_a_worker(start: Start) -> None:
@@ -141,6 +144,81 @@ def test_the_shop_runs_with_two_web_processes_and_a_worker(start: Start) -> None
     until_said(jobs, "order 1: 150 cents for a pen")
     jobs.send_signal(signal.SIGTERM)
     assert jobs.wait(PATIENCE_S) == 0
+
+
+def rows_of(path, query):
+    """Returns no rows until the service has created its table."""
+    with suppress(sqlite3.OperationalError), closing(sqlite3.connect(path)) as connection:
+        return connection.execute(query).fetchall()
+    return []
+
+
+@pytest.mark.parametrize("through_broker", [False, True])
+def test_the_order_system_with_real_workers(start, tmp_path, through_broker):
+    """As in the guide: on the shop's file, and with a relay, a broker and a key for each service."""
+    python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES), PYTHONUNBUFFERED="1")
+
+    def run(*command, **environment):
+        process = python(*command, **environment)
+        output = process.communicate(timeout=PATIENCE_S)[0]
+        assert process.returncode == 0, output
+        return output
+
+    def invoices():
+        return dict(rows_of(tmp_path / "billing.db", "SELECT order_id, state FROM invoices"))
+
+    def worker(name, **environment):
+        if not through_broker:
+            return python("mqlite", "worker", f"orders.{name}", **admin, **environment)
+        token = mq.create_key(
+            mqlite.generate_key_id(), name=name, permissions=["listen"], queues=[name]
+        ).token
+        access = admin | {"MQLITE_TOKEN": token}
+        return python("mqlite", "worker", f"orders.{name}", **access, **environment)
+
+    with ExitStack() as stack:
+        mq = stack.enter_context(
+            mqlite.open(tmp_path / ("broker.db" if through_broker else "shop.db"))
+        )
+        admin, others = {"MQLITE_DB": "shop.db"}, []
+        if through_broker:
+            url = stack.enter_context(mq.serving(tokens=["mqk_admin"]))
+            admin = {"MQLITE_ENDPOINT": url, "MQLITE_TOKEN": "mqk_admin"}
+            run("orders.prepare", url, **admin)
+            token = mq.create_key(
+                mqlite.generate_key_id(), name="shop", permissions=["send"], queues=["orders"]
+            ).token
+            relay = ("mqlite", "worker", "orders.relay", "--db", "shop.db")
+            with mqlite.open(tmp_path / "shop.db") as own:
+                others.append(python(*relay, BROKER_URL=url, SHOP_TOKEN=token))
+                eventually(own.list_subscriptions)
+        else:
+            run("orders.prepare", "shop.db")
+        billing, mail, analytics = map(worker, ("billing", "mail", "analytics"))
+        for action in (
+            "place ada 1999 EUR",
+            "place ada 500 CHF",
+            "cancel 2",
+            "place bob 7 EUR",
+            "ship 3",
+        ):
+            run("orders.shop", *action.split())
+        until_said(mail, "to bob: thank you for order 3")
+        eventually(lambda: len(rows_of(tmp_path / "analytics.db", "SELECT * FROM events")) == 5)
+        eventually(lambda: invoices() == {1: "open", 3: "open"} and mq.stats("billing").total == 2)
+        eventually(lambda: mq.stats("billing").dead_lettered == 1)
+        assert "ada" in run("mqlite", "status", **admin)
+        assert "UnknownCurrency" in run("mqlite", "peek", "billing", **admin)
+
+        billing.send_signal(signal.SIGTERM)
+        assert billing.wait(PATIENCE_S) == 0
+        billing = worker("billing", CURRENCIES="EUR,CHF")
+        run("mqlite", "redrive", "billing", **admin)
+        eventually(lambda: invoices() == {1: "open", 2: "void", 3: "open"})
+        for process in (billing, mail, analytics, *others):
+            process.send_signal(signal.SIGTERM)
+            output = process.communicate(timeout=PATIENCE_S)[0]
+            assert (process.returncode, "WARNING" in output) == (0, False), output
 
 
 def test_five_tasks_take_21_lines(start: Start) -> None:

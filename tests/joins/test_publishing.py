@@ -81,3 +81,22 @@ def test_a_transaction_of_a_task_publishes_too(path: Path) -> None:
             assert [message.body for message in received] == [b"1", b"2"]
 
     asyncio.run(main())
+
+
+def test_an_outbox_publishes_with_ids(mq, caller, topic):
+    mq.subscribe(topic, "filtered", expr='subject == "wanted"')
+    with suppress(Undo), caller.transaction():
+        caller.outbox().publish(topic, b"never", wait=False)
+        raise Undo
+    receiver = waiting_receiver(mq, "filtered")
+    with caller.transaction():
+        outbox = caller.outbox()
+        published = [outbox.publish(topic, b"1", idempotency_key="k", subject="wanted")]
+        published += outbox.publish_batch(topic, [b"2", mqlite.publication(b"3", group_id="g")])
+        assert outbox.publish(topic, b"1", idempotency_key="k", subject="wanted").duplicate
+        with pytest.raises(mqlite.NotFound):
+            outbox.publish("missing", b"x")
+    ids = [each.message_id for each in published]
+    assert len(set(ids)) == 3
+    assert [message.message_id for message in receiver.result()] == ids[:1]
+    assert [message.message_id for message in mq.peek("b")] == ids

@@ -221,3 +221,57 @@ def test_opening_the_queue_recreates_the_function(
         call(connection, "q", "x")
         connection.commit()
         assert bodies(mq) == [b"x"]
+
+
+@pytest.mark.parametrize("by_declaration", [False, True])
+@pytest.mark.parametrize(
+    ("call", "argument", "warning"),
+    [
+        ("PERFORM mqlite_send('it''s', 'x');", "", "fails that runs the trigger tell on orders"),
+        ("PERFORM MQLITE_SEND (queue => 'it''s', body => 'x');", "", "fails that runs the trigger"),
+        ("PERFORM mqlite_send(TG_ARGV[0], 'x');", "'it''s'", "fails that runs the trigger"),
+        ("PERFORM mqlite_send(lower('IT''S'), 'x');", "", "may fail that runs the trigger"),
+        ("PERFORM helper();", "", "fails that runs the function helper"),
+        ("PERFORM SCHEMA.mqlite_send('it''s', 'x');", "", "fails that runs the trigger"),
+        ("IF false THEN PERFORM other.mqlite_send('it''s', 'x'); END IF;", "", None),
+        ("PERFORM mqlite_send(TG_ARGV[0], 'x');", "'q'", None),
+        ("PERFORM mqlite_send('q', 'it''s'); -- mqlite_send('it''s', 'x')", "", None),
+    ],
+)
+def test_a_filter_that_breaks_a_trigger_gets_a_warning(
+    mq, connection, caplog, call, argument, warning, by_declaration
+):
+    def subscribe(expr):
+        caplog.clear()
+        if by_declaration:
+            workers = mqlite.Workers()
+            workers.subscriber("it's", "fraud", expr=expr)(print)
+            workers.prepare(mq)
+        else:
+            mq.subscribe("it's", "fraud", expr=expr)
+        return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+
+    [(schema,)] = connection.execute("SELECT current_schema()")
+    call = call.replace("SCHEMA", schema)
+    if "helper" in call:
+        connection.execute("""CREATE FUNCTION helper() RETURNS void LANGUAGE plpgsql AS $$
+            BEGIN PERFORM mqlite_send('it''s', 'x'); END $$""")
+    connection.execute(f"""
+        CREATE FUNCTION tell() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN
+            {call}
+            RETURN NEW;
+        END $$;
+        CREATE TRIGGER tell AFTER INSERT ON orders FOR EACH ROW EXECUTE FUNCTION tell({argument});
+    """)
+    connection.commit()
+    assert subscribe("") == []
+    warnings = subscribe("body_json.cents > 100")
+    if warning is None:
+        assert warnings == []
+        connection.execute("INSERT INTO orders VALUES (1)")
+    else:
+        assert [warning in each for each in warnings] == [True]
+        with pytest.raises(psycopg.errors.FeatureNotSupported):
+            connection.execute("INSERT INTO orders VALUES (1)")
+    connection.rollback()

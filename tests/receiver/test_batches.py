@@ -205,3 +205,25 @@ def test_a_run_that_fails_while_a_batch_fills_waits_for_no_handler(world: World)
     world.mq.delete_queue("q", discard_messages=True)
     with pytest.raises(mqlite.NotFound):
         driven.result()
+
+
+@pytest.mark.parametrize("ordering", ["standard", "group_fifo", "strict_fifo"])
+def test_a_batch_does_not_wait_for_messages_behind_its_own(world, ordering):
+    async def handle(messages):
+        seen.append([message.text for message in messages])
+
+    seen = []
+    is_strict = ordering == "strict_fifo"
+    world.mq.create_queue("q", ordering_mode=ordering)
+    texts = [f"{group}{number}" for number in range(4) for group in "abc"]
+    world.mq.send_batch("q", [mqlite.message(t, group_id="" if is_strict else t[0]) for t in texts])
+    # The clock stands still, so a batch that waits never starts.
+    driven = Driven(world, handle, batch=100, batch_wait="10s")
+    if is_strict:
+        eventually(lambda: driven.counts.completed == 12)
+        assert seen == [[text] for text in texts]
+    else:
+        # Nothing waits behind the last message of a group, so other groups can still join it.
+        eventually(lambda: driven.counts.completed == 9 and world.mq.stats("q").locked == 3)
+        assert seen == [texts[:3], texts[3:6], texts[6:9]]
+    driven.stop()

@@ -235,3 +235,98 @@ def test_the_error_for_the_wrong_kind_of_handle_names_the_right_function(
     }.items():
         with pytest.raises(InvalidArgument, match=advice):
             mistake()
+
+
+def _fail(cents):
+    try:
+        assert cents > 0
+    except AssertionError as error:
+        raise ValueError("not billed") from error
+
+
+def test_raise_errors_raises_after_the_settlement_and_keeps_the_tracebacks(mq):
+    mq.create_queue("q", retry_initial_delay="1m")
+    mq.send_batch("q", ["-1", "1"])
+    with pytest.raises(ValueError, match="not billed") as raised:
+        drain(mq, "q", _fail, type=int, raise_errors=True)
+    assert raised.traceback[-1].name == "_fail"
+    assert raised.value.__cause__.__traceback__ is not None
+    assert (mq.stats("q").scheduled, mq.stats("q").active) == (1, 1)
+    later(mq, "1m")
+    assert drain(mq, "q", _fail, type=int) == mqlite.Counts(completed=1, abandoned=1)
+
+
+@pytest.mark.parametrize("helper", ["drain", "work", "drain_async", "work_async"])
+@pytest.mark.parametrize(
+    ("body", "returned", "text"),
+    [
+        ("1", KeyError("lost"), "lost"),
+        ("x", None, "JSON"),
+        ("1", object(), "InvalidResult"),
+        ("1", mqlite.Reject("deliberate"), None),
+        ("1", mqlite.Abandon("1m"), None),
+    ],
+)
+def test_raise_errors_raises_what_the_handler_did_not_choose(
+    mq, async_mq, helper, body, returned, text
+):
+    mq.create_queue("q")
+    mq.enqueue("q", body)
+    workers = Workers()
+    handler = workers.worker("q", type=int)(lambda number: returned).func
+    run = {
+        "drain": lambda: drain(mq, "q", handler, type=int, raise_errors=True),
+        "work": lambda: work(mq, workers, raise_errors=True),
+        "drain_async": lambda: asyncio.run(
+            drain_async(async_mq, "q", handler, type=int, raise_errors=True)
+        ),
+        "work_async": lambda: asyncio.run(work_async(async_mq, workers, raise_errors=True)),
+    }[helper]
+    if text is None:
+        run()
+    else:
+        with pytest.raises(Exception, match=text):
+            run()
+    assert mq.peek("q")[0].delivery_count == 1
+
+
+def test_raise_errors_overrides_that_of_an_app_for_one_call():
+    app = mqlite.App(":memory:")
+    bill = app.task(name="bill")(_fail)
+    with mqlite.testing.open_app(app):
+        bill.enqueue(-1)
+        with pytest.raises(ValueError, match="not billed"):
+            work(app, raise_errors=True)
+        later(app, "1m")
+        assert work(app)["default"].abandoned == 1
+
+
+def test_the_marker_applies_to_handlers_and_is_off_by_default(tmp_path):
+    (tmp_path / "conftest.py").write_text('pytest_plugins = ["mqlite.testing.fixtures"]')
+    (tmp_path / "test_it.py").write_text("""
+import pytest
+from mqlite import testing
+
+def run(**options):
+    with testing.open_memory() as mq:
+        mq.create_queue("q")
+        mq.send("q", "x")
+        return testing.drain(mq, "q", lambda message: 1 / 0, **options).abandoned
+
+@pytest.mark.mqlite(raise_errors=True)
+class TestMarked:
+    def test_raises(self):
+        pytest.raises(ZeroDivisionError, run)
+        assert run(raise_errors=False) == 10
+
+    @pytest.mark.mqlite(raise_errors=False)
+    def test_overridden(self):
+        assert run() == 10
+
+def test_unmarked():
+    assert run() == 10
+""")
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
+    ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+    assert ran.returncode == 0, ran.stdout
+    assert "3 passed" in ran.stdout

@@ -191,7 +191,9 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     schedules.ScheduleRuns: _schedule_runs,
     values.DeleteValues: lambda r: stored_values.delete_values(r.keys),
     values.ListItems: lambda r: stored_values.list_items(r.key, r.offset),
-    keys.CreateKey: lambda r: engine_keys.create(r.id, r.name, r.permissions, r.expires_at_ms),
+    keys.CreateKey: lambda r: engine_keys.create(
+        r.id, r.name, r.permissions, r.expires_at_ms, r.queues
+    ),
     keys.ListKeys: lambda r: engine_keys.list_page(r.after_id, r.limit, r.sort),
     keys.RevokeKey: lambda r: engine_keys.revoke(r.id),
 }

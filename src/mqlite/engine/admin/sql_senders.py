@@ -13,26 +13,34 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement
 
 SELECT_CALLERS: Final = Sql.no_lock(
-    "SELECT '', '', '', '', x'' WHERE 0",
+    "SELECT '', '', '', '', x'', '', 0 WHERE ? IS NULL",
     postgres="""
-    SELECT p.oid::regproc::text, p.prosrc, t.tgname::text, t.tgrelid::regclass::text, t.tgargs
+    SELECT p.oid::regproc::text, p.prosrc, t.tgname::text, t.tgrelid::regclass::text, t.tgargs,
+           ours.nspname::text,
+           (SELECT count(*) FROM pg_catalog.pg_proc AS other
+             WHERE other.proname = $1::name AND other.pronamespace = p.pronamespace
+               AND other.pronamespace <> ours.oid)
       FROM pg_catalog.pg_proc AS p
+      JOIN pg_catalog.pg_namespace AS ours
+        ON ours.oid = (SELECT relnamespace FROM pg_catalog.pg_class WHERE oid = 'mqlite_queues'::regclass)
       LEFT JOIN pg_catalog.pg_trigger AS t ON t.tgfoid = p.oid AND t.tgenabled <> 'D'
-     WHERE strpos(lower(p.prosrc), 'mqlite_send') > 0 AND p.proname <> 'mqlite_send'
+     WHERE strpos(lower(p.prosrc), $1::text) > 0 AND p.proname <> $1::text
        AND (t.oid IS NOT NULL OR p.prorettype <> 'trigger'::regtype)
      ORDER BY 1, 3, 4
     """,
 )
-"""Selects each function that mentions `mqlite_send`: its name and source, and the name, table and
-arguments of each enabled trigger that runs it. Other databases have no such functions."""
+"""Selects each function that mentions `mqlite_send`: its name and source; the name, table and
+arguments of each enabled trigger that runs it; the queue's schema; and whether the function is in
+the schema of another queue. Other databases have no such functions. The name is a parameter,
+because the store adds its schema to mqlite's names in a statement."""
 
 _LITERAL: Final = r"'(?:[^']|'')*'"
 _LITERAL_OR_COMMENT: Final = re.compile(rf"({_LITERAL})|--[^\n]*|/\*.*?\*/", re.DOTALL)
 _CALL: Final = re.compile(
-    rf"""\bmqlite_send"?\s*\(\s*(?:queue\s*(?:=>|:=)\s*)?(?:({_LITERAL})(?:::\w+)?\s*,|(tg_argv\s*\[\d+\]\s*,))?""",
+    rf"""(?:(\w+|"[^"]+")\s*\.\s*)?"?\bmqlite_send"?\s*\(\s*(?:queue\s*(?:=>|:=)\s*)?(?:({_LITERAL})(?:::\w+)?\s*,|(tg_argv\s*\[\d+\]\s*,))?""",
     re.IGNORECASE,
 )
-"""A call. Its groups are the first argument, if that is a literal or a trigger's argument."""
+"""A call. Its groups are the schema, and the first argument if that is a literal or a trigger's."""
 _MAX_NAMED: Final = 5
 
 
@@ -40,10 +48,16 @@ def describe_broken_senders(topic: str) -> OperationSteps[str | None]:
     """Returns a warning if a filter on this topic makes a function in the database fail."""
     literal = "'" + topic.replace("'", "''") + "'"
     certain, possible = [], []
-    for function, source, trigger, table, arguments in (yield Statement(SELECT_CALLERS)):
+    for function, source, trigger, table, arguments, schema, is_elsewhere in (
+        yield Statement(SELECT_CALLERS, ("mqlite_send",))
+    ):
         caller = f"the trigger {trigger} on {table}" if trigger else f"the function {function}"
         code = _LITERAL_OR_COMMENT.sub(lambda match: match[1] or " ", source)
-        targets = [match.groups() for match in _CALL.finditer(code)]
+        targets = [
+            (call[2], call[3])
+            for call in _CALL.finditer(code)
+            if (call[1] in (f'"{schema}"', schema, schema.upper()) if call[1] else not is_elsewhere)
+        ]
         is_argument = topic.encode() in bytes(arguments or b"").split(b"\0")
         if any(
             named == literal or (from_trigger and is_argument) for named, from_trigger in targets
@@ -54,10 +68,10 @@ def describe_broken_senders(topic: str) -> OperationSteps[str | None]:
     callers = certain or possible
     if not callers:
         return None
-    verb = "sends" if certain else "may send"
+    verb = "fails" if certain else "may fail"
     names = ", ".join(callers[:_MAX_NAMED]) + (" and others" if len(callers) > _MAX_NAMED else "")
     return (
-        f"topic {topic!r} now has a filter, so mqlite_send refuses it, which fails the transaction"
-        f" of what {verb} to it: {names}. Remove the filter and select messages in the handler, or"
-        " publish through mqlite.outbox"
+        f"topic {topic!r} now has a filter, and mqlite_send refuses such a topic. So every"
+        f" transaction {verb} that runs {names}. Remove the filter and select messages in the"
+        " handler, or publish through mqlite.outbox"
     )

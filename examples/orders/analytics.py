@@ -1,0 +1,15 @@
+"""Records every event, whatever its type. Run it with `mqlite worker orders.analytics`."""
+
+import mqlite
+from orders.database import transaction
+
+SCHEMA = "CREATE TABLE IF NOT EXISTS events (id PRIMARY KEY, subject, body)"
+
+workers = mqlite.Workers()
+
+
+@workers.subscriber("orders", "analytics", batch=100, batch_wait="1s")
+def record(messages: list[mqlite.Delivery]) -> None:
+    rows = [(each.message_id, each.subject, each.text) for each in messages]
+    with transaction("analytics.db", SCHEMA) as database:
+        database.executemany("INSERT OR IGNORE INTO events VALUES (?, ?, ?)", rows)

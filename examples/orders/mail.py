@@ -1,0 +1,15 @@
+"""Confirms each order. Run it with `mqlite worker orders.mail`."""
+
+import mqlite
+from orders.events import OrderPlaced
+
+workers = mqlite.Workers()
+
+
+@workers.subscriber("orders", "mail", expr='subject == "order.placed"', timeout="1m")
+def confirm(event: OrderPlaced) -> None:
+    send_mail(event.customer, f"thank you for order {event.order}")
+
+
+def send_mail(customer: str, text: str) -> None:
+    print(f"to {customer}: {text}")

@@ -1,0 +1,23 @@
+"""Creates the subscriptions before the first order: `python -m orders.prepare shop.db`.
+
+The argument can also be a broker's URL, with a key that has `manage` in MQLITE_TOKEN.
+"""
+
+import os
+import sys
+
+import mqlite
+from orders import analytics, billing, mail
+
+
+def prepare(mq: mqlite.MQ) -> None:
+    for service in (billing, mail, analytics):
+        service.workers.prepare(mq)
+
+
+if __name__ == "__main__":
+    [_, place] = sys.argv
+    is_broker = place.startswith(("http:", "https:"))
+    token = os.environ.get("MQLITE_TOKEN", "")
+    with mqlite.connect(place, token=token) if is_broker else mqlite.open(place) as handle:
+        prepare(handle)
