@@ -205,7 +205,7 @@ def test_the_age_counts_from_when_a_message_was_first_due(make_world: Make) -> N
     for queue in detours:
         for message in mq.receive(queue, max_messages=2):
             message.reject()
-    for wait, left in ((0, [b"scheduled"]), (12 * DAY, [b"scheduled"]), (1, [])):
+    for wait, left in ((DAY + 1, [b"scheduled"]), (11 * DAY - 1, [b"scheduled"]), (1, [])):
         world.later(wait)
         assert {queue: bodies(mq.peek(queue)) for queue in detours} == dict.fromkeys(detours, left)
     world.maintain()
@@ -222,4 +222,19 @@ def test_a_message_that_was_delivered_early_ages_from_then(make_world: Make) -> 
     world.later(DAY)
     assert dead(world.mq) == [seq]
     world.later(1)
+    assert dead(world.mq) == []
+
+
+@pytest.mark.parametrize(("max_age_ms", "spared_ms"), [(14 * DAY, DAY), (HOUR, HOUR)])
+def test_an_old_message_is_kept_for_a_while_after_it_fails(
+    make_world: Make, max_age_ms: int, spared_ms: int
+) -> None:
+    world = make_world(dlq_max_age=f"{max_age_ms}ms")
+    world.mq.create_queue("q")
+    seq = world.mq.send("q", b"waited through an outage")
+    world.later(20 * DAY)
+    one(world.mq, "q").reject()
+    world.later(spared_ms)
+    assert dead(world.mq) == [seq]
+    world.later(MINUTE)
     assert dead(world.mq) == []

@@ -164,6 +164,27 @@ def settle_in_threads(path: str) -> None:
     in_threads(work)
 
 
+def fail_and_redrive(path: str) -> None:
+    """Fails messages in every way, and redrives the dead letters that then block their groups."""
+    mq = mqlite.open(path)
+    hold_at_statement(mq, "COMMIT", 150)
+
+    def work(number: int) -> None:
+        for i in itertools.count(number):
+            for message in mq.receive("q", wait=0.01, max_messages=1 + i % 3):
+                say("claimed", message.group_id, message.seq_number)
+                if i % 5 == 0:
+                    message.abandon()
+                elif i % 7 == 0:
+                    message.reject("bad")
+                else:
+                    message.complete()
+            if i % 11 == 0:
+                mq.redrive("q", max_messages=2)
+
+    in_threads(work)
+
+
 def consume(path: str) -> None:
     """The owner beside other processes that send: complete each message, and say so first."""
     mq = mqlite.open(path)

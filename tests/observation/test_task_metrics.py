@@ -22,6 +22,9 @@ FAMILIES = {
     "mqlite_limit_overrides": {"kind"},
     "mqlite_queue_backlog": {"queue"},
     "mqlite_queue_paused": {"queue"},
+    "mqlite_queue_blocked_groups": {"queue"},
+    "mqlite_queue_blocked_messages": {"queue"},
+    "mqlite_blocked_group_messages": {"queue", "group", "dead_letter"},
 }
 
 
@@ -77,3 +80,18 @@ def test_held_jobs_are_no_backlog(reopen):
     found = scrape(mq)
     assert found["mqlite_queue_backlog", "q"] == 1
     assert found["mqlite_task_paused", "t"] == found["mqlite_limit_overrides", "paused"] == 1
+
+
+def test_what_waits_for_a_dead_letter_is_no_backlog(reopen):
+    mq = reopen()
+    mq.create_queue("q", block_on_dead_letter=True)
+    group = 'a "b"\n\\'
+    dead = mq.send("q", "placed", group_id=group)
+    mq.send("q", "canceled", group_id=group)
+    mq.enqueue("q", subject="t", group_id=group)
+    mq.receive("q")[0].reject()
+    mq.send("q", "placed", group_id="other")
+    found = scrape(mq)
+    assert found["mqlite_queue_backlog", "q"] == found["mqlite_queue_blocked_groups", "q"] == 1
+    assert found["mqlite_queue_blocked_messages", "q"] == 2
+    assert found["mqlite_blocked_group_messages", "q", group, str(dead)] == 2

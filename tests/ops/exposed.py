@@ -14,9 +14,11 @@ from mqlite import errors
 from mqlite.broker import publish_metrics, task_metrics
 from mqlite.broker.metrics import render_metrics
 from mqlite.engine.activity.limit_overrides import OverrideCounts
+from mqlite.engine.admin.blocked_groups import BlockedCounts
 from mqlite.observation import schema, vocabulary
 from mqlite.types.activity import TaskSample
 from mqlite.types.messages import MESSAGE_STATES
+from mqlite.types.queues import BlockedGroup
 
 _SELECTOR: Final = re.compile(r"\b((?:mqlite_\w+)|up|ALERTS)\b(?:\{([^}]*)\})?")
 _MATCHER: Final = re.compile(r'(\w+)\s*(?:=~|!~|!=|=)\s*"([^"]*)"')
@@ -56,6 +58,7 @@ def series() -> dict[str, dict[str, set[str]]]:
         {"q": False},
         paused_tasks=[],
         overrides=OverrideCounts(changed_keys=0, paused_keys=0, paused_jobs_by_queue={}),
+        blocked_by_queue={"q": BlockedCounts(1, 1, 1, (BlockedGroup("g", 1, 1),))},
     )
     with mqlite.open(":memory:") as mq:
         text = render_metrics(

@@ -20,6 +20,8 @@ _ACTIVE: Final = [
     "mqlite_messages_aside (queue_id=?)",
 ]
 _OVERTAKEN: Final = "mqlite_messages_overtaken (queue_id=? AND line=? AND head=? AND state=?)"
+_HEAD: Final = "mqlite_messages_head (queue_id=? AND line=?)"
+_GROUP: Final = "mqlite_messages_line (queue_id=? AND line=?)"
 _JOB: Final = "mqlite_jobs_id (job_id=?)"
 _STEPS: Final = "mqlite_checkpoints_name (job_id=?)"
 _STEP: Final = "mqlite_checkpoints_name (job_id=? AND name=? AND kind=?)"
@@ -69,6 +71,9 @@ HOT: Final[dict[str, list[str]]] = {
     "timeline.SELECT_FAILURES": ["mqlite_failures_message (seq=?)"],
     "paging.SELECT_EARLIEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq>?)"],
     "paging.SELECT_LATEST[retrying]": ["mqlite_messages_retrying (queue_id=? AND seq<?)"],
+    "browse.SELECT_BLOCKED": [ROWID, _HEAD, _GROUP],
+    "blocked_groups.COUNT_BLOCKED": ["mqlite_messages_dead (queue_id=?)", _GROUP],
+    "blocked_groups.SELECT_FIRST_BLOCKED": ["mqlite_messages_dead (queue_id=?)", _GROUP, "sort"],
     "browse.SELECT_FAILED": ["rowid (rowid=?)", "mqlite_failures_message (seq=?)"],
     "job_retention.LOCK_FINISHED": [
         "mqlite_jobs_id (job_id=?)",
@@ -515,6 +520,7 @@ HOT: Final[dict[str, list[str]]] = {
         ROWID,
         _OVERTAKEN,
         "mqlite_messages_line (queue_id=? AND line=?)",
+        "mqlite_messages_line (queue_id=? AND line=? AND seq<?)",
     ],
     "fifo.LOCK_HEADS": [],
     "first_due.SAVE": [ROWID],
@@ -538,6 +544,7 @@ HOT: Final[dict[str, list[str]]] = {
     "renew.RENEW_BATCH": [ROWID],
     "retries.REQUEUE_MESSAGE": [ROWID],
     "removal.DEAD_LETTER": [ROWID],
+    "removal.DEAD_LETTER_IN_GROUP": [ROWID],
     "finished.SELECT_WITH_IDEMPOTENCY_KEY": [ROWID],
     "finished.RETAIN": [ROWID],
     "removal.DELETE": [ROWID],
@@ -733,7 +740,11 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_messages_dead (queue_id=?)",
     ],
     "queue_stats.SELECT_OLDEST_CANDIDATES[active]": _ACTIVE[:1],
-    "queue_stats.SELECT_OLDEST_CANDIDATES[aside]": _ACTIVE[1:],
+    "queue_stats.SELECT_OLDEST_CANDIDATES[aside]": [
+        *_ACTIVE[1:],
+        _HEAD,
+        "mqlite_messages_ready (queue_id=?)",
+    ],
     "queue_stats.SELECT_OLDEST_CANDIDATES[next job]": ["mqlite_messages_ready (queue_id=?)"],
     "queue_stats.SELECT_OLDEST_CANDIDATES[locked]": _ALL_LOCKED,
     "delivery_listing.SELECT_LISTED": [ROWID],
@@ -1008,6 +1019,10 @@ COLD: Final[dict[str, str]] = {
     "keys.SET_REVOKED": _ONCE,
     "queues.INSERT_QUEUE": _ONCE,
     "queues.UPDATE_QUEUE": _ONCE,
+    "queues.START_BLOCKING": _ONCE,
+    "queues.STOP_BLOCKING": _ONCE,
+    "queues.SELECT_LIVE_WORKERS": "one row for each worker",
+    "blocked_groups.SELECT_BLOCKING_QUEUES": _ONCE,
     "queues.SET_PAUSED": _ONCE,
     "queues.RELEASE_ALL_LEASES": _ONCE,
     "queues.MARK_DELETED": _ONCE,
@@ -1048,11 +1063,12 @@ COLD: Final[dict[str, str]] = {
     "lease_expiry.SELECT_ORPHANED": _ON_OPEN,
     "janitor.SELECT_LOCKS": "deletes every row that it reads",
     "fifo.PROMOTE_ALL": _REORDER,
+    "fifo.UNGROUP_DEAD_LETTERS": "turning blocking off rewrites the blocking dead letters on purpose",
     "job_limits.SELECT_ANY_LIMITED": _REORDER,
     **{
         f"fifo.{name}[{i}]": _REORDER
         for name in ("ASSIGN_SINGLE_GROUP", "ASSIGN_SENDERS_GROUPS")
-        for i in range(5)
+        for i in range(6)
     },
 }
 COLD_MODULES: Final = {

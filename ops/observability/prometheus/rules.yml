@@ -151,6 +151,16 @@ groups:
           description: Retention deletes them in the end, whether or not somebody has looked.
           runbook_url: docs/operations.md#dead-letters
 
+      # The series exists while its dead letter blocks the group, even if no message waits yet.
+      - alert: MqliteGroupBlocked
+        expr: mqlite_blocked_group_messages
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Dead letter {{ $labels.dead_letter }} blocks {{ with $labels.group }}group {{ . }} of {{ end }}{{ $labels.queue }}, and {{ $value }} messages wait"
+          description: They wait until it is redriven or purged. At most ten groups of a queue are named; mqlite status counts all.
+          runbook_url: docs/operations.md#a-group-is-blocked
+
       - alert: MqliteUnexpectedState
         expr: mqlite_queue_unexpected_messages > 0
         for: 5m
@@ -237,7 +247,11 @@ groups:
         expr: >
           mqlite_workers{state="running"} == 0
           and on (job, instance) sum by (job, instance)
-          (mqlite_task_jobs{state=~"queued|running|limited"} unless on (job, instance, queue) mqlite_queue_paused == 1) > 0
+          (
+            mqlite_task_jobs{state=~"queued|running|limited"}
+            unless on (job, instance, queue) mqlite_queue_paused == 1
+            unless on (job, instance, queue) (mqlite_queue_blocked_groups > 0 and mqlite_queue_backlog == 0)
+          ) > 0
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -250,6 +264,7 @@ groups:
           unless sum by (job, instance, queue) (mqlite_task_jobs{state="running"}) > 0
           unless sum by (job, instance, queue) (increase(mqlite_task_attempts_total[10m])) > 0
           unless on (job, instance, queue) mqlite_queue_paused == 1
+          unless on (job, instance, queue) (mqlite_queue_blocked_groups > 0 and mqlite_queue_backlog == 0)
         for: 15m
         labels: {severity: warning}
         annotations:

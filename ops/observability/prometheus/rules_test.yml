@@ -603,3 +603,36 @@ tests:
         eval_time: 30m
         exp_samples:
           - {labels: '{alertname="MqliteQueuePaused"}', value: 1}
+
+  # all jobs of a queue wait for a dead letter, and an autoscaler has stopped the workers
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_workers{job="mqlite", instance="b", state="running"}'
+        values: '0x60'
+      - series: 'mqlite_task_jobs{job="mqlite", instance="b", queue="q", task="t", state="queued"}'
+        values: '3x60'
+      - series: 'mqlite_queue_backlog{job="mqlite", instance="b", queue="q"}'
+        values: '0x60'
+      - series: 'mqlite_queue_blocked_groups{job="mqlite", instance="b", queue="q"}'
+        values: '1x60'
+      - series: 'mqlite_blocked_group_messages{job="mqlite", instance="b", queue="q", group="c7", dead_letter="12"}'
+        values: '3x60'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="MqliteGroupBlocked"}', value: 1}
+    alert_rule_test:
+      - alertname: MqliteGroupBlocked
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: mqlite, instance: b, queue: q, group: c7, dead_letter: "12"}
+            exp_annotations:
+              summary: Dead letter 12 blocks group c7 of q, and 3 messages wait
+              description: They wait until it is redriven or purged. At most ten groups of a queue are named; mqlite status counts all.
+              runbook_url: docs/operations.md#a-group-is-blocked

@@ -13,6 +13,7 @@ from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
 from mqlite.engine.activity import limit_overrides, task_counts, task_history, task_pauses, workers
 from mqlite.engine.activity.task_history import TaskKey
+from mqlite.engine.admin.blocked_groups import BlockedCounts, count_blocked
 from mqlite.engine.schedules import run_counts
 from mqlite.engine.steps import TransactionPlan
 from mqlite.observation.schema import Bucket, Histogram
@@ -60,6 +61,7 @@ class TaskReadings(NamedTuple):
     paused_tasks: list[PausedTask]
     overrides: limit_overrides.OverrideCounts
     events_per_second: Mapping[tuple[str, str], float] | None = {}
+    blocked_by_queue: Mapping[str, BlockedCounts] = {}
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
@@ -72,6 +74,8 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     paused = {queue.name: queue.paused or queue.topic_paused for queue in queues}
     paused_tasks = yield task_pauses.list_paused()
     overrides = yield limit_overrides.count_overrides()
+    has_blocking = any(queue.config.block_on_dead_letter for queue in queues)
+    blocked_by_queue = (yield count_blocked()) if has_blocking else {}
     return TaskReadings(
         attempt_totals,
         state_counts,
@@ -81,6 +85,7 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
         paused_tasks,
         overrides,
         core.observer.events_per_second,
+        blocked_by_queue,
     )
 
 
@@ -196,6 +201,8 @@ def _format_queue_families(readings: TaskReadings) -> Iterator[list[str]]:
         if task not in paused_tasks:
             backlog[queue] += counts["queued"] + counts["limited"]
     backlog -= Counter(readings.overrides.paused_jobs_by_queue)
+    blocked = readings.blocked_by_queue.items()
+    backlog -= Counter({queue: counts.active_messages for queue, counts in blocked})
     queues = sorted(readings.paused_by_queue.items())
     yield gauge(
         "mqlite_queue_backlog",
@@ -208,6 +215,28 @@ def _format_queue_families(readings: TaskReadings) -> Iterator[list[str]]:
         "1 if the queue or its topic is paused.",
         ("queue",),
         [((queue,), int(paused)) for queue, paused in queues],
+    )
+    yield gauge(
+        "mqlite_queue_blocked_groups",
+        "FIFO groups that a dead letter blocks, in a queue with block_on_dead_letter.",
+        ("queue",),
+        [((queue,), counts.groups) for queue, counts in blocked],
+    )
+    yield gauge(
+        "mqlite_queue_blocked_messages",
+        "Messages that wait in those groups.",
+        ("queue",),
+        [((queue,), counts.messages) for queue, counts in blocked],
+    )
+    yield gauge(
+        "mqlite_blocked_group_messages",
+        "Messages that wait for a dead letter, for the ten oldest of each queue.",
+        ("queue", "group", "dead_letter"),
+        [
+            ((queue, group.group_id, str(group.seq_number)), group.waiting)
+            for queue, counts in blocked
+            for group in counts.first_groups
+        ],
     )
     if (rates := readings.events_per_second) is not None:
         yield gauge(

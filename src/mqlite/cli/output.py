@@ -126,7 +126,7 @@ def format_peeked_message(message: PeekedMessage) -> str:
     # Show the last error only if it starts differently from the dead letter's description.
     if message.last_error[:_COMPARED_CHARS] != message.dead_letter_description[:_COMPARED_CHARS]:
         failure_fields["error"] = message.last_error
-    hold = _format_hold(message.hold, message.state)
+    hold = _format_hold(message.hold, message.state) + _format_blocking(message)
     return (
         f"seq={message.seq_number} state={message.state}{hold}"
         f" deliveries={message.delivery_count}{format_fields({'job': message.job_id})}"
@@ -144,6 +144,16 @@ def _format_hold(hold: Hold | None, state: str) -> str:
     if hold.until_ms:  # A scheduled message is due, or a lease expires, at that time.
         return f" until={format_rfc3339(hold.until_ms)}"
     return "" if hold.reason == state else f" held={hold.reason}"
+
+
+def _format_blocking(message: PeekedMessage) -> str:
+    """Names the message's group and its dead letter, if one blocks it."""
+    if message.hold is None or not message.hold.blocked_by:
+        return ""
+    group = format_fields({"group": message.group_id})
+    if message.hold.blocked_by == message.seq_number:
+        return f"{group} blocks={message.hold.waiting}"
+    return f"{group} blocked-by={message.hold.blocked_by}"
 
 
 def format_fields(values: dict[str, str]) -> str:

@@ -11,7 +11,7 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.admin import topics
-from mqlite.engine.catalog import queue_exists_sql
+from mqlite.engine.catalog import blocks_sql, queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.state import control_sql, failure_history, fifo
 from mqlite.engine.state.jobs import job_phases, waits
@@ -42,6 +42,11 @@ _EXPECTED_FIFO_GROUP: Final = (
 )
 """The FIFO group in which the message `m` of the queue `q` belongs. A strict FIFO queue has all its
 messages in the one group ''."""
+_IS_IN_WRONG_GROUP: Final = f"""(m.state <> 'dead_lettered' OR m.line IS NOT NULL)
+    AND m.line IS NOT {_EXPECTED_FIFO_GROUP}"""
+_BLOCKS_WITHOUT_SETTING: Final = f"""state = 'dead_lettered' AND line IS NOT NULL
+    AND NOT {blocks_sql("m.queue_id")} AND {queue_exists_sql("m")}"""
+"""A deleted queue has lost its setting, but keeps its dead letters until maintenance removes them."""
 _FIRST_OF_EACH_GROUP: Final = """
     (SELECT min(seq) FROM mqlite_messages WHERE line IS NOT NULL GROUP BY queue_id, line)
 """
@@ -78,7 +83,7 @@ _MESSAGE_CHECKS: Final = {
         SELECT seq FROM mqlite_messages WHERE state = 'dead_lettered' AND line IS NOT NULL""",
     "a message is in the wrong FIFO group": f"""
         SELECT m.seq FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
-         WHERE m.state <> 'dead_lettered' AND m.line IS NOT {_EXPECTED_FIFO_GROUP}""",
+         WHERE {_IS_IN_WRONG_GROUP}""",
     "a locked message has no token or deadline": f"""
         SELECT seq FROM mqlite_messages WHERE {_LOCKED_WITHOUT_LEASE}""",
     "an unlocked message has a token or deadline": f"""
@@ -209,6 +214,10 @@ SELECT_WAITING_WITHOUT_PAUSE: Final = Sql.no_lock(f"""
        AND NOT EXISTS (SELECT 1 FROM mqlite_follow_ups) LIMIT {_MAX_ROWS_SHOWN + 1}
 """)
 """Replaces the check for unused limits in a schema where a key can be paused."""
+SELECT_BLOCKING_WITHOUT_SETTING: Final = Sql.no_lock(
+    f"SELECT seq FROM mqlite_messages AS m WHERE {_BLOCKS_WITHOUT_SETTING} LIMIT {_MAX_ROWS_SHOWN + 1}"
+)
+"""Replaces the check for dead letters in groups, in a schema that has `block_on_dead_letter`."""
 SELECT_TABLE_EXISTS: Final = Sql.no_lock(
     "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
 )
@@ -217,13 +226,12 @@ SELECT_TABLE_EXISTS: Final = Sql.no_lock(
 # The repairs run in this order. No repair deletes a row of `mqlite_messages`, even if the message's
 # queue or payload is missing.
 REPAIRS: Final = (
-    # Put each message into the right FIFO group. A dead letter must not be in any group.
+    # Put each message into the right FIFO group. A dead letter needs its queue's setting for that.
     Sql.exclusive(
-        "UPDATE mqlite_messages SET line = NULL, head = 1 WHERE state = 'dead_lettered'"
-        " AND line IS NOT NULL"
+        f"UPDATE mqlite_messages AS m SET line = NULL, head = 1 WHERE {_BLOCKS_WITHOUT_SETTING}"
     ),
     Sql.exclusive(f"""UPDATE mqlite_messages AS m SET line = {_EXPECTED_FIFO_GROUP}, head = 0 FROM mqlite_queues AS q
-         WHERE q.id = m.queue_id AND m.state <> 'dead_lettered' AND m.line IS NOT {_EXPECTED_FIFO_GROUP}"""),
+         WHERE q.id = m.queue_id AND {_IS_IN_WRONG_GROUP}"""),
     # Set `head` on exactly the ungrouped messages and the first message of each group.
     Sql.exclusive("UPDATE mqlite_messages SET head = 1 WHERE line IS NULL AND head <> 1"),
     Sql.exclusive(f"""UPDATE mqlite_messages SET head = 0
@@ -279,6 +287,7 @@ def examine() -> OperationSteps[list[str]]:
         "mqlite_follow_ups",
         "sqlite_sequence",
         "mqlite_limit_overrides",
+        "mqlite_blocking_queues",
     ):
         if (yield Statement(SELECT_TABLE_EXISTS, (table,))):
             tables.append(table)
@@ -301,6 +310,8 @@ def checks_for(tables: Collection[str]) -> dict[str, Sql]:
     }
     if "mqlite_limit_overrides" in tables:
         checks["a job waits for a slot, and none is taken"] = SELECT_WAITING_WITHOUT_PAUSE
+    if "mqlite_blocking_queues" in tables:
+        checks["a dead letter is in a FIFO group"] = SELECT_BLOCKING_WITHOUT_SETTING
     if "sqlite_sequence" in tables and "mqlite_jobs" in tables:
         checks[SEQUENCE_IS_BEHIND] = SELECT_LAGGING_SEQUENCES
     return checks

@@ -218,11 +218,16 @@ class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
     `reason` is one of `HOLD_REASONS`. For a scheduled message, `until_ms` is when it is due. For a
     locked message, `until_ms` is when its lease ends. If another message must be delivered first,
     `seq_number` identifies that message.
+
+    If a dead letter blocks the message's FIFO group, `blocked_by` is its sequence number. For that
+    dead letter itself, `waiting` counts the messages that wait for it.
     """
 
     reason: str
     until_ms: int = 0
     seq_number: int = 0
+    blocked_by: int = 0
+    waiting: int = 0
 
 
 HOLD_REASONS: Final = (

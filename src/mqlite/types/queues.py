@@ -181,7 +181,7 @@ class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
 
 class QueueStats(msgspec.Struct, kw_only=True, frozen=True):
     """A queue's message counts by state. `oldest_message_age_ms` is the age of the oldest active or
-    locked message, or 0 if there is none."""
+    locked message, or 0 if there is none. It leaves out messages that wait for a dead letter."""
 
     queue: str
     active: int = 0
@@ -191,6 +191,15 @@ class QueueStats(msgspec.Struct, kw_only=True, frozen=True):
     dead_lettered: int = 0
     total: int = 0
     oldest_message_age_ms: int = 0
+
+
+class BlockedGroup(msgspec.Struct, frozen=True):
+    """A FIFO group whose `waiting` messages wait for the dead letter `seq_number`. In a
+    `strict_fifo` queue, `group_id` is empty. It is cut to 255 characters."""
+
+    group_id: str
+    seq_number: int
+    waiting: int
 
 
 class QueueOverview(QueueStats, kw_only=True, frozen=True):
@@ -204,6 +213,8 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     - `longest_wait_ms` is like `oldest_message_age_ms`, but includes the limited jobs.
     - `unattended` is true if jobs of tasks have waited a minute without a worker.
     - `unknown_task` names a task whose job has waited a minute for a worker that knows it.
+    - `blocked_groups` counts the FIFO groups that a dead letter blocks, and `blocked_messages` the
+      messages that wait in them. `first_blocked` lists the ten groups with the oldest dead letters.
     """
 
     kind: QueueKind
@@ -216,6 +227,9 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     longest_wait_ms: int = 0
     unattended: bool = False
     unknown_task: str = ""
+    blocked_groups: int = 0
+    blocked_messages: int = 0
+    first_blocked: tuple[BlockedGroup, ...] = ()
 
 
 class QueueSpace(msgspec.Struct, kw_only=True, frozen=True):

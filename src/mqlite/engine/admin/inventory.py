@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mqlite.engine.admin.blocked_groups import count_blocked
 from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
 from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
@@ -133,6 +134,7 @@ def list_stats() -> OperationSteps[list[QueueOverview]]:
     topic_rows = yield Statement(SELECT_TOPICS)
     unattended = yield from find_unattended_queues(now)
     unknown = yield from find_unknown_tasks(now)
+    blocked = yield from count_blocked().create_steps()
     topic_by_queue_id = {queue_id: (name, paused) for queue_id, name, paused in topic_rows}
     overviews = []
     queues = yield from _count_all_queues()
@@ -140,6 +142,13 @@ def list_stats() -> OperationSteps[list[QueueOverview]]:
         # Only the queue of a subscription has a topic.
         topic, topic_paused = topic_by_queue_id.get(queue.id, ("", False))
         overview = _overview(queue, now, topic, bool(topic_paused), queue.name in unattended)
+        if counts := blocked.get(queue.name):
+            overview = msgspec.structs.replace(
+                overview,
+                blocked_groups=counts.groups,
+                blocked_messages=counts.messages,
+                first_blocked=counts.first_groups,
+            )
         overviews.append(
             msgspec.structs.replace(overview, unknown_task=unknown.get(queue.name, ""))
         )

@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+from mqlite.engine.state import fifo
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, index_ranges
 from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import OperationSteps, Statement
@@ -25,7 +26,8 @@ _FIRST_WAITING: Final = (
 # A task's job has no mark of its own. It has a name, and is in a queue that an app has created or has
 # JSON arguments.
 _IS_OVERDUE_TASK_JOB: Final = f"""job_id <> '' AND subject <> '' AND enqueued_at <= ?1 AND visible_at <= ?1
-    AND (q.max_delivery_count = {UNLIMITED_DELIVERIES} OR content_type = 'application/json')"""
+    AND (q.max_delivery_count = {UNLIMITED_DELIVERIES} OR content_type = 'application/json')
+    AND {fifo.blocked_by_sql("mqlite_messages")} IS NULL"""
 SELECT_STALLED_QUEUES: Final = Sql.no_lock(
     """SELECT q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND q.paused = 0 AND q.id NOT IN (
         SELECT DISTINCT queue_id FROM mqlite_messages WHERE state = 'locked' AND locked_until > ?2) AND ("""

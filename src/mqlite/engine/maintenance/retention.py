@@ -1,7 +1,10 @@
 """Limits each queue's dead letters by age, count and size, deleting the oldest first.
 
 A message's age counts from its send, or from when it was first due if it was scheduled. A job's age
-counts from its failure.
+counts from its failure. After a long outage a message is old when it fails, so the limit on age
+spares it for `GRACE_MS` after its failure, or for the limit itself if that is shorter.
+
+A dead letter that keeps its place in a FIFO group counts towards the limits, but is never deleted.
 
 For each queue, `find_excess` finds the newest dead letter that exceeds a limit. That dead letter
 and all older dead letters are the queue's *excess*. The excess is deleted in small chunks, with one
@@ -24,11 +27,14 @@ from mqlite.types.integers import MAX_INT64
 CHUNK_ROWS: Final = 1000
 MAX_DELETIONS_PER_QUEUE: Final = 100 * CHUNK_ROWS
 """After this many deletions, the rest of a queue's excess waits for the next maintenance run."""
+GRACE_MS: Final = 24 * 3600 * 1000
 
-_AGE_BEGAN_BEFORE: Final = f"""
+_MAY_BE_DELETED: Final = f"""
     CASE WHEN job_id = '' THEN {first_due.FIRST_DUE_SQL} ELSE dead_lettered_at END < ?
+    AND dead_lettered_at < ? AND line IS NULL
 """
-"""Spares the dead letters that were sent long ago, but whose age counts from a later time."""
+"""Spares the dead letters whose age counts from a later time than their send, those that have failed
+recently, and those in a FIFO group. `_cutoffs` returns its parameters."""
 SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
@@ -37,7 +43,7 @@ SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
 SELECT_LAST_TOO_OLD: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
      WHERE queue_id = ? AND state = 'dead_lettered' AND seq < ? AND enqueued_at < ?
-       AND {_AGE_BEGAN_BEFORE}
+       AND {_MAY_BE_DELETED}
      ORDER BY seq DESC LIMIT 1
 """)
 """Selects the last dead letter that has a lower sequence number than the given one, and was
@@ -57,7 +63,7 @@ SELECT_NEWEST_OVER_BYTES: Final = Sql.no_lock("""
 exceeds the limit."""
 SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
     SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? AND {_AGE_BEGAN_BEFORE}
+     WHERE queue_id = ? AND state = 'dead_lettered' AND seq <= ? AND {_MAY_BE_DELETED}
      ORDER BY seq LIMIT ?
 """)
 
@@ -113,6 +119,12 @@ def _delete_excess_of_queue(queue: Queue, limits: DeadLetterLimits) -> Transacti
         total_deleted += deleted_count
 
 
+def _cutoffs(now: int, max_age_ms: int) -> tuple[int, int]:
+    """Returns the times before which a dead letter's age must have begun, and it must have failed,
+    for it to be too old."""
+    return now - max_age_ms, now - min(max_age_ms, GRACE_MS)
+
+
 @operation(read_only=True)
 def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
     """Returns the sequence number of the newest dead letter that exceeds a limit, or 0 if none
@@ -127,7 +139,10 @@ def find_excess(queue: Queue, limits: DeadLetterLimits) -> OperationSteps[int]:
         # Then find the dead letter before it. Simply using `first_young_seq - 1` would be unsafe.
         # Suppose that 10 is an old dead letter, 11 is a young live message, and 12 is a young dead
         # letter. If 11 fails just before the deletion runs, deleting up to 11 would remove it too.
-        rows = yield Statement(SELECT_LAST_TOO_OLD, (queue.id, first_young_seq, cutoff, cutoff))
+        rows = yield Statement(
+            SELECT_LAST_TOO_OLD,
+            (queue.id, first_young_seq, cutoff, *_cutoffs(now, limits.max_age_ms)),
+        )
         excess_seqs += [seq for (seq,) in rows]
     if limits.max_count:
         rows = yield Statement(SELECT_NEWEST_OVER_COUNT, (queue.id, limits.max_count))
@@ -144,8 +159,8 @@ def delete_up_to(
 ) -> OperationSteps[tuple[int, bool]]:
     """Deletes a chunk of the oldest dead letters, up to and including `last_seq`. Returns how many
     it deleted, and whether more may be left. It spares those younger than `max_age_ms`."""
-    cutoff = (yield GET_TIME) - max_age_ms if max_age_ms else MAX_INT64
-    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, cutoff, limit))
+    cutoffs = _cutoffs((yield GET_TIME), max_age_ms) if max_age_ms else (MAX_INT64, MAX_INT64)
+    rows = yield Statement(SELECT_DEAD_UP_TO, (queue_id, last_seq, *cutoffs, limit))
     dead_letters = [MessageRef(*row) for row in rows]
     # Large messages can make the chunk too big for one transaction.
     count = yield from chunks.count_fitting_in_chunk([letter.seq for letter in dead_letters])

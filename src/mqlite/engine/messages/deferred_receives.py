@@ -27,7 +27,7 @@ from mqlite.engine.sizes import (
 )
 from mqlite.engine.state import fifo, lease_tokens
 from mqlite.engine.state.jobs import job_phases
-from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GET_PROCESS_MARK,
     GET_TIME,
@@ -57,9 +57,11 @@ SELECT_IN_BUSY_GROUP: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages AS m
      WHERE {in_list("seq")} AND ({fifo.overtaken_seq_sql("m")} IS NOT NULL OR (
         SELECT h.state FROM mqlite_messages AS h WHERE h.queue_id = m.queue_id AND h.line = m.line
-         ORDER BY h.seq LIMIT 1) = 'locked')
+         ORDER BY h.seq LIMIT 1) = 'locked' OR (
+        SELECT d.seq FROM mqlite_messages AS d WHERE d.queue_id = m.queue_id AND d.line = m.line
+           AND d.seq < m.seq AND {no_text_index("d.state")} = 'dead_lettered' ORDER BY d.seq LIMIT 1) IS NOT NULL)
 """)
-"""Selects those of the given messages whose FIFO group has a leased message."""
+"""Selects those of the given messages whose FIFO group has a leased message or an earlier dead letter."""
 
 
 @operation()
@@ -71,8 +73,8 @@ def receive_deferred(
     remote: bool = False,
 ) -> OperationSteps[ClaimedMessages]:
     """Leases deferred messages in the given order, and skips numbers that are not deferred messages
-    of this queue, or whose FIFO group has a leased message. The batch ends at 32 MiB, and is then
-    marked `truncated`.
+    of this queue, or whose FIFO group has a leased message or a blocking dead letter. The batch ends
+    at 32 MiB, and is then marked `truncated`.
 
     `reserve_memory` is called with the size of the batch before the messages are read. `remote`
     means that the receiver is an HTTP client, so its leases outlive this process.

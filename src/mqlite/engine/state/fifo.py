@@ -56,6 +56,23 @@ def overtaken_seq_sql(message: str) -> str:
          ORDER BY overtaken.seq LIMIT 1) END"""
 
 
+def blocked_by_sql(message: str) -> str:
+    """Returns SQL for the sequence number of the dead letter that blocks the group of `message`,
+    which is a table alias. It is NULL if the group is not blocked."""
+    return f"""(
+        SELECT CASE WHEN blocker.state = 'dead_lettered' THEN blocker.seq END FROM mqlite_messages AS blocker
+         WHERE blocker.queue_id = {message}.queue_id AND blocker.line = {message}.line AND blocker.head = 1)"""
+
+
+def count_waiting_sql(message: str) -> str:
+    """Returns SQL for the number of messages in the group of `message` that are neither leased nor
+    dead letters."""
+    return f"""(
+        SELECT count(*) FROM mqlite_messages AS waiting
+         WHERE waiting.queue_id = {message}.queue_id AND waiting.line = {message}.line
+           AND {no_text_index("waiting.state")} NOT IN ('locked', 'dead_lettered'))"""
+
+
 def is_claimable_sql(message: str) -> str:
     """Returns the SQL condition that a message is active, and that its group does not hold it back.
     `message` is the alias of the query's only table."""
@@ -187,9 +204,11 @@ COUNT_CLAIMABLE: Final = Sql.no_lock(f"""
     ) AS ready
 """)
 """Counts a queue's claimable messages, up to a limit."""
-IS_BLOCKING_SQL: Final = f"state = 'dead_lettered' AND {no_text_index('line')} IS NOT NULL"
-"""The condition that a message is a dead letter that has kept its place in its group. It reads the
-index of dead letters, which is smaller than that of the groups."""
+IS_BLOCKING_SQL: Final = (
+    "state = 'dead_lettered' AND CASE WHEN line IS NOT NULL THEN 1 END IS NOT NULL"
+)
+"""The condition that a message is a dead letter that has kept its place in its group. The CASE makes
+it read the index of dead letters, which is smaller than that of the groups."""
 _GROUPABLE_CONDITIONS: Final = [
     IS_BLOCKING_SQL if name == "dead_lettered" else condition
     for name, condition in INDEX_RANGE_CONDITIONS.items()

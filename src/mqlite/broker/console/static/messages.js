@@ -38,8 +38,11 @@ export async function lookUp(page, queue, seq_number) {
 /** Renders a message's state. A dead letter that belongs to a job is shown as a failed job. */
 export const messageBadge = ({ state, job_id }) => badge(state, job_id && state === "dead_lettered" ? "failed" : undefined);
 
+export const deadLetterLink = (queue, number) => h("a", { href: href("queues", queue, number) }, `dead letter ${number}`);
+
 /** Explains why a message is not being delivered. */
 export function why(queue, { hold, job_id, failure_count, dead_letter_reason, dead_letter_description }) {
+  if (hold.blocked_by && ["behind", "deferred"].includes(hold.reason)) return ["blocked by ", deadLetterLink(queue, hold.blocked_by)];
   switch (hold.reason) {
     case "ready":
       return "waits for a receiver";
@@ -62,7 +65,10 @@ export function why(queue, { hold, job_id, failure_count, dead_letter_reason, de
     case "expired":
       return "has expired";
     case "dead_lettered":
-      return dead_letter_description ? `${dead_letter_description} (${dead_letter_reason})` : dead_letter_reason;
+      return [
+        hold.blocked_by ? `blocks ${counted(hold.waiting ?? 0, "message")}: ` : "",
+        dead_letter_description ? `${dead_letter_description} (${dead_letter_reason})` : dead_letter_reason,
+      ];
   }
 }
 

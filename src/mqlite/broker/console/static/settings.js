@@ -24,6 +24,7 @@ const DEFAULTS = {
   retain_completed_ms: 0,
   claim_order: "sequence",
   keep_leases: false,
+  block_on_dead_letter: false,
 };
 
 const ORDERS = [["standard", "Standard"], ["group_fifo", "First in, first out by group"], ["strict_fifo", "First in, first out"]];
@@ -46,6 +47,7 @@ const FIELDS = [
   { name: "retain_completed_ms", label: "Keep completed messages", kind: "duration", half: true, more: true },
   { name: "claim_order", label: "Claim order", kind: "choice", options: [["sequence", "As sent"], ["due_time", "As due"]], half: true, more: true },
   { name: "dead_letter_on_expire", label: "Dead-letter what expires", kind: "check", more: true },
+  { name: "block_on_dead_letter", label: "A dead letter keeps its group waiting", kind: "check", more: true },
   { name: "keep_leases", label: "Keep leases after their process ends", kind: "check", more: true },
 ];
 

@@ -79,6 +79,12 @@ The further columns are:
 - the time at which the message became a dead letter;
 - whether the message's job shows its arguments.
 """
+SELECT_BLOCKED: Final = Sql.no_lock(f"""
+    SELECT m.seq, {fifo.blocked_by_sql("m")},
+           CASE WHEN m.state = 'dead_lettered' AND m.head = 1 THEN {fifo.count_waiting_sql("m")} ELSE 0 END
+      FROM mqlite_messages AS m WHERE {in_list("m.seq")}
+""")
+"""Selects each given message, the dead letter that blocks its group, and how many wait for it."""
 SELECT_FAILED: Final = Sql.no_lock(f"""
     SELECT m.seq, {failure_causes.CAUSE_COLUMNS} FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
      WHERE {in_list("m.seq")}
@@ -142,7 +148,7 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
         if not self.group_id or queue.is_strict_fifo:
             return state_sources
         group_sources = {"line": self.group_id}
-        if "dead_lettered" in state_sources:  # a dead letter has left its FIFO group
+        if "dead_lettered" in state_sources:  # a dead letter has usually left its FIFO group
             group_sources["dead_lettered"] = ""
         return group_sources
 
@@ -309,6 +315,8 @@ def read_candidates(
     )
     if criteria.with_diagnostics:
         yield from _add_failures(messages, queue)
+        if queue.config.block_on_dead_letter:
+            yield from _add_blocking(messages)
     messages.sort(key=attrgetter("seq_number"), reverse=newest_first)
     # If messages remain, the next page starts just past the last message that this page covers.
     if covered_count < len(seqs):
@@ -351,6 +359,14 @@ def _hold_reason(message: PeekedMessage, queue: Queue, behind_seq: int | None, n
                 return Hold("queue_paused" if queue.paused else "topic_paused")
             return Hold("ready")
     return Hold(message.state)
+
+
+def _add_blocking(messages: Sequence[PeekedMessage]) -> OperationSteps[None]:
+    """Adds the dead letter that blocks each message's group to its `hold`."""
+    by_seq = {message.seq_number: message for message in messages}
+    for seq, blocked_by, waiting in (yield Statement(SELECT_BLOCKED, (json.dumps([*by_seq]),))):
+        if blocked_by and (hold := by_seq[seq].hold):
+            by_seq[seq].hold = msgspec.structs.replace(hold, blocked_by=blocked_by, waiting=waiting)
 
 
 def _add_failures(messages: Sequence[PeekedMessage], queue: Queue) -> OperationSteps[None]:

@@ -115,7 +115,8 @@ def find_seqs(
     """Returns up to `limit` sequence numbers from each source, from `start_seq` on, in one sorted
     list. `sources` maps the name of each source to its argument, or to "" if it takes none."""
     rows = yield select_seqs(queue, sources, start_seq, limit, newest_first=newest_first)
-    return sorted((seq for (seq,) in rows), reverse=newest_first)
+    # A dead letter that blocks its group is in two sources.
+    return sorted({seq for (seq,) in rows}, reverse=newest_first)
 
 
 def select_seqs(

@@ -8,6 +8,7 @@ from typing import Final
 
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.messages.views.paging import SEQ_SORT_EXPRESSIONS
+from mqlite.engine.state import fifo
 from mqlite.engine.state.state_ranges import (
     INDEX_RANGE_CONDITIONS,
     count_in_state_sql,
@@ -30,9 +31,18 @@ COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_in_state_sql, MESSA
 """Counts the messages of every state in one statement. With a separate statement for each state, a
 message that changed its state between two statements could be missed."""
 
+_ENQUEUED_AT: Final = {
+    "aside": f"""CASE WHEN {fifo.blocked_by_sql("mqlite_messages")} IS NULL THEN enqueued_at ELSE (
+        SELECT next.enqueued_at FROM mqlite_messages AS next
+         WHERE next.queue_id = mqlite_messages.queue_id AND next.state = 'active' AND next.head = 1
+         ORDER BY next.priority DESC, next.sort_at, next.seq LIMIT 1) END"""
+}
+"""A message that waits for a dead letter says nothing about how far the receivers are behind. Millions
+may wait, so the message that would be delivered next stands in for the first that does not. Only this
+range can hold such a message, because it is never a head."""
 SELECT_OLDEST_CANDIDATES: Final = {
     range_name: Sql.no_lock(f"""
-    SELECT enqueued_at FROM mqlite_messages
+    SELECT {_ENQUEUED_AT.get(range_name, "enqueued_at")} FROM mqlite_messages
      WHERE queue_id = ? AND {INDEX_RANGE_CONDITIONS[range_name]} ORDER BY {SEQ_SORT_EXPRESSIONS[range_name]} LIMIT 1
     """)
     for range_name in index_ranges(("active", "locked"))

@@ -111,7 +111,7 @@ const controls = ({ paused, overrides }) => [
   })),
 ];
 
-function problems({ queue, active, locked, limited = 0, dead_lettered, paused, topic_paused, unattended, unknown_task, oldest_message_age_ms: age }, error) {
+function problems({ queue, active, locked, limited = 0, dead_lettered, paused, topic_paused, unattended, unknown_task, blocked_groups, blocked_messages, oldest_message_age_ms: age }, error) {
   const found = [];
   const waits = `${count(active)} ready${limited ? ` and ${count(limited)} limited` : ""}, the oldest sent ${duration(age)} ago`;
   const add = (tone, what, why, weight, state) => found.push({ queue, tone, what, why, weight, state });
@@ -120,6 +120,7 @@ function problems({ queue, active, locked, limited = 0, dead_lettered, paused, t
   else if (unknown_task) add("bad", "unknown task", `its workers cannot run ${unknown_task}`, URGENT, "scheduled");
   else if (active && !locked && age > SLOW_MS) add("bad", "no receiver", waits, active);
   else if (active && age > 3 * SLOW_MS) add("warn", "falling behind", waits, active);
+  if (blocked_groups) add("bad", `${counted(blocked_groups, "group")} blocked`, `${count(blocked_messages)} waiting for dead letters`, URGENT + blocked_messages, "dead_lettered");
   if (dead_lettered) add("bad", `${count(dead_lettered)} failed`, error, dead_lettered, "dead_lettered");
   return found;
 }

@@ -8,7 +8,7 @@ import { count, counted, time } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, clipStart, copies, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
 import { charts, ranges, loadHistory } from "../past.js";
-import { messageActions, messageBadge, preview, purge, redrive, why } from "../messages.js";
+import { deadLetterLink, messageActions, messageBadge, preview, purge, redrive, why } from "../messages.js";
 import { receive } from "../receive.js";
 import { filled, sendTo } from "../send.js";
 import { editQueue, pause, queueInfo } from "../settings.js";
@@ -35,11 +35,28 @@ export const queue = {
       (stats.paused || stats.topic_paused) &&
         notice("warn", `${stats.paused ? "Paused" : "Its topic is paused"}: it accepts messages, and delivers none.`),
       stats.limited > 0 && notice("info", `A concurrency or rate limit holds ${counted(stats.limited, "job")}, listed here as deferred.`),
+      stats.blocked_groups > 0 && blocked(stats),
       card(null, h("div.grid.dense", backlog, throughput, wait), ranges(page)),
       can("manage") ? messages(page, stats) : counts(stats),
     ];
   },
 };
+
+/** Renders the groups that wait for a dead letter. */
+function blocked({ queue, blocked_groups, blocked_messages, first_blocked }) {
+  const line = ({ group_id, seq_number, waiting }) =>
+    h(
+      "li",
+      { key: seq_number },
+      h("div.clip", group_id || "The whole queue"),
+      h("span", `${count(waiting)} waiting for `, can("manage") ? deadLetterLink(queue, seq_number) : `dead letter ${seq_number}`),
+    );
+  const shown = blocked_groups > first_blocked.length ? ` These are the first ${first_blocked.length}.` : "";
+  return card("Blocked groups", [
+    h("p", `${counted(blocked_groups, "group")} with ${counted(blocked_messages, "message")} will wait until the dead letters are redriven or purged.${shown}`),
+    h("ul.lines", first_blocked.map(line)),
+  ]);
+}
 
 function actions({ queue, topic, paused, total }) {
   const button = (text, onclick, tone = "") => h("button.changes", { type: "button", key: text, class: tone, onclick }, text);

@@ -55,9 +55,10 @@ const COLUMNS = [
     name: "queue",
     label: "Queue",
     value: ({ queue, topic, paused, topic_paused }) => [queue, topic, (paused || topic_paused) && "paused"].filter(Boolean).join(" "),
-    cell: ({ queue, topic, paused, topic_paused }) => [
+    cell: ({ queue, topic, paused, topic_paused, blocked_groups }) => [
       h("a", { href: href("queues", queue) }, queue),
       (paused || topic_paused) && [" ", badge("warn", paused ? "paused" : "topic paused")],
+      blocked_groups > 0 && [" ", badge("bad", "blocked")],
       topic && h("small", " from ", topic),
     ],
   },
