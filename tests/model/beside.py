@@ -14,6 +14,7 @@ import msgspec
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.engine import doctor
+from mqlite.engine.admin import inventory
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.messages import MessageData
@@ -143,6 +144,7 @@ class Beside:
         subscriptions = [(s.topic, s.name, s.expr) for s in self.mq.list_subscriptions()]
         assert subscriptions == naming.list_subscriptions(self.world)
         self.check_topics()
+        self._check_blocked_groups()
         finished = set()
         for name, queue in self.world.queues.items():
             assert msgspec.structs.asdict(self.mq.stats(name)) == naming.stats(self.world, name)
@@ -157,6 +159,14 @@ class Beside:
         failures = [(row.seq, *each) for row in self.world.everything() for each in row.failures]
         assert self.mq.core.store.run(failed_deliveries()) == sorted(failures)
         assert self.mq.core.store.run(doctor.examine()) == []
+
+    def _check_blocked_groups(self) -> None:
+        if any(queue.block_on_dead_letter for queue in self.world.queues.values()):
+            for seen in self.mq.core.store.run(inventory.list_stats()):
+                groups = naming.blocked_groups(self.world.queues[seen.queue])
+                assert seen.blocked_groups == len(groups)
+                assert seen.blocked_messages == sum(group.waiting for group in groups)
+                assert [*seen.first_blocked] == groups[:10]
 
     def check_topics(self) -> None:
         """An id is a topic's for as long as it is there."""

@@ -27,7 +27,8 @@ def is_blocked(queue: Queue, row: Row) -> bool:
     blocking = ["locked", "deferred", "scheduled"]
     if _sorts_otherwise(queue):
         blocking.append("active")
-    return any(other.state in blocking for other in earlier) or bool(running_in_line(queue, row))
+    is_behind = any(other.state in blocking or other.blocks for other in earlier)
+    return is_behind or bool(running_in_line(queue, row))
 
 
 def running_in_line(queue: Queue, row: Row) -> list[Row]:
@@ -37,7 +38,7 @@ def running_in_line(queue: Queue, row: Row) -> list[Row]:
 
 def has_overtaken(queue: Queue) -> bool:
     """Whether a locked message has an earlier one in its line."""
-    live = [row for row in queue.rows if row.state != "dead_lettered"]
+    live = [row for row in queue.rows if row.state != "dead_lettered" or row.blocks]
     return any(other.seq > row.seq for row in live for other in running_in_line(queue, row))
 
 
@@ -53,10 +54,7 @@ def ready(queue: Queue) -> set[int]:
         row.seq
         for row in queue.of("active")
         if not running_in_line(queue, row)
-        and not any(
-            other.seq < row.seq and other.state != "dead_lettered" and same_line(queue, other, row)
-            for other in queue.rows
-        )
+        and not any(other.seq < row.seq for other in queue.group_of(row))
     }
 
 
@@ -166,6 +164,8 @@ def receive_deferred(
         if row is None or running_in_line(queue, row):
             continue
         if any(other.seq < seq and same_line(queue, other, row) for other in named):
+            continue
+        if any(other.blocks and other.seq < seq for other in queue.group_of(row)):
             continue
         if row.state == "deferred" and size < world.answer_bytes:
             until = world.now + queue.lock_duration_ms

@@ -24,7 +24,12 @@ ATTEMPTS: Final = 3
 QUEUES: Final[dict[str, dict[str, Any]]] = {
     "plain": {},
     "dropping": {"dead_letter_on_expire": False, "retain_completed": 5, "claim_order": "due_time"},
-    "retrying": {"retry_initial_delay": 2, "retry_max_delay": 2, "dedup_window": 60},
+    "retrying": {
+        "retry_initial_delay": 2,
+        "retry_max_delay": 2,
+        "dedup_window": 60,
+        "block_on_dead_letter": True,
+    },
 }
 LIMITS: Final = (
     mqlite.limit("one", concurrency=1),
@@ -494,7 +499,12 @@ class JobModel:
     def _is_head(self, job: Expected) -> bool:
         group = job.given.message.group_id
         line = [each for each in self._in(job.queue) if each.given.message.group_id == group]
-        live = [each.seq_number for each in line if each.state not in FINISHED]
+        blocks = QUEUES[job.queue].get("block_on_dead_letter")
+        live = [
+            each.seq_number
+            for each in line
+            if each.state not in FINISHED or (blocks and each.dead_letter)
+        ]
         return not group or job.seq_number == min(live)
 
     def _compare(self) -> None:

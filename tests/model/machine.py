@@ -96,6 +96,12 @@ class QueueMachine(Traffic, Settlement, Fanout):
         if "a" in self.world.queues and self.world.queues["a"].kind == "queue":
             self.configure("a", "queue", {**self.world.queues["a"].settings, "ordering_mode": mode})
 
+    def block(self, is_on: bool) -> None:
+        """Changes only whether the dead letters of the busiest queue block their groups."""
+        if "a" in self.world.queues and self.world.queues["a"].kind == "queue":
+            settings = self.world.queues["a"].settings | {"block_on_dead_letter": is_on}
+            self.configure("a", "queue", settings)
+
     def subscribe(self, topic: str, name: str) -> None:
         self.both(
             lambda: self.mq.subscribe(topic, name),

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from mqlite.types.messages import Hold
+from mqlite.types.queues import BlockedGroup
 
 from .claiming import running_in_line
-from .world import EXTENSIONS, LIVE, SETTINGS, STATES, Queue, Refused, Row, Topic, World
+from .world import EXTENSIONS, SETTINGS, STATES, Queue, Refused, Row, Topic, World
 
 
 def create_queue(world: World, name: str, kind: str, settings: dict[str, Any]) -> None:
@@ -25,10 +28,14 @@ def create_queue(world: World, name: str, kind: str, settings: dict[str, Any]) -
     merged = {**SETTINGS, **kept, **settings}
     _check(merged)
     queue.settings = merged
+    for row in queue.rows:
+        row.blocks &= queue.block_on_dead_letter and queue.is_grouped(row)
 
 
 def _check(settings: dict[str, Any]) -> None:
     if 0 < settings["retry_max_delay_ms"] < settings["retry_initial_delay_ms"]:
+        raise Refused("InvalidArgument")
+    if settings["block_on_dead_letter"] and not settings["dead_letter_on_expire"]:
         raise Refused("InvalidArgument")
 
 
@@ -164,11 +171,7 @@ def list_subscriptions(world: World) -> list[tuple[str, str, str]]:
 
 def _claimed_by_number(queue: Queue, row: Row) -> bool:
     """Whether neither a priority, nor a time, nor an earlier message of its line decides its turn."""
-    strict = queue.ordering_mode == "strict_fifo"
-    behind = any(
-        other.seq < row.seq and (strict or other.group == row.group != "")
-        for other in queue.of(*LIVE)
-    )
+    behind = any(other.seq < row.seq for other in queue.group_of(row))
     return not (row.priority or row.sort_at or behind)
 
 
@@ -177,12 +180,19 @@ def stats(world: World, name: str) -> dict[str, Any]:
     counts = {state: len(queue.of(state)) for state in STATES}
     # The smallest sequence number of each kind stands for its oldest, which it is unless the clock
     # was set back; upstream takes the smallest time.
+    active = queue.of("active")
     kinds = [
-        [row for row in queue.of("active") if _claimed_by_number(queue, row)],
-        [row for row in queue.of("active") if not _claimed_by_number(queue, row)],
+        [row for row in active if _claimed_by_number(queue, row)],
+        [row for row in active if not _claimed_by_number(queue, row)],
         queue.of("locked"),
     ]
-    oldest = [min(rows, key=lambda row: row.seq).enqueued_at for rows in kinds if rows]
+    firsts = [min(rows, key=lambda row: row.seq) for rows in kinds if rows]
+    if waiting := [row for row in firsts if row.state == "active" and queue.blocker_of(row)]:
+        # The message that is next in turn stands in for one that waits for a dead letter.
+        heads = [row for row in active if queue.group_of(row)[:1] in ([], [row])]
+        firsts.remove(*waiting)
+        firsts += sorted(heads, key=lambda row: (-row.priority, row.sort_at, row.seq))[:1]
+    oldest = [row.enqueued_at for row in firsts]
     age = max(world.now - min(oldest), 0) if oldest else 0
     return {
         "queue": name,
@@ -209,14 +219,34 @@ def peek(world: World, name: str, from_seq: int, state: str | None, limit: int) 
 
 def hold(world: World, queue: Queue, row: Row) -> Hold:
     """Why it is not delivered now."""
+    found = _hold_without_blocker(world, queue, row)
+    if (blocker := queue.blocker_of(row)) is None:
+        return found
+    waiting = _waiting_for(queue, row) if row is blocker else 0
+    return replace(found, blocked_by=blocker.seq, waiting=waiting)
+
+
+def _waiting_for(queue: Queue, blocker: Row) -> int:
+    return sum(row.state not in ("locked", "dead_lettered") for row in queue.group_of(blocker))
+
+
+def blocked_groups(queue: Queue) -> list[BlockedGroup]:
+    strict = queue.ordering_mode == "strict_fifo"
+    return [
+        BlockedGroup("" if strict else row.group, row.seq, _waiting_for(queue, row))
+        for row in sorted(queue.rows, key=lambda row: row.seq)
+        if queue.blocker_of(row) is row
+    ]
+
+
+def _hold_without_blocker(world: World, queue: Queue, row: Row) -> Hold:
     if row.state != "active":
         return Hold(
             row.state, until_ms=row.locked_until or row.visible_at * (row.state == "scheduled")
         )
     if 0 < row.expires_at <= world.now:
         return Hold("expired")
-    strict = queue.ordering_mode == "strict_fifo"
-    line = [one.seq for one in queue.of(*LIVE) if strict or (row.group and one.group == row.group)]
+    line = [one.seq for one in queue.group_of(row)]
     if row.seq > min(line, default=row.seq):
         return Hold("behind", seq_number=min(line))
     if running := running_in_line(queue, row):

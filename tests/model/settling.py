@@ -50,7 +50,7 @@ def reject(world: World, name: str, seq: int, token: str, reason: str, descripti
 
     def effect(queue: Queue, row: Row) -> None:
         row.description = description
-        dead_letter(world, row, reason)
+        dead_letter(world, queue, row, reason)
 
     _settle(world, name, seq, token, ("reject", reason, description), effect)
 

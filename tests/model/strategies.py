@@ -111,6 +111,7 @@ _settings = st.fixed_dictionaries(
         "retain_completed_ms": st.sampled_from([0, 60_000]),
         "keep_leases": st.booleans(),
         "claim_order": st.sampled_from(["sequence", "due_time"]),
+        "block_on_dead_letter": st.booleans(),
     },
 )
 
@@ -138,7 +139,19 @@ _mortal = st.fixed_dictionaries(
 _keeping = st.fixed_dictionaries(
     {"retain_completed_ms": st.just(1000), "dlq_max_bytes": st.sampled_from([3, 9])}
 )
-settings = ordering | ordering | _retrying | _remembering | _mortal | _keeping | _settings
+_blocking = st.fixed_dictionaries(
+    {
+        "block_on_dead_letter": st.just(True),
+        "ordering_mode": st.sampled_from(["standard", "group_fifo", "strict_fifo"]),
+        "max_delivery_count": st.sampled_from([1, 2]),
+        "default_ttl_ms": st.sampled_from([0, 0, 5000]),
+        "dlq_max_age_ms": st.sampled_from([0, 1000]),
+        "dlq_max_count": st.sampled_from([0, 1]),
+    }
+)
+settings = (
+    ordering | ordering | _blocking | _retrying | _remembering | _mortal | _keeping | _settings
+)
 """Often only the order, so that messages live long enough to be ordered."""
 
 
@@ -169,6 +182,7 @@ ARGUMENTS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
         "drawn": settings,
     },
     "reorder": {"mode": st.sampled_from(["standard", "group_fifo", "strict_fifo"])},
+    "block": {"is_on": st.sampled_from([True, True, False])},
     "rename": {
         "action": st.sampled_from(["subscribe", "subscribe", "unsubscribe", "delete"]),
         "topic": st.sampled_from(["t", "t", "t", "u", "a"]),

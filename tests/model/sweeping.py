@@ -9,12 +9,14 @@ from .sending import finish
 from .world import KEY_RETAINED_MS, LIVE, Queue, Refused, Row, World
 
 LEASE_EXPIRED = "delivery lease expired"
+NEW_DEAD_LETTER_MS = 24 * 3600 * 1000
 
 
-def dead_letter(world: World, row: Row, reason: str) -> None:
+def dead_letter(world: World, queue: Queue, row: Row, reason: str) -> None:
     row.unlock("dead_lettered")
     row.reason = reason
     row.dead_since = world.now
+    row.blocks = queue.block_on_dead_letter and queue.is_grouped(row)
 
 
 def fail(
@@ -40,7 +42,7 @@ def fail(
         full = counts and row.failure_count >= queue.max_delivery_count
     if full:
         row.description = error or row.description
-        dead_letter(world, row, "MaxDeliveryCountExceeded")
+        dead_letter(world, queue, row, "MaxDeliveryCountExceeded")
         return None
     if delay:
         row.unlock("scheduled")
@@ -72,7 +74,7 @@ def expire_row(world: World, queue: Queue, row: Row) -> None:
     if not 0 < row.expires_at <= world.now:
         return
     if queue.dead_letter_on_expire:
-        dead_letter(world, row, "TTLExpired")
+        dead_letter(world, queue, row, "TTLExpired")
     elif row.publication and row.publication.asked["key"]:
         finish(world, queue, row, "canceled", "TTLExpired")
     else:
@@ -120,13 +122,14 @@ def _bound_dead_letters(world: World, queue: Queue) -> None:
         for row in takewhile(
             lambda row: row.enqueued_at < world.now - max_age, _oldest_first(queue)
         ):
-            if row.first_due_at < world.now - max_age:
+            is_new = row.dead_since >= world.now - min(max_age, NEW_DEAD_LETTER_MS)
+            if row.first_due_at < world.now - max_age and not is_new and not row.blocks:
                 queue.rows.remove(row)
     total, full = 0, False
     for place, row in enumerate(_oldest_first(queue)[::-1]):
         total += len(row.body)
         full = full or place >= max_count > 0 or total > max_bytes > 0
-        if full:
+        if full and not row.blocks:
             queue.rows.remove(row)
 
 
@@ -169,6 +172,7 @@ def revive(world: World, queue: Queue, row: Row) -> None:
     row.delivery_count = row.failure_count = 0
     row.reason = row.description = ""
     row.dead_since = 0
+    row.blocks = False
     if 0 < row.expires_at <= world.now:
         row.expires_at = world.now + row.ttl_ms
 

@@ -32,6 +32,7 @@ EXTENSIONS: dict[str, Any] = {
     "retain_completed_ms": 0,
     "keep_leases": False,
     "claim_order": "sequence",
+    "block_on_dead_letter": False,
 }
 """Additional settings: left out of an update they keep their value."""
 
@@ -84,6 +85,8 @@ class Row:
     reason: str = ""
     description: str = ""
     dead_since: int = 0
+    blocks: bool = False
+    """Whether it is a dead letter that later messages of its group wait for."""
     publication: Publication | None = None
     failures: list[tuple[int, int, int, str]] = field(default_factory=list)
     """Which failure, of which delivery, when, and why."""
@@ -182,6 +185,25 @@ class Queue:
 
     def of(self, *states: str) -> list[Row]:
         return [row for row in self.rows if row.state in states]
+
+    def is_grouped(self, row: Row) -> bool:
+        return self.ordering_mode == "strict_fifo" or bool(row.group)
+
+    def group_of(self, row: Row) -> list[Row]:
+        """The messages that are delivered in order with this one, with the blocking dead letters."""
+        if not self.is_grouped(row) or (row.state == "dead_lettered" and not row.blocks):
+            return []
+        strict = self.ordering_mode == "strict_fifo"
+        members = [
+            other
+            for other in self.rows
+            if (strict or other.group == row.group) and (other.state in LIVE or other.blocks)
+        ]
+        return sorted(members, key=lambda other: other.seq)
+
+    def blocker_of(self, row: Row) -> Row | None:
+        """The dead letter at the front of the message's group."""
+        return next((first for first in self.group_of(row)[:1] if first.blocks), None)
 
     def sort_at(self, visible_at: int) -> int:
         return visible_at if self.claim_order == "due_time" else 0
