@@ -94,6 +94,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_queue("plain", keep_leases=True, lock_duration="1h", dedup_window="1h")
         mq.create_queue("kept", retain_completed="1d", retry_initial_delay="1s", retry_jitter=0.25)
         mq.create_queue("groups", ordering_mode="group_fifo", default_ttl="1d")
+        mq.create_queue("blocking", block_on_dead_letter=True)
         mq.create_queue("strict", ordering_mode="strict_fifo", claim_order="due_time")
         mq.subscribe("events", "all")
         mq.subscribe("events", "eu", expr='subject startsWith "eu"')
