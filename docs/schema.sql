@@ -322,6 +322,11 @@ CREATE TABLE mqlite_canceled_runs (
     runs_until INTEGER NOT NULL
 ) STRICT;
 
+-- One row for each queue that has `block_on_dead_letter`.
+CREATE TABLE mqlite_blocking_queues (
+    queue_id INTEGER PRIMARY KEY
+) STRICT;
+
 -- One row for each paused task.
 CREATE TABLE mqlite_paused_tasks (
     task       TEXT NOT NULL PRIMARY KEY,
@@ -518,6 +523,12 @@ CREATE TABLE mqlite_keys (
     revoked_at  INTEGER NOT NULL DEFAULT 0
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX mqlite_keys_created ON mqlite_keys (created_at, id);
+
+-- One row for each access key for named queues, with its names and prefixes.
+CREATE TABLE mqlite_key_queues (
+    key_id   TEXT NOT NULL PRIMARY KEY,
+    patterns TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
 
 -- One row for each stored value, such as a Celery result.
 CREATE TABLE mqlite_values (

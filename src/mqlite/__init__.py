@@ -131,6 +131,7 @@ if TYPE_CHECKING:
         SettleResult as SettleResult,
     )
     from .types.queues import (
+        BlockedGroup as BlockedGroup,
         FilterTest as FilterTest,
         QueueConfig as QueueConfig,
         QueueInfo as QueueInfo,
@@ -175,8 +176,8 @@ else:
             PeekedMessages Publication Published RenewResult SettleResult
         """,
         "types.queues": """
-            FilterTest QueueConfig QueueInfo QueueOverview QueueSpace QueueStats StoreStatus
-            SubscriptionInfo
+            BlockedGroup FilterTest QueueConfig QueueInfo QueueOverview QueueSpace QueueStats
+            StoreStatus SubscriptionInfo
             TopicInfo
         """,
         "observation.schema": "Observation Samples",

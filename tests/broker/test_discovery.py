@@ -126,6 +126,10 @@ ENDPOINTS = [
     ),
     *(f"/mqlite.v1.QueueService/{name}" for name in ["ListLimits", "PauseOwnLimit"]),
     "/mqlite.v1.AdminService/CheckName",
+    "/mqlite.v1.AdminService/UpdateQueue",
+    "/mqlite.v1.AdminService/DeclareSubscription",
+    "/mqlite.v1.QueueService/CheckSubscription",
+    "/mqlite.v1.QueueService/HasSuccessors",
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

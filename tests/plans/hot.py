@@ -248,6 +248,12 @@ HOT: Final[dict[str, list[str]]] = {
     "restoring.INSERT_FINISHED": [],
     # Access keys: once for every request that carries one
     "keys.SELECT_BY_DIGEST": ["key (digest=?)"],
+    "keys.SELECT_BY_MARKED_DIGEST": ["key (digest=?)", "key (key_id=?)"],
+    "key_guards.SELECT_JOB_IDS": [ROWID],
+    "key_guards.SELECT_SEQS_BY_MESSAGE_ID": [
+        "mqlite_messages_id (message_id=? AND queue_id=?)",
+        "mqlite_finished_id (message_id=? AND queue_id=?)",
+    ],
     # Retry, and arguments
     "job_arguments.SELECT_ARGUMENTS": [ROWID, "key (seq=?)"],
     "job_retry.SELECT_JOB": [_JOB],
@@ -309,6 +315,10 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_jobs_interrupted (queue_id=? AND lease_until>?)",
     ],
     "lease_expiry.SELECT_EXPIRED_EXCEPT_WORKERS": ["mqlite_messages_locked (locked_until<?)"],
+    "successors.SELECT_WITH_SUCCESSOR": [
+        ROWID,
+        "mqlite_messages_line (queue_id=? AND line=? AND seq>?)",
+    ],
     "readiness.SELECT_NEXT": [
         "mqlite_queues_name (name=?)",
         ROWID,
@@ -1012,6 +1022,7 @@ COLD: Final[dict[str, str]] = {
     "queue_stats.COUNT_SUBSCRIPTIONS": _ONCE,
     "catalog.SELECT_QUEUES": _ONCE,
     "keys.INSERT_KEY": _ONCE,
+    "keys.INSERT_KEY_QUEUES": _ONCE,
     "keys.SELECT_KEYS_BY_ID": _ONCE,
     "keys.SELECT_KEY_TIMES": _ONCE,
     "keys.SELECT_NEWEST_KEYS": _ONCE,
@@ -1047,6 +1058,7 @@ COLD: Final[dict[str, str]] = {
     "topics.DELETE_UNUSED_TOPIC": _ONCE,
     "topics.SET_TOPIC_PAUSED": _ONCE,
     "topics.SELECT_TOPICS": _ONCE,
+    "sql_senders.SELECT_CALLERS": _ONCE,
     **{
         f"schedules.{name}": _ONCE
         for name in (

@@ -38,6 +38,8 @@ DIGESTS = {
     "0025_limit_options.sql": "fe4ac4f1b35d7d29183e2a735545f8b37edb4e129676286f71de836d96dfb145",
     "0026_cancel_calls.sql": "d8576dce5bcee0d41f1385f9397310a68b81e27a8f7842a578c26ae72567245e",
     "0027_oldest_version.sql": "124393539c8f70de33e15ef0d9adf1c723e1b11583d0aa421e342d5258bc8dd0",
+    "0028_key_queues.sql": "a63e350bb6f0deccf72bc0a052d621168a769924d63e33c3b8cfcc7430f306d6",
+    "0029_blocking.sql": "e108e4e41c5c8999163dcbd52448dc9d0da33e01ef91f84abb55ff2b96b0ad8b",
 }
 
 

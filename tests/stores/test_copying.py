@@ -106,6 +106,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_schedule("hourly", queue="kept", cron="0 * * * *", body="tick")
         mq.run_schedule("hourly")
         mq.create_key("ab" * 16, name="worker", permissions=["listen"])
+        mq.create_key("cd" * 16, name="billing", permissions=["listen"], queues=["plain"])
         mq.send("plain", "x" * 5000, message_id="large", properties={"k": "\u00e9\U0001f600"})
         mq.send_batch("plain", [str(number) for number in range(9)])
         held, again, done, deferred, rejected = mq.receive("plain", max_messages=5, attempt_id="a")

@@ -14,24 +14,19 @@ from __future__ import annotations
 from typing import Any, Final, get_args
 
 import click
-from msgspec.structs import asdict, fields
+from msgspec.structs import fields
 
 from mqlite.cli.parsing.parameter_types import DURATION, ClampedInteger, DurationText, OneOf
 from mqlite.cli.parsing.parameters import CommandFunction, flag, option
 from mqlite.durations import parse_duration
-from mqlite.types.queues import PYTHON_ONLY_SETTINGS, QueueConfig
+from mqlite.requests.queues import option_name_of
+from mqlite.types.queues import QueueConfig
 
-_ZERO_MEANS_DEFAULT: Final = ("lock_duration", "max_delivery_count")
-"""For these settings, a 0 on the command line means "use the default value"."""
-_OPTION_NAMES: Final = {
-    "lock_duration": "--lock",
-    "max_delivery_count": "--max-delivery",
-    "default_ttl": "--ttl",
-    "dedup_window": "--dedup",
-    "ordering_mode": "--ordering",
+_DEFAULTS_FOR_ZERO: Final = {
+    "lock_duration": f"{QueueConfig().lock_duration_ms}ms",
+    "max_delivery_count": QueueConfig().max_delivery_count,
 }
-"""The options that have a shortened name. Every other option is named after its argument, with
-hyphens in place of underscores."""
+"""For these settings, a 0 on the command line means "use the default value"."""
 
 
 class _DeadLetterAge(DurationText):
@@ -47,7 +42,7 @@ def with_setting_options(function: CommandFunction) -> CommandFunction:
         # Each field has the type `Annotated[value_type, help]`.
         value_type, help = get_args(field.type)
         setting = field.name.removesuffix("_ms")
-        name = _OPTION_NAMES.get(setting, "--" + setting.replace("_", "-"))
+        name = option_name_of(field.name)
         if value_type is bool:
             flag(name, help=help)(function)
         else:
@@ -79,32 +74,11 @@ def settings_from_options(option_values: dict[str, Any]) -> dict[str, Any]:
     for name in ("lock_duration", "default_ttl", "dedup_window"):
         if settings.get(name, "").startswith("-"):
             settings[name] = "0s"
+    for name, default in _DEFAULTS_FOR_ZERO.items():
+        if _is_zero(settings.get(name)):
+            settings[name] = default
     return settings
-
-
-def names_to_reset(settings: dict[str, Any]) -> list[str]:
-    """Returns the names of the settings that the user wants to reset to their defaults. For
-    example, `--lock 0s` resets `lock_duration`."""
-    return [name for name in _ZERO_MEANS_DEFAULT if _is_zero(settings.get(name))]
 
 
 def _is_zero(value: str | int | None) -> bool:
     return parse_duration(value) == 0 if isinstance(value, str) else value == 0
-
-
-def settings_from_config(config: QueueConfig) -> dict[str, Any]:
-    """Returns a queue's current settings, as arguments of `mq.create_queue`.
-
-    `mq.create_queue` also updates an existing queue, and then resets most omitted settings to their
-    defaults. Passing these arguments preserves the current values.
-    """
-    settings: dict[str, Any] = {}
-    for field_name, value in asdict(config).items():
-        if field_name in PYTHON_ONLY_SETTINGS:
-            continue  # `mq.create_queue` does not reset these settings when they are omitted.
-        name = field_name.removesuffix("_ms")
-        if field_name.startswith("dlq_") and value == -1:  # No limit.
-            settings[name] = None
-        else:
-            settings[name] = f"{value}ms" if field_name.endswith("_ms") else value
-    return settings

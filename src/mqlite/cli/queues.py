@@ -20,8 +20,6 @@ from mqlite.cli.parsing.message_options import (
 from mqlite.cli.parsing.parameter_types import DURATION, OneOf
 from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.queue_settings import (
-    names_to_reset,
-    settings_from_config,
     settings_from_options,
     with_setting_options,
 )
@@ -55,16 +53,12 @@ def create_queue(
     session: CommandSession, name: str, kind: QueueKind | None, **option_values: Any
 ) -> None:
     settings = settings_from_options(option_values)
-    reset_names = names_to_reset(settings)
     with session.connect() as mq:
-        # `mq.create_queue` resets omitted settings to their defaults. So pass the current values
-        # of an existing queue too, and omit only the settings that the user wants to reset.
         existing = next((queue for queue in mq.list_queues() if queue.name == name), None)
-        if existing is not None:
-            settings = settings_from_config(existing.config) | settings
-        for setting in reset_names:
-            del settings[setting]
-        mq.create_queue(name, kind=kind or "queue", **settings)
+        if existing is not None and existing.kind == (kind or "queue"):
+            mq.update_queue(name, **settings)
+        else:  # This refuses an existing queue of the other kind.
+            mq.create_queue(name, kind=kind or "queue", **settings)
     if existing is None and kind == "subscription":
         streams.warn(
             f"the subscription {name!r} did not exist, and the new queue belongs to no topic yet;"

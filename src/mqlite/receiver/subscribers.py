@@ -35,7 +35,7 @@ class SubscriberOptions(ReceiverOptions, QueueSettings, total=False):
     """The options of `Workers.subscriber`: those of a handler, and the settings of its queue."""
 
 
-class Subscription(NamedTuple):
+class DeclaredSubscription(NamedTuple):
     """A declared subscription. `settings` has only the declared ones, in their stored form."""
 
     topic: str
@@ -124,7 +124,7 @@ def _format_option(name: str, value: Any) -> str:
 
 def split_declaration(
     topic: str, name: str, expr: str, options: SubscriberOptions
-) -> tuple[Subscription, ReceiverOptions]:
+) -> tuple[DeclaredSubscription, ReceiverOptions]:
     """Splits the arguments of `subscriber` into the subscription and the handler's options. Raises
     InvalidArgument."""
     if task_options := options.keys() & _SETTINGS_BY_TASK_OPTION.keys():
@@ -135,7 +135,7 @@ def split_declaration(
     checks.check_known_keys(options, SubscriberOptions, "option")
     settings: Any = {k: v for k, v in options.items() if k in QueueSettings.__annotations__}
     handler_options: Any = {k: v for k, v in options.items() if k not in settings}
-    subscription = Subscription(
+    subscription = DeclaredSubscription(
         checks.validate_text(topic, "topic"),
         checks.validate_text(name, "name"),
         expr if checks.validate_text(expr, "expr").strip() else "",

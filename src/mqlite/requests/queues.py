@@ -64,8 +64,9 @@ def create_queue(
     """Create a queue, or update the settings of an existing one of the same kind.
 
     In an update, an omitted setting is reset to its default, as in the original Go version of
-    mqlite. The exceptions are the settings that this version lacks, such as the `retry_` settings,
-    which keep their values. `update_queue` resets nothing. An update that can cut tasks short logs
+    mqlite. The exceptions are the `retry_` settings, `max_counts`, `retain_completed`,
+    `keep_leases`, `claim_order` and `block_on_dead_letter`, which keep their values.
+    `update_queue` resets nothing. An update that can cut tasks short logs
     a warning. Raises NameConflict.
     """
     log_warning((yield build_create_request(name, kind=kind, **settings)))

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial, update_wrapper
 from typing import (
     Any,
+    ParamSpec,
     Protocol,
     TypeVar,
     Unpack,
@@ -62,13 +63,15 @@ from mqlite.receiver.schedules import (
 )
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import QueueLane
-from mqlite.receiver.subscribers import SubscriberOptions, Subscription, split_declaration
+from mqlite.receiver.subscribers import DeclaredSubscription, SubscriberOptions, split_declaration
 from mqlite.requests import base
 from mqlite.requests.schedules import build_schedule_config
 from mqlite.serialization.decoders import require_tag
 from mqlite.types.schedules import ScheduleSettings
 from mqlite.types.times import Duration
 
+P = ParamSpec("P")
+R = TypeVar("R")
 T = TypeVar("T")
 
 
@@ -101,7 +104,7 @@ class Workers:
         self.hooks = Hooks()
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
         """The declared handlers, by the name of their queue."""
-        self._subscriptions: dict[str, Subscription] = {}
+        self._subscriptions: dict[str, DeclaredSubscription] = {}
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
         """The settings and counters of each queue, once the handlers have been started."""
@@ -152,7 +155,7 @@ class Workers:
 
     def subscriber(
         self, topic: str, name: str, *, expr: str = "", **options: Unpack[SubscriberOptions]
-    ) -> RawHandlerDecorator:
+    ) -> Callable[[Callable[P, R]], Worker[Any, P, R]]:
         """Declare the subscription `name` of a topic, with the decorated function as its handler.
 
         The annotation of the function's first parameter is the type that the JSON body is decoded
@@ -167,14 +170,14 @@ class Workers:
         subscription, handler_options = split_declaration(topic, name, expr, options)
         validate_receiver_options(name, handler_options)
 
-        def declare(handler: Handler) -> Worker[Any, ..., Any]:
+        def declare(handler: Callable[P, R]) -> Worker[Any, P, R]:
             payload_type = handler_options.get("type")
             if payload_type is None:
                 payload_type = infer_payload_type(
                     handler, is_batch=bool(handler_options.get("batch"))
                 )
-            typed_options: ReceiverOptions = {**handler_options, "type": require_tag(payload_type)}
-            worker = self.worker(name, **typed_options)(handler)
+            typed_options: Any = {**handler_options, "type": require_tag(payload_type)}
+            worker: Worker[Any, P, R] = self.worker(name, **typed_options)(handler)
             self._subscriptions[name] = subscription
             return worker
 

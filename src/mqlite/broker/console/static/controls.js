@@ -6,7 +6,7 @@ import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form, readJson } from "./form.js";
 import { count, duration, readDuration, time } from "./format.js";
-import { notify } from "./parts.js";
+import { notify, withWarning } from "./parts.js";
 
 /** An older broker has no controls, so it has none to list. */
 function noneIfUnknown(problem) {
@@ -27,11 +27,6 @@ export const describeOverride = (override) => [
   override.paused_until_ms > 0 && [", resumes ", time(override.paused_until_ms)],
   `, by ${override.changed_by}`,
 ];
-
-function withWarning({ warning }, text) {
-  if (warning) notify(warning, "warn");
-  return text;
-}
 
 export const pauseTask = (name) =>
   act({

@@ -6,7 +6,7 @@ import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form, readJson, debounced } from "./form.js";
 import { redraw } from "./page.js";
-import { badge } from "./parts.js";
+import { badge, withWarning } from "./parts.js";
 import { checkUnused } from "./settings.js";
 
 export const subscribe = (topic) => edit(`Subscribe to ${topic}`, { topic, expr: "" });
@@ -40,9 +40,9 @@ function edit(title, { topic, name, expr }) {
       request: (values) =>
         request("AdminService/Subscribe", { topic, name: name ?? values.name, filter: { expr: values.expr } }),
       submit: name ? "Save filter" : "Subscribe",
-      done() {
+      done(response) {
         close();
-        return name ? "Saved" : "Subscribed";
+        return withWarning(response, name ? "Saved" : "Subscribed");
       },
       cancel: () => close(),
     }),

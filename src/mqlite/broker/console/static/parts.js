@@ -133,3 +133,9 @@ export function notify(text, tone = "good") {
   box.showPopover?.(); // reopening puts it above any open dialog
   setTimeout(() => toast.remove(), typeof text === "string" && tone === "good" ? 3000 : 8000);
 }
+
+/** Shows a response's warning, if it has one, and returns the confirmation `text`. */
+export function withWarning({ warning }, text) {
+  if (warning) notify(warning, "warn");
+  return text;
+}

@@ -5,6 +5,7 @@ import { act, dialog } from "./dialog.js";
 import { form } from "./form.js";
 import { count } from "./format.js";
 import { href } from "./page.js";
+import { withWarning } from "./parts.js";
 
 const DEFAULTS = {
   lock_duration_ms: 30000,
@@ -78,10 +79,10 @@ export const createQueue = () =>
       request: ({ name, ...values }) =>
         request("AdminService/CreateQueue", { name, config: changes(DEFAULTS, values) }),
       submit: "Create",
-      done(_, { name }) {
+      done(response, { name }) {
         close();
         location.hash = href("queues", name);
-        return `${name} was created`;
+        return withWarning(response, `${name} was created`);
       },
       cancel: () => close(),
     }),
@@ -96,7 +97,7 @@ export const editQueue = ({ name, generation, paused, ...config }) =>
       // reset.
       request: (values) => request("AdminService/CreateQueue", { name, config: { ...config, ...values } }),
       submit: "Save",
-      done: () => (close(), "Saved"),
+      done: (response) => (close(), withWarning(response, "Saved")),
       cancel: () => close(),
     }),
   );
