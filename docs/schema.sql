@@ -139,6 +139,7 @@ CREATE TABLE mqlite_finished (
     ttl_ms         INTEGER NOT NULL DEFAULT 0,
     redriven_after INTEGER NOT NULL DEFAULT 0
 ) STRICT;
+CREATE INDEX mqlite_finished_history ON mqlite_finished (queue_id, seq) WHERE seq < 0;
 CREATE INDEX mqlite_finished_id ON mqlite_finished (message_id, queue_id) WHERE message_id <> '';
 CREATE INDEX mqlite_finished_payload ON mqlite_finished (payload_id) WHERE payload_id IS NOT NULL;
 CREATE INDEX mqlite_finished_queue ON mqlite_finished (queue_id, finished_at);
@@ -326,6 +327,38 @@ CREATE TABLE mqlite_canceled_runs (
 CREATE TABLE mqlite_blocking_queues (
     queue_id INTEGER PRIMARY KEY
 ) STRICT;
+
+-- One row for each topic that has `retain`; its messages are in mqlite_finished.
+CREATE TABLE mqlite_topic_histories (
+    topic_id  INTEGER PRIMARY KEY,
+    retain_ms INTEGER NOT NULL,
+    began_at  INTEGER NOT NULL
+) STRICT;
+
+-- One row for each running or recent replay, with its position.
+CREATE TABLE mqlite_replays (
+    replay_id     TEXT NOT NULL PRIMARY KEY,
+    queue_id      INTEGER NOT NULL,
+    topic_id      INTEGER NOT NULL,
+    state         TEXT NOT NULL CHECK (state IN ('waiting', 'copying', 'done')),
+    subscribes    INTEGER NOT NULL,
+    expr          TEXT NOT NULL,
+    since         INTEGER NOT NULL,
+    until         INTEGER NOT NULL,
+    history_from  INTEGER NOT NULL,
+    oldest        INTEGER NOT NULL,
+    started_at    INTEGER NOT NULL,
+    ended_at      INTEGER NOT NULL,
+    stays_paused  INTEGER NOT NULL,
+    seq_offset    INTEGER NOT NULL,
+    after_id      INTEGER NOT NULL,
+    last_id       INTEGER NOT NULL,
+    total         INTEGER NOT NULL,
+    examined      INTEGER NOT NULL,
+    matched       INTEGER NOT NULL,
+    filter_errors INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+CREATE UNIQUE INDEX mqlite_replays_running ON mqlite_replays (queue_id) WHERE state <> 'done';
 
 -- One row for each paused task.
 CREATE TABLE mqlite_paused_tasks (

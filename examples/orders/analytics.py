@@ -10,6 +10,8 @@ workers = mqlite.Workers()
 
 @workers.subscriber("orders", "analytics", batch=100, batch_wait="1s")
 def record(messages: list[mqlite.Delivery]) -> None:
-    rows = [(each.message_id, each.subject, each.text) for each in messages]
     with transaction("analytics.db", SCHEMA) as database:
-        database.executemany("INSERT OR IGNORE INTO events VALUES (?, ?, ?)", rows)
+        for each in messages:
+            on_repeat = "REPLACE" if each.replayed else "IGNORE"
+            row = (each.message_id, each.subject, each.text)
+            database.execute(f"INSERT OR {on_repeat} INTO events VALUES (?, ?, ?)", row)

@@ -1,4 +1,4 @@
-"""Creates the subscriptions before the first order: `python -m orders.prepare shop.db`.
+"""Creates the topic and subscriptions before the first order: `python -m orders.prepare shop.db`.
 
 The argument can also be a broker's URL, with a key that has `manage` in MQLITE_TOKEN.
 """
@@ -11,6 +11,7 @@ from orders import analytics, billing, mail
 
 
 def prepare(mq: mqlite.MQ) -> None:
+    mq.create_topic("orders", retain="7d")
     for service in (billing, mail, analytics):
         service.workers.prepare(mq)
 

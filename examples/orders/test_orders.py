@@ -7,7 +7,7 @@ import pytest
 
 import mqlite
 from mqlite import testing
-from orders import analytics, billing, mail, shop
+from orders import analytics, billing, mail, search, shop
 from orders.database import transaction
 from orders.events import OrderCanceled, OrderShipped
 from orders.prepare import prepare
@@ -56,3 +56,16 @@ def test_only_analytics_gets_a_new_type_of_event(mq: mqlite.Embedded) -> None:
     shop.finish(shop.place("ada", 1999, "EUR"), OrderShipped)
     assert testing.work(mq, billing.workers)["billing"].completed == 1
     assert testing.work(mq, analytics.workers)["analytics"].completed == 2
+
+
+def test_a_late_service_and_a_repair(mq: mqlite.Embedded) -> None:
+    shop.place("ada", 1999, "EUR")
+    assert testing.work(mq, search.workers)["search"].completed == 1
+
+    testing.work(mq, analytics.workers)
+    with transaction("analytics.db", analytics.SCHEMA) as database:
+        database.execute("UPDATE events SET subject = 'wrong'")
+    assert mq.replay("analytics", since="1h").count == 1
+    testing.work(mq, analytics.workers)
+    with transaction("analytics.db", analytics.SCHEMA) as database:
+        assert database.execute("SELECT subject FROM events").fetchall() == [("order.placed",)]

@@ -138,6 +138,7 @@ if TYPE_CHECKING:
         QueueOverview as QueueOverview,
         QueueSpace as QueueSpace,
         QueueStats as QueueStats,
+        ReplayResult as ReplayResult,
         StoreStatus as StoreStatus,
         SubscriptionInfo as SubscriptionInfo,
         TopicInfo as TopicInfo,
@@ -177,7 +178,7 @@ else:
         """,
         "types.queues": """
             BlockedGroup FilterTest QueueConfig QueueInfo QueueOverview QueueSpace QueueStats
-            StoreStatus SubscriptionInfo
+            ReplayResult StoreStatus SubscriptionInfo
             TopicInfo
         """,
         "observation.schema": "Observation Samples",

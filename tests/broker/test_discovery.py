@@ -130,6 +130,8 @@ ENDPOINTS = [
     "/mqlite.v1.AdminService/DeclareSubscription",
     "/mqlite.v1.QueueService/CheckSubscription",
     "/mqlite.v1.QueueService/HasSuccessors",
+    "/mqlite.v1.AdminService/Replay",
+    "/mqlite.v1.AdminService/ContinueReplay",
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -49,7 +49,7 @@
      WHERE m.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- browse.SELECT_MESSAGES (no_lock, uses_jobs_table)
-    SELECT seq, enqueued_at, expires_at, visible_at, locked_until, delivery_count, '', state, coalesce(dead_letter_reason, ''), coalesce(dead_letter_description, ''), message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, (
+    SELECT seq, enqueued_at, expires_at, visible_at, locked_until, delivery_count, '', state, coalesce(dead_letter_reason, ''), coalesce(dead_letter_description, ''), message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, (
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0),
            CASE WHEN head = 1 THEN CASE WHEN mqlite_messages.line IS NOT NULL THEN (
         SELECT overtaken.seq FROM mqlite_messages AS overtaken
@@ -234,7 +234,8 @@ SELECT id, name, kind, paused,
       FROM mqlite_subscriptions AS s WHERE s.topic = $1 ORDER BY s.name;
 
 -- catalog.SELECT_TOPIC (no_lock)
-SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = $1;
+SELECT id, uuid, name, paused, created_at,
+    coalesce((SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = mqlite_topics.id), 0) FROM mqlite_topics WHERE name = $1;
 
 -- catalog.SELECT_TOPIC_OF_QUEUE (no_lock)
 SELECT topic FROM mqlite_subscriptions WHERE queue_id = $1;
@@ -461,7 +462,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
               FROM candidates) AS with_totals
          WHERE bytes_before < $4 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
     DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-    RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, ttl_ms, expires_at,
+    RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, ttl_ms, expires_at,
     coalesce((
         SELECT CAST(json_build_array(
                    p.idempotency_key, upper(encode(p.fingerprint, 'hex')), p.scheduled_at, p.conflicts) AS TEXT)
@@ -512,7 +513,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
               FROM candidates) AS with_totals
          WHERE bytes_before < $4 AND NOT EXISTS (SELECT FROM candidates WHERE standby = 1))
     DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-    RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, ttl_ms, expires_at,
+    RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, ttl_ms, expires_at,
     coalesce((
         SELECT CAST(json_build_array(
                    p.idempotency_key, upper(encode(p.fingerprint, 'hex')), p.scheduled_at, p.conflicts) AS TEXT)
@@ -562,7 +563,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
            SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
                delivery_count = delivery_count + 1
          WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $7 + 1::bigint)) AS front
         LIMIT 1001) AS bounded LIMIT (SELECT $7 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
@@ -605,7 +606,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
            SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
                delivery_count = delivery_count + 1
          WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
         SELECT 1 FROM unnest($9::bigint[], $10::bigint[], $11::bigint[], $12::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
              WHERE queue_id = (SELECT $5::bigint) AND state = 'active' AND head = 1
@@ -650,7 +651,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
            SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
                delivery_count = delivery_count + 1
          WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5 + 1::bigint)) AS front
         LIMIT 1001) AS bounded LIMIT (SELECT $5 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
@@ -693,7 +694,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
            SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
                delivery_count = delivery_count + 1
          WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
-        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
         SELECT 1 FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
              WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1
@@ -707,7 +708,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
        SET state = 'locked', locked_until = $1, lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
            delivery_count = delivery_count + 1
  WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint))
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at;
+    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at;
 
 -- claim_sql.LEASE_ONE (write)
     WITH batch AS MATERIALIZED (
@@ -733,7 +734,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (
+    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (
         SELECT 1 FROM mqlite_messages WHERE queue_id = $3 AND state = 'active' AND head = 1
          ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS ready) > (SELECT count(*) FROM batch);
 
@@ -763,7 +764,7 @@ SELECT 1 FROM mqlite_messages AS this WHERE
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
-    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, sort_at, visible_at, (SELECT count(*) FROM (
+    AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (
         SELECT 1 FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
              WHERE queue_id = $3 AND state = 'active' AND head = 1
@@ -1042,7 +1043,7 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
        AND queue_id = $2 GROUP BY message_id;
 
 -- delivery_listing.SELECT_LISTED (no_lock)
-    SELECT seq, enqueued_at, expires_at, visible_at, locked_until, delivery_count, '', state, coalesce(dead_letter_reason, ''), coalesce(dead_letter_description, ''), message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, coalesce(lock_token, ''), CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END FROM mqlite_messages
+    SELECT seq, enqueued_at, expires_at, visible_at, locked_until, delivery_count, '', state, coalesce(dead_letter_reason, ''), coalesce(dead_letter_description, ''), message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, coalesce(lock_token, ''), CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq DESC;
 
 -- delivery_lookup.LOCK_QUEUED_BY_ID (for_update, may_wait_for_row_lock)
@@ -1070,10 +1071,10 @@ UPDATE mqlite_messages SET state = 'active' WHERE seq = $1;
     UNION ALL SELECT queue_id, seq, outcome, delivery_count, failure_count, visible_at, finished_at, coalesce(reason, '') FROM mqlite_finished WHERE seq = $2;
 
 -- delivery_status.SELECT_MESSAGE[0] (no_lock)
-SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_messages WHERE seq = $1;
+SELECT enqueued_at, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_messages WHERE seq = $1;
 
 -- delivery_status.SELECT_MESSAGE[1] (no_lock)
-SELECT enqueued_at, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_finished WHERE seq = $1;
+SELECT enqueued_at, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, payload_id, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_finished WHERE seq = $1;
 
 -- delivery_status.SELECT_PUBLICATION (no_lock)
     SELECT coalesce(idempotency_key, ''), scheduled_at, coalesce(conflicts, 0)
@@ -3153,6 +3154,9 @@ SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > $1;
 -- queues.SET_PAUSED (write, may_wait_for_row_lock)
 UPDATE mqlite_queues SET paused = $1, updated_at = $2 WHERE id = $3;
 
+-- queues.SET_PAUSED_AFTER_REPLAY (write, may_wait_for_row_lock)
+    UPDATE mqlite_replays SET stays_paused = $1 WHERE queue_id = $2 AND state = 'copying' RETURNING 1;
+
 -- queues.START_BLOCKING (write, may_wait_for_row_lock)
 INSERT INTO mqlite_blocking_queues (queue_id) VALUES ($1);
 
@@ -3198,6 +3202,10 @@ DELETE FROM mqlite_blocking_queues WHERE queue_id = $1;
         (SELECT id FROM mqlite_follow_ups WHERE due_at <= $5 ORDER BY due_at LIMIT 1)) IS NOT NULL
      LIMIT 1;
 
+-- readiness.SELECT_RUNNING_REPLAY (no_lock)
+    SELECT 1 FROM mqlite_replays AS r JOIN mqlite_queues AS q ON q.id = r.queue_id
+     WHERE r.state <> 'done' AND r.stays_paused = 0 AND q.deleted_at IS NULL AND q.name = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) LIMIT 1;
+
 -- receipts.INSERT_RECEIPT (write, may_wait_for_row_lock)
     INSERT INTO mqlite_receipts (seq, digest, expires_at) VALUES ($1, $2, $3) ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at;
 
@@ -3216,7 +3224,7 @@ DELETE FROM mqlite_attempts WHERE queue_id = $1 AND attempt_id = $2;
      WHERE queue_id = $1 AND attempt_id = $2 AND expires_at > $3;
 
 -- receive_attempts.SELECT_STILL_LOCKED (no_lock)
-    SELECT seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id FROM mqlite_messages
+    SELECT seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked'
        AND locked_until > $3;
 
@@ -3310,6 +3318,81 @@ DELETE FROM mqlite_messages WHERE seq = $1;
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked';
 
+-- replay_copying.COUNT_PERIOD (no_lock)
+    SELECT count(*), min(seq + 0), max(seq + 0) FROM mqlite_finished
+     WHERE queue_id = $1 AND finished_at >= $2 AND finished_at <= $3
+       AND seq + 0 > $4 AND seq + 0 <= $5;
+
+-- replay_copying.CREATE_SEQUENCE_ROW (write, may_wait_for_row_lock)
+SELECT 1;
+
+-- replay_copying.INSERT_DELIVERIES (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_messages (
+        seq, line, head, queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
+    VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, nullif($11, ''), $12, $13, $14, $15, $16, $17, $18, nullif($19, 0), $20, $21);
+
+-- replay_copying.LOCK_MESSAGES (keep, may_wait_for_row_lock)
+    SELECT payload_id, visible_at, ttl_ms,
+           coalesce(group_id, ''), body_size, message_id, subject, correlation_id, '', content_type, priority, payload_id, CAST(enqueued_at AS TEXT), body
+      FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq
+ FOR KEY SHARE;
+
+-- replay_copying.RESERVE_SEQS (write, may_wait_for_row_lock)
+SELECT $1::bigint;
+
+-- replay_copying.SELECT_CHUNK (no_lock)
+    SELECT payload_id, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ FROM mqlite_finished
+     WHERE queue_id = $1 AND seq < 0 AND seq > $2 AND seq <= $3
+       AND finished_at + 0 >= $4 AND finished_at + 0 <= $5 ORDER BY seq LIMIT nullif($6::bigint, -1);
+
+-- replay_copying.SELECT_ENDS (no_lock)
+    SELECT (SELECT payload_id FROM mqlite_finished WHERE queue_id = $1 AND seq < 0 ORDER BY seq LIMIT 1),
+           (SELECT payload_id FROM mqlite_finished WHERE queue_id = $2 AND seq < 0 ORDER BY seq DESC LIMIT 1);
+
+-- replays.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_replays WHERE replay_id = $1;
+
+-- replays.INSERT (write, may_wait_for_row_lock)
+INSERT INTO mqlite_replays (replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors) VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15, $16, $17, $18, $19, $20);
+
+-- replays.LOCK_BY_ID (for_update, may_wait_for_row_lock)
+SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays WHERE replay_id = $1 FOR UPDATE;
+
+-- replays.LOCK_WITHOUT_WRITERS (exclusive, is_exclusive, may_wait_for_row_lock)
+SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays WHERE replay_id = $1;
+
+-- replays.SELECT_ALL (no_lock)
+SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays ORDER BY started_at, replay_id;
+
+-- replays.SELECT_BY_ID (no_lock)
+SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays WHERE replay_id = $1;
+
+-- replays.SELECT_FILTER (no_lock)
+SELECT expr FROM mqlite_subscriptions WHERE queue_id = $1;
+
+-- replays.SELECT_OPEN_WRITERS (no_lock)
+    SELECT DISTINCT coalesce('process ' || l.pid || ' (' || concat_ws(', ', 'user ' || a.usename,
+                             nullif(a.application_name, '')) || ')', 'a prepared transaction')
+      FROM pg_catalog.pg_locks AS l LEFT JOIN pg_catalog.pg_stat_activity AS a ON a.pid = l.pid
+     WHERE l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
+       AND l.relation = 'mqlite_catalogue'::regclass AND l.granted AND l.mode <> 'AccessShareLock'
+       AND l.pid IS DISTINCT FROM pg_backend_pid()
+       AND coalesce(a.xact_start < clock_timestamp() - interval '250 ms', $1::bigint = 0)
+     ORDER BY 1 LIMIT 10;
+
+-- replays.SELECT_RUNNING_OF_QUEUE (no_lock)
+SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays WHERE queue_id = $1 AND state <> 'done';
+
+-- replays.SELECT_TOPIC_NAME (no_lock)
+SELECT name FROM mqlite_topics WHERE id = $1;
+
+-- replays.UPDATE (write, may_wait_for_row_lock)
+UPDATE mqlite_replays SET queue_id = $1, state = $2, subscribes = $3, expr = $4, started_at = $5, ended_at = $6, stays_paused = $7, seq_offset = $8, topic_id = $9, since = $10, until = $11, history_from = $12, oldest = $13, after_id = $14, last_id = $15, total = $16, examined = $17, matched = $18, filter_errors = $19 WHERE replay_id = $20;
+
 -- restoring.INSERT_FINISHED (write, may_wait_for_row_lock)
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
@@ -3321,6 +3404,20 @@ DELETE FROM mqlite_messages WHERE seq = $1;
         seq, queue_id, state, line, head, delivery_count, failure_count, enqueued_at,
         sort_at, visible_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body)
     VALUES ($1, $2, 'active', $3, $4, $5, $6, $7, $8, $9, $10, $11, nullif($12, ''), $13, $14, $15, $16, $17, $18, $19, nullif($20, 0), $21, $22);
+
+-- retaining.SELECT_BEGAN_AT (no_lock)
+SELECT began_at FROM mqlite_topic_histories WHERE topic_id = $1;
+
+-- retaining.SELECT_RETAINING_TOPICS (no_lock)
+    SELECT t.id, t.name FROM mqlite_topic_histories AS h JOIN mqlite_topics AS t ON t.id = h.topic_id
+     WHERE h.retain_ms > 0 AND h.topic_id >= $1 ORDER BY h.topic_id;
+
+-- retaining.SELECT_RUNNING_REPLAY (no_lock)
+SELECT 1 FROM mqlite_replays WHERE topic_id = $1 AND state <> 'done' LIMIT 1;
+
+-- retaining.UPSERT_HISTORY (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_topic_histories (topic_id, retain_ms, began_at) VALUES ($1, $2, $3)
+        ON CONFLICT (topic_id) DO UPDATE SET retain_ms = excluded.retain_ms, began_at = excluded.began_at;
 
 -- retention.SELECT_DEAD_UP_TO (skip_locked)
     SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages
@@ -3370,13 +3467,14 @@ DELETE FROM mqlite_messages WHERE seq = $1;
        SET status = 'completed', finished_at = coalesce(nullif(
     (SELECT coalesce(max(at), 0) FROM (
         SELECT f.finished_at AS at FROM mqlite_finished AS f
-         WHERE (left(f.message_id, 100) = left(r.message_id, 100) AND f.message_id = r.message_id) AND f.message_id <> ''
+         WHERE (left(f.message_id, 100) = left(r.message_id, 100) AND f.message_id = r.message_id) AND f.message_id <> '' AND f.seq + 0 > 0
         UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
          WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> '') AS ends)
 , 0), $1)
      WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint)) AND status || '' = 'running' AND NOT
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> ''
+               AND (m.payload_id IS NULL OR m.properties = '')
                AND m.state <> 'dead_lettered' AND EXISTS (
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL))
     RETURNING message_id;
@@ -3393,6 +3491,7 @@ SELECT 1 FROM mqlite_runs WHERE finished_at > 0 AND finished_at <= $1 LIMIT 1;
     SELECT 1 FROM mqlite_runs AS r WHERE schedule_id = $1 AND status = 'running' AND
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE (left(m.message_id, 100) = left(r.message_id, 100) AND m.message_id = r.message_id) AND m.message_id <> ''
+               AND (m.payload_id IS NULL OR m.properties = '')
                AND m.state <> 'dead_lettered' AND EXISTS (
         SELECT 1 FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL))
  LIMIT 1;
@@ -4136,6 +4235,64 @@ INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES ($1, $2, $
     SELECT id, kind, run, saved_at, data FROM mqlite_job_notes
      WHERE seq = $1 AND kind IN ('logs', 'stack', 'canceled');
 
+-- topic_history.DELETE (write, may_wait_for_row_lock)
+DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING payload_id;
+
+-- topic_history.DELETE_UNUSED_HISTORY (write, may_wait_for_row_lock)
+    DELETE FROM mqlite_topic_histories WHERE topic_id = $1 AND (retain_ms = 0 AND began_at < $2 OR NOT EXISTS (
+        SELECT 1 FROM mqlite_topics AS t WHERE t.id = mqlite_topic_histories.topic_id));
+
+-- topic_history.INSERT (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_finished (
+        seq, queue_id, finished_at, enqueued_at, visible_at, ttl_ms, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body,
+        outcome, delivery_count, failure_count)
+    VALUES ($1, $2, $3, $4, $5, $6, nullif($7, ''), $8, $9, $10, $11, $12, $13, $14, nullif($15, 0), $16, $17, 'completed', 0, 0);
+
+-- topic_history.SELECT_BY_MESSAGE_ID (no_lock)
+    SELECT payload_id, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+, finished_at FROM mqlite_finished WHERE (left(message_id, 100) = left($1, 100) AND message_id = $1) AND message_id <> '' AND queue_id + 0 = $2;
+
+-- topic_history.SELECT_DELIVERY (no_lock)
+SELECT seq FROM mqlite_messages WHERE payload_id = $1 LIMIT 1;
+
+-- topic_history.SELECT_EXPIRED (no_lock)
+    SELECT seq FROM mqlite_finished WHERE queue_id = $1 AND finished_at < $2 ORDER BY finished_at LIMIT nullif($3::bigint, -1);
+
+-- topic_history.SELECT_FINGERPRINTS (no_lock)
+    SELECT (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id)
+      FROM mqlite_finished WHERE (left(message_id, 100) = left($1, 100) AND message_id = $1) AND message_id <> '' AND queue_id + 0 = $2 AND finished_at + 0 > $3;
+
+-- topic_history.SELECT_IDLE_HISTORIES (no_lock)
+    SELECT h.topic_id,
+           CASE WHEN EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.id = h.topic_id) THEN h.retain_ms ELSE 0 END
+      FROM mqlite_topic_histories AS h
+     WHERE NOT EXISTS (SELECT 1 FROM mqlite_replays AS r WHERE r.topic_id = h.topic_id AND r.state <> 'done');
+
+-- topic_history.SELECT_MESSAGES (no_lock)
+    SELECT payload_id, enqueued_at, visible_at, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_finished
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq;
+
+-- topic_history.SELECT_PAGE[ASC] (no_lock)
+    SELECT payload_id, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ FROM mqlite_finished
+     WHERE queue_id = $1 AND seq < 0 AND seq >= $2 AND finished_at + 0 >= $3
+     ORDER BY seq ASC LIMIT nullif($4::bigint, -1);
+
+-- topic_history.SELECT_PAGE[DESC] (no_lock)
+    SELECT payload_id, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ FROM mqlite_finished
+     WHERE queue_id = $1 AND seq < 0 AND seq <= $2 AND finished_at + 0 >= $3
+     ORDER BY seq DESC LIMIT nullif($4::bigint, -1);
+
 -- topics.COUNT_UNFINISHED (no_lock)
     SELECT (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0) + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)) + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'scheduled') + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'deferred'), (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'locked');
 
@@ -4162,13 +4319,18 @@ DELETE FROM mqlite_topics WHERE name = $1;
       JOIN mqlite_queues AS q ON q.id = s.queue_id ORDER BY s.topic, q.name;
 
 -- topics.SELECT_TOPICS (no_lock)
-    SELECT name, uuid, paused, created_at FROM mqlite_topics WHERE name > $1 ORDER BY name LIMIT nullif($2::bigint, -1);
+    SELECT name, uuid, paused, created_at,
+    coalesce((SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = mqlite_topics.id), 0) FROM mqlite_topics WHERE name > $1 ORDER BY name LIMIT nullif($2::bigint, -1);
 
 -- topics.SET_TOPIC_PAUSED (write, may_wait_for_row_lock)
 UPDATE mqlite_topics SET paused = $1 WHERE name = $2;
 
 -- topics.UPDATE_FILTER (write, may_wait_for_row_lock)
 UPDATE mqlite_subscriptions SET expr = $1, updated_at = $2 WHERE queue_id = $3;
+
+-- topics.UPDATE_PENDING_FILTER (write, may_wait_for_row_lock)
+    UPDATE mqlite_replays SET expr = $1 WHERE queue_id = $2 AND state = 'waiting'
+    RETURNING (SELECT t.name FROM mqlite_topics AS t WHERE t.id = topic_id);
 
 -- traffic.SELECT_FAILURES (no_lock, uses_jobs_table)
     SELECT queue_id, failed_at / 60000, count(*), max(id) FROM (

@@ -37,6 +37,8 @@ ONE_ROW_FOR_EACH = {
     "mqlite_cancel_steps": "job of a chain that has an `on_cancel` job",
     "mqlite_canceled_runs": "canceled run that an `on_cancel` job may wait for",
     "mqlite_blocking_queues": "queue that has `block_on_dead_letter`",
+    "mqlite_topic_histories": "topic that has `retain`; its messages are in mqlite_finished",
+    "mqlite_replays": "running or recent replay, with its position",
     "mqlite_paused_tasks": "paused task",
     "mqlite_held_jobs": "job that a paused task holds",
     "mqlite_slots": "attempt that counts against a limit",

@@ -40,6 +40,7 @@ DIGESTS = {
     "0027_oldest_version.sql": "124393539c8f70de33e15ef0d9adf1c723e1b11583d0aa421e342d5258bc8dd0",
     "0028_key_queues.sql": "a63e350bb6f0deccf72bc0a052d621168a769924d63e33c3b8cfcc7430f306d6",
     "0029_blocking.sql": "e108e4e41c5c8999163dcbd52448dc9d0da33e01ef91f84abb55ff2b96b0ad8b",
+    "0030_topic_history.sql": "4daef72d31b4ef45fdc582d76b5ffb9f132b8ba7074a18aca4f7e6226c386b96",
 }
 
 

@@ -305,3 +305,16 @@ def test_a_start_declares_and_a_replaced_child_changes_nothing(tmp_path):
         assert worker.wait(PATIENCE_S) == 0
         assert mq.peek("billing")[0].failure_count == 3
         assert mq.list_subscriptions()[0].expr == 'subject != "new"'
+
+
+def test_since_applies_only_when_the_subscription_is_created(mq):
+    seen = []
+    workers = subscriber(int, seen, since="7d")
+    with pytest.raises(InvalidArgument, match="--retain"):
+        workers.prepare(mq)
+    mq.create_topic("orders", retain="7d")
+    mq.send("orders", json=1)
+    testing.work(mq, workers)
+    mq.publish("orders", json=2)
+    testing.work(mq, subscriber(int, seen, since="7d", lock_duration="1m"))
+    assert seen == [1, 2]

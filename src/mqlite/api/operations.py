@@ -38,6 +38,7 @@ from mqlite.requests import (
     publishing,
     queues,
     receiving,
+    replays,
     reports,
     resumable,
     schedules,
@@ -227,6 +228,7 @@ class BaseMQ(TransactionOperations, BaseHandle):
     subscribe = make_sync_method(topics.subscribe)
     unsubscribe = make_sync_method(topics.unsubscribe)
     list_subscriptions = make_sync_method(topics.list_subscriptions)
+    replay = make_sync_method(replays.replay)
     test_filter = make_sync_method(topics.test_filter)
 
     create_schedule = make_sync_method(schedules.create_schedule)
@@ -358,6 +360,7 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     subscribe = make_async_method(topics.subscribe)
     unsubscribe = make_async_method(topics.unsubscribe)
     list_subscriptions = make_async_method(topics.list_subscriptions)
+    replay = make_async_method(replays.replay)
     test_filter = make_async_method(topics.test_filter)
 
     create_schedule = make_async_method(schedules.create_schedule)

@@ -39,7 +39,7 @@ from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.bulk import BulkStep
 from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
-from mqlite.requests.receiving import Peek, Receive, ReceiveDeferred
+from mqlite.requests.receiving import Peek, PeekAtQueue, Receive, ReceiveDeferred
 from mqlite.requests.reports import Observe, ObserveRecent, Status
 from mqlite.requests.resumable import SaveCheckpoint, SaveCountedCheckpoint
 from mqlite.requests.sending import Send
@@ -66,6 +66,8 @@ def _restrict(request: Request[Any], call: ServerCall) -> Request[Any]:
     """Returns the request as a client may run it. Raises PermissionDenied."""
     if "manage" in call.permissions:
         return request
+    if type(request) is Peek:
+        return PeekAtQueue(**msgspec.structs.asdict(request))
     if type(request) is SaveCheckpoint:
         return SaveCountedCheckpoint(**msgspec.structs.asdict(request))
     if isinstance(request, SetValue | AppendItem | DeleteValues):

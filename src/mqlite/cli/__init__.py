@@ -98,6 +98,9 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry("topics delete", "topics.delete", "delete a topic with all its messages"),
         CommandEntry("topics pause", "topics.pause", "stop deliveries from all its subscriptions"),
         CommandEntry("topics resume", "topics.resume", "resume deliveries from a paused topic"),
+        CommandEntry(
+            "replay", "topics.replay", "deliver a topic's history to a subscription again"
+        ),
         CommandEntry("topics list", "topics.list_topics", "list topics"),
         CommandEntry(
             "test-filter", "queues.test_filter", "try a filter, with or without a message"

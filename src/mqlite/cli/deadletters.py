@@ -72,7 +72,8 @@ def redrive(
         if dry_run:
             fields = {"would_move": redrive_up_to(limit, dry_run=True).count}
         else:
-            limit = _effective_limit(mq, queue, limit)
+            # The call explains why chosen messages are not redriven, so make it in any case.
+            limit = max(_effective_limit(mq, queue, limit), 1 if seq_numbers else 0)
             fields = {"moved": process_in_chunks("redriving", redrive_up_to, limit=limit)}
     session.out.print_confirmation(
         action="redrive",

@@ -108,6 +108,7 @@ def format_received_message(message: MessageData) -> str:
         "message-id": message.message_id,
         "group": message.group_id,
         "reply-to": message.reply_to,
+        "replayed": "true" if message.replayed else "",
         "lock-token": message.lock_token,
     }
     return (

@@ -4,28 +4,35 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from mqlite.cli import streams
 from mqlite.cli.command import command_from_method, session_command
 from mqlite.cli.connect import CommandSession
-from mqlite.cli.output import format_value, quote_bytes
+from mqlite.cli.output import ProgressLine, format_value, quote_bytes
 from mqlite.cli.parsing.message_options import (
     message_fields_from_options,
     message_options,
     read_body,
 )
+from mqlite.cli.parsing.parameter_types import DURATION
 from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.durations import format_rfc3339
 from mqlite.queue import MQ
 from mqlite.types.messages import DeliveryStatus
-from mqlite.types.queues import TopicInfo
+from mqlite.types.queues import ReplayResult, TopicInfo
 
+_BAR_WIDTH: Final = 30
 _topic_argument: Final = positional("topic", "<topic>")
 
-create = command_from_method(
-    "topics create",
-    MQ.create_topic,
-    _topic_argument,
-    "Create a permanent topic, which needs no subscriptions.",
-)
+
+@session_command("topics create", help="Create a permanent topic, which needs no subscriptions.")
+@_topic_argument
+@option("--retain", type=DURATION, help="keep its messages this long, for replay (0: keep none)")
+def create(session: CommandSession, topic: str, retain: str | None) -> None:
+    with session.connect() as mq:
+        mq.create_topic(topic, retain=retain)
+    session.out.print_confirmation(action="topics-create", topic=topic)
+
+
 delete = command_from_method(
     "topics delete",
     MQ.delete_topic,
@@ -51,7 +58,42 @@ def list_topics(session: CommandSession) -> None:
 
 
 def _topic_line(topic: TopicInfo) -> str:
-    return f"{format_value(topic.name):<24} id={topic.id}{' paused' if topic.paused else ''}"
+    retain = f" retain={topic.retain_ms / 1000:.15g}s" if topic.retain_ms else ""
+    return (
+        f"{format_value(topic.name):<24} id={topic.id}{retain}{' paused' if topic.paused else ''}"
+    )
+
+
+@session_command(
+    "replay", help="Deliver a period of a topic's history to one of its subscriptions again."
+)
+@positional("subscription", "<subscription>")
+@option("--since", required=True, metavar="time", help="RFC 3339 time, or a duration before now")
+@option("--until", metavar="time", help="the same, for the period's end (default: now)")
+@flag("--dry-run", help="only count the messages")
+def replay(
+    session: CommandSession, subscription: str, since: str, until: str | None, dry_run: bool | None
+) -> None:
+    with session.connect() as mq, ProgressLine() as line:
+        result = mq.replay(
+            subscription,
+            since=since,
+            until=until,
+            dry_run=bool(dry_run),
+            progress=lambda progress: line.show(_progress_text(progress)),
+        )
+    count = {"would_replay" if dry_run else "replayed": result.count}
+    reach = {} if result.complete else {"history_from": format_rfc3339(result.history_from_ms)}
+    session.out.print_confirmation(action="replay", subscription=subscription, **count, **reach)
+    if result.warning:
+        streams.warn(result.warning)
+
+
+def _progress_text(progress: ReplayResult) -> str:
+    if progress.waits_for:
+        return f"waiting for {progress.waits_for}"
+    filled = "#" * (_BAR_WIDTH * progress.examined // max(progress.total, progress.examined, 1))
+    return f"[{filled:<{_BAR_WIDTH}}] {progress.examined:,} of {progress.total:,} examined"
 
 
 @session_command(

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from mqlite.embedded import history_erasure
 from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
 from mqlite.engine.activity import (
@@ -195,10 +196,13 @@ def bulk_step(
     selection = bulk_actions.narrow_to_action(
         request.action, selection, request.states, restore=request.restore
     )
+    erased, goes_on = yield from history_erasure.erase_next_page(request, criteria)
+    if not goes_on:
+        return erased
     progress = yield from bulk_actions.apply_to_next_page(
         request.action,
         selection,
-        request.cursor,
+        history_erasure.cursor_of_queues(request.cursor),
         dry_run=request.dry_run,
         restore=request.restore,
         reason=request.reason,
@@ -210,7 +214,12 @@ def bulk_step(
         if request.action in ("cancel", "delete"):
             yield from finished_counts.discard()
         database.recent_counts.clear()  # The action has made the cached counts wrong.
-    return progress
+    return replace(
+        progress,
+        examined=progress.examined + erased.examined,
+        count=progress.count + erased.count,
+        warning="; ".join(filter(None, (erased.warning, progress.warning))),
+    )
 
 
 def _check_queue_exists(name: str) -> TransactionPlan[None]:

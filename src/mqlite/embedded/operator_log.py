@@ -23,6 +23,7 @@ from mqlite.requests import (
     maintenance,
     publishing,
     queues,
+    replays,
     resumable,
     schedules,
     sending,
@@ -58,7 +59,8 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     sending.ForceCancel: "queue seq_number reason",
     sending.DeliverNow: "queue seq_numbers",
     publishing.CancelMessage: "topic message_id reason",
-    topics.CreateTopic: "name",
+    topics.CreateTopic: "name retain_ms",
+    replays.Replay: "queue since_ms since_ago_ms until_ms until_ago_ms",
     topics.DeleteTopic: "name",
     topics.PauseTopic: "name",
     topics.ResumeTopic: "name",
@@ -76,7 +78,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     maintenance.Repair: "",
 }
 """The fields that name each change's target. Never list arguments, bodies or signals' values."""
-_MEANINGFUL_IF_ZERO: Final = ("paused", "priority", "delay_ms")
+_MEANINGFUL_IF_ZERO: Final = ("paused", "priority", "delay_ms", "retain_ms")
 _SETUP_REQUESTS: Final = (
     queues.CreateQueue,
     topics.CreateTopic,
@@ -124,6 +126,10 @@ def log_request(request: Request[Any], result: Any) -> None:
     count = getattr(result, "count", None)
     if isinstance(request, bulk.BulkStep) and (request.dry_run or not count):
         return
+    if isinstance(request, replays.Replay):
+        if request.dry_run:
+            return
+        count = None  # The replay may not be done yet.
     fields = {name: attrgetter(name)(request) for name in LOGGED_FIELDS[type(request)].split()}
     log_change(type(request).__name__, fields | ({"count": count} if type(count) is int else {}))
 

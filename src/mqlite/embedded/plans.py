@@ -12,28 +12,33 @@ from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import filters
 from mqlite.engine.admin import (
     declarations,
+    replays,
     topics as engine_topics,
 )
 from mqlite.engine.messages import deadletters as engine_deadletters, send
 from mqlite.engine.messages.views import browse
 from mqlite.engine.schedules import schedules as engine_schedules
 from mqlite.engine.steps import BlockingCall, TransactionPlan
+from mqlite.errors import InvalidArgument
 from mqlite.requests import (
     deadletters,
     receiving,
     schedules,
     topics,
 )
+from mqlite.requests.replays import Replay
 from mqlite.requests.settings import explicit_settings
 from mqlite.types.limits import DEFAULT_PEEK_MESSAGES, MAX_PEEK_MESSAGES, ReserveMemory
 from mqlite.types.messages import MESSAGE_STATES, PeekedMessages
-from mqlite.types.queues import FilterTest
+from mqlite.types.queues import FilterTest, ReplayResult
 from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
 
 
 def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[str | None]:
     expr = request.filter.expr if request.filter else ""
     yield from _compile_ahead(expr)
+    if period := _late_start(request):
+        return (yield from replays.subscribe(request.topic, request.name, expr, period, {}, {}))
     warning: str | None = yield engine_topics.subscribe(request.topic, request.name, expr)
     return warning
 
@@ -42,14 +47,31 @@ def declare_subscription(
     database: OpenDatabase, request: topics.DeclareSubscription
 ) -> TransactionPlan[str | None]:
     yield from _compile_ahead(request.expr)
-    warning: str | None = yield declarations.declare_subscription(
-        request.topic,
-        request.name,
-        request.expr,
-        explicit_settings(request.config),
-        explicit_settings(request.defaults),
-    )
+    subscription = request.topic, request.name, request.expr
+    settings = explicit_settings(request.config), explicit_settings(request.defaults)
+    if period := _late_start(request):
+        return (yield from replays.subscribe(*subscription, period, *settings))
+    warning: str | None = yield declarations.declare_subscription(*subscription, *settings)
     return warning
+
+
+def _late_start(
+    request: topics.Subscribe | topics.DeclareSubscription,
+) -> replays.ReplayPeriod | None:
+    if request.since_ms is None and request.since_ago_ms is None:
+        return None
+    return replays.ReplayPeriod(request.since_ms, request.since_ago_ms)
+
+
+def replay(database: OpenDatabase, request: Replay) -> TransactionPlan[ReplayResult]:
+    period = replays.ReplayPeriod(
+        request.since_ms, request.since_ago_ms, request.until_ms, request.until_ago_ms
+    )
+    if request.dry_run:
+        return replays.preview(request.queue, period, request.cursor)
+    if request.cursor:
+        raise InvalidArgument("cursor continues a dry run; send that of a replay to ContinueReplay")
+    return replays.replay(request.queue, period, request.id)
 
 
 def check_subscription(
@@ -84,6 +106,7 @@ def peek(
         expr=request.expr,
         error=request.error,
         failure_group=request.failure_group,
+        may_read_history=type(request) is not receiving.PeekAtQueue,
     )
     limit = min(request.max, MAX_PEEK_MESSAGES) if request.max > 0 else DEFAULT_PEEK_MESSAGES
     messages = yield from browse.peek(

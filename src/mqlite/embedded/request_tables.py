@@ -29,6 +29,8 @@ from mqlite.engine.admin import (
     inventory,
     keys as engine_keys,
     queues as engine_queues,
+    replays as engine_replays,
+    retaining,
     topics as engine_topics,
 )
 from mqlite.engine.jobs import (
@@ -61,6 +63,7 @@ from mqlite.requests import (
     publishing,
     queues,
     receiving,
+    replays,
     reports,
     resumable,
     schedules,
@@ -173,7 +176,6 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     publishing.CancelMessage: lambda r: delivery_status.cancel_message(
         r.topic, r.message_id, r.reason
     ),
-    topics.CreateTopic: lambda r: engine_topics.create_topic(r.name),
     topics.DeleteTopic: lambda r: engine_topics.delete_topic(r.name),
     topics.PauseTopic: lambda r: engine_topics.set_topic_paused(r.name, paused=True),
     topics.ResumeTopic: lambda r: engine_topics.set_topic_paused(r.name, paused=False),
@@ -282,6 +284,9 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
     topics.Subscribe: plans.subscribe,
     topics.DeclareSubscription: plans.declare_subscription,
     topics.CheckSubscription: plans.check_subscription,
+    topics.CreateTopic: lambda database, r: retaining.create_topic(r.name, r.retain_ms),
+    replays.Replay: plans.replay,
+    replays.ContinueReplay: lambda database, r: engine_replays.advance(r.queue, r.cursor),
     topics.TestFilter: plans.test_filter,
     schedules.RunSchedule: lambda database, r: runs.run_now(_schedule_ref(r), force=r.force),
     schedules.NextRuns: plans.next_runs,

@@ -58,8 +58,10 @@ SELECT_QUEUE_BY_ID: Final = Sql.no_lock(
 SELECT_QUEUES: Final = Sql.no_lock(
     f"SELECT {_QUEUE_COLUMNS} FROM mqlite_queues WHERE deleted_at IS NULL ORDER BY name"
 )
+TOPIC_RETAIN_SQL: Final = """
+    coalesce((SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = mqlite_topics.id), 0)"""
 SELECT_TOPIC: Final = Sql.no_lock(
-    "SELECT id, uuid, name, paused, created_at FROM mqlite_topics WHERE name = ?"
+    f"SELECT id, uuid, name, paused, created_at, {TOPIC_RETAIN_SQL} FROM mqlite_topics WHERE name = ?"
 )
 SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock("""
     SELECT s.name, s.queue_id, s.expr,
@@ -138,6 +140,8 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     paused: bool
     created_at: int
     subscriptions: tuple[Subscription, ...]
+    retain_ms: int = 0
+    """How long its history keeps a message; 0 if it has none."""
 
     @cached_property
     def has_filters(self) -> bool:
@@ -173,10 +177,10 @@ def load_queue_or_topic(name: str) -> OperationSteps[Queue | Topic | None]:
     topic_rows = yield Statement(SELECT_TOPIC, (name,))
     if not topic_rows:
         return None
-    id_, uuid, _, paused, created_at = topic_rows[0]
+    id_, uuid, _, paused, created_at, retain_ms = topic_rows[0]
     subscription_rows = yield Statement(SELECT_SUBSCRIPTIONS_OF, (name,))
     subscriptions = tuple(Subscription(*row) for row in subscription_rows)
-    return Topic(id_, uuid, name, bool(paused), created_at, subscriptions)
+    return Topic(id_, uuid, name, bool(paused), created_at, subscriptions, retain_ms)
 
 
 def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:

@@ -63,7 +63,12 @@ def sender_column_values(message: OutMessage | MessageData, content: ContentColu
     )
 
 
+ORIGINAL_TIME_SQL: Final = "CASE WHEN payload_id IS NULL THEN '' ELSE properties END"
+"""SQL for the time at which a replayed delivery was published, as text, or '' for any other. Such a
+delivery always has a payload, so its own column `properties` is free. Its `enqueued_at` is the time
+of the replay, from which its age counts."""
 _SQL_BY_FIELD: Final = {
+    "replayed": ORIGINAL_TIME_SQL,
     "seq_number": "seq",
     "lock_token": "coalesce(lock_token, '')",
     "dead_letter_reason": "coalesce(dead_letter_reason, '')",
@@ -118,9 +123,14 @@ MESSAGE_COLUMN_COUNT: Final = len(MessageData.__struct_fields__)
 """The number of columns in `CLAIM_COLUMNS` and in `PEEK_COLUMNS`. A statement may select further
 columns after these."""
 _PROPERTIES_INDEX: Final = MessageData.__struct_fields__.index("properties")
+_REPLAYED_INDEX: Final = MessageData.__struct_fields__.index("replayed")
 
 
 def message_from_row(row: Row) -> MessageData:
     message = MessageData(*row[:MESSAGE_COLUMN_COUNT])
     message.properties = decode_properties(row[_PROPERTIES_INDEX])
+    if original_time := row[_REPLAYED_INDEX]:
+        message.enqueued_at_ms, message.replayed = int(original_time), True
+    else:
+        message.replayed = False
     return message

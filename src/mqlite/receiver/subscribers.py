@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from mqlite.durations import format_rfc3339
 from mqlite.errors import InvalidArgument, NotFound, PermissionDenied
 from mqlite.receiver import reconciler
 from mqlite.receiver.options import (
@@ -19,9 +20,11 @@ from mqlite.receiver.reports import log
 from mqlite.requests import checks
 from mqlite.requests.base import ForHint, RequestGenerator
 from mqlite.requests.queues import log_warning, option_name_of
+from mqlite.requests.replays import finish_replay, past_time_fields
 from mqlite.requests.settings import ConfigFields, to_stored_settings
 from mqlite.requests.topics import CheckSubscription, DeclareSubscription, SubscriptionCheck
 from mqlite.types.queues import QueueSettings
+from mqlite.types.times import When
 
 _SETTINGS_BY_TASK_OPTION: Final = {
     "retries": "max_delivery_count, which includes the first attempt",
@@ -42,6 +45,8 @@ class DeclaredSubscription(NamedTuple):
     name: str
     expr: str
     settings: Mapping[str, Any]
+    since: Mapping[str, int]
+    """The request's field for `since`, if that is declared."""
 
     def default_settings(self) -> dict[str, Any]:
         """Returns the settings of a new subscription, as far as they are not declared."""
@@ -69,7 +74,10 @@ class DeclaredSubscription(NamedTuple):
             return
         try:
             defaults = ConfigFields(**self.default_settings())
-            log_warning((yield ForHint(DeclareSubscription(**fields, defaults=defaults))))
+            request = DeclareSubscription(**fields, defaults=defaults, **self.since)
+            log_warning((yield ForHint(request)))
+            if self.since:
+                yield from finish_replay(self.name)
         except PermissionDenied:
             if not stored.exists:
                 raise NotFound(
@@ -102,6 +110,10 @@ class DeclaredSubscription(NamedTuple):
         """Says how an administrator applies the declaration, from Python or from a shell."""
         settings = {**self.default_settings(), **self.settings} if is_new else self.settings
         filter_options = [f"--expr={self.expr}"] if self.expr else []
+        for field, ms in self.since.items() if is_new else ():
+            filter_options.append(
+                f"--since={format_rfc3339(ms) if field == 'since_ms' else f'{ms}ms'}"
+            )
         shell = _format_command("subscribe", [self.topic, self.name], filter_options)
         if settings:
             options = [_format_option(name, value) for name, value in settings.items()]
@@ -123,7 +135,7 @@ def _format_option(name: str, value: Any) -> str:
 
 
 def split_declaration(
-    topic: str, name: str, expr: str, options: SubscriberOptions
+    topic: str, name: str, expr: str, since: When | None, options: SubscriberOptions
 ) -> tuple[DeclaredSubscription, ReceiverOptions]:
     """Splits the arguments of `subscriber` into the subscription and the handler's options. Raises
     InvalidArgument."""
@@ -140,5 +152,6 @@ def split_declaration(
         checks.validate_text(name, "name"),
         expr if checks.validate_text(expr, "expr").strip() else "",
         to_stored_settings(settings),
+        past_time_fields(since, "since"),
     )
     return subscription, handler_options

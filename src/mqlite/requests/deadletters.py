@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from mqlite.durations import to_ms
-from mqlite.requests import checks
-from mqlite.requests.base import Request
+from mqlite.requests import checks, name_checks
+from mqlite.requests.base import Request, RequestGenerator
 from mqlite.types.integers import Int64
 from mqlite.types.messages import MoveResult
 from mqlite.types.times import Duration
@@ -39,7 +39,7 @@ def redrive(
     older_than: Duration = 0,
     rate_per_second: int = 0,
     dry_run: bool = False,
-) -> Request[MoveResult]:
+) -> RequestGenerator[MoveResult]:
     """Make dead letters active again, oldest first, in their own queue or in `target`.
     `seq_numbers` restricts this to the given messages. A limit of 0 means unlimited, and `dry_run`
     only counts.
@@ -47,7 +47,7 @@ def redrive(
     For a failed job, use `retry_job`, which also restores the dependents that the failure canceled.
     `redrive` leaves them canceled, and lists them in its result. Raises NotFound.
     """
-    return Redrive(
+    request = Redrive(
         queue=queue,
         target=checks.validate_text(target, "target"),
         max=checks.validate_non_negative(max_messages, "max_messages"),
@@ -56,6 +56,10 @@ def redrive(
         seq_numbers=_optional_seq_numbers(seq_numbers),
         dry_run=checks.validate_bool(dry_run, "dry_run"),
     )
+    result: MoveResult = yield request
+    if request.seq_numbers and not result.count:
+        name_checks.log_hint((yield from name_checks.get_hint("redrive", queue)))
+    return result
 
 
 def purge(

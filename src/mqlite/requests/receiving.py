@@ -256,3 +256,7 @@ def failures(queue: str, seq_number: int) -> Request[list[Failure]]:
 def stats(queue: str) -> Request[QueueStats]:
     """Return a queue's message counts by state. Raises NotFound."""
     return Stats(queue=queue)
+
+
+class PeekAtQueue(Peek):
+    """A `Peek` by a client that may not read a topic's history. Only the broker creates it."""

@@ -9,15 +9,16 @@ from typing import Any
 
 import msgspec
 
-from mqlite.durations import normalize_time, to_epoch_ms
+from mqlite.durations import normalize_time, to_epoch_ms, to_ms
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator, StrictStruct
 from mqlite.requests.queues import ListQueues, current_generation, log_warning
+from mqlite.requests.replays import finish_replay, past_time_fields
 from mqlite.requests.settings import ConfigFields
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage
 from mqlite.types.queues import FilterTest, SubscriptionInfo, TopicInfo
-from mqlite.types.times import When
+from mqlite.types.times import Duration, When
 
 
 class SubscriptionFilter(StrictStruct):
@@ -32,6 +33,8 @@ class Subscribe(Request[str | None]):
     topic: str = ""
     name: str = ""
     filter: SubscriptionFilter | None = None
+    since_ms: Int64 | None = None
+    since_ago_ms: Int64 | None = None
 
 
 class DeclareSubscription(Request[str | None]):
@@ -44,6 +47,8 @@ class DeclareSubscription(Request[str | None]):
     expr: str = ""
     config: ConfigFields | None = None
     defaults: ConfigFields | None = None
+    since_ms: Int64 | None = None
+    since_ago_ms: Int64 | None = None
 
 
 class SubscriptionCheck(msgspec.Struct, frozen=True):
@@ -73,8 +78,11 @@ class Unsubscribe(Request[None]):
     discard_messages: bool = False
 
 
-class CreateTopic(Request[None]):
+class CreateTopic(Request[str | None]):
+    """Its result is a warning that names older processes, if there is one."""
+
     name: str = ""
+    retain_ms: Int64 | None = None
 
 
 class DeleteTopic(Request[None]):
@@ -111,10 +119,16 @@ class TestFilter(Request[FilterTest]):
     message: SampleMessage | None = None
 
 
-def create_topic(name: str) -> Request[None]:
+def create_topic(name: str, *, retain: Duration | None = None) -> RequestGenerator[None]:
     """Create a permanent topic. A topic that `subscribe` creates is instead deleted with its last
-    subscription. Raises NameConflict."""
-    return CreateTopic(name=name)
+    subscription.
+
+    With `retain`, the topic keeps its messages for that long, for `replay` and late subscriptions.
+    None leaves an existing topic's `retain` unchanged, and 0 deletes its history. Raises
+    NameConflict.
+    """
+    retain_ms = None if retain is None else to_ms(retain, "retain")
+    log_warning((yield CreateTopic(name=name, retain_ms=retain_ms)))
 
 
 def delete_topic(name: str) -> Request[None]:
@@ -138,14 +152,24 @@ def list_topics() -> Request[list[TopicInfo]]:
     return ListTopics()
 
 
-def subscribe(topic: str, name: str, *, expr: str = "") -> RequestGenerator[None]:
+def subscribe(
+    topic: str, name: str, *, expr: str = "", since: When | None = None
+) -> RequestGenerator[None]:
     """Create a subscription and its backing queue, or replace its filter, a boolean expression over
     the message. A blank filter accepts everything. A filter that makes a call of `mqlite_send` fail
-    logs a warning. Raises InvalidArgument with the position of a filter's error, and
-    NameConflict."""
+    logs a warning.
+
+    With `since`, a time or a duration before now, a new subscription first gets the topic's history,
+    as in `replay`. Raises InvalidArgument with the position of a filter's error, and NameConflict.
+    """
     checks.validate_text(expr, "expr")
     subscription_filter = SubscriptionFilter(expr=expr) if expr else None
-    log_warning((yield Subscribe(topic=topic, name=name, filter=subscription_filter)))
+    since_field = past_time_fields(since, "since")
+    log_warning(
+        (yield Subscribe(topic=topic, name=name, filter=subscription_filter, **since_field))
+    )
+    if since_field:
+        yield from finish_replay(name)
 
 
 def unsubscribe(

@@ -94,6 +94,8 @@ class Published(msgspec.Struct, frozen=True):
     duplicate: bool | None
 
 
+RETAINED_STATE: Final = "retained"
+"""The `state` of a message in a topic's history."""
 DeliveryState = State | Literal["completed", "canceled"]
 
 
@@ -159,7 +161,8 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 
     `lease_ms` is how much of the lease remained when the response was built. Unlike
     `locked_until_ms`, it is useful even if the clocks of the client and the broker differ.
-    `job_id` is empty unless the message was enqueued as a job.
+    `job_id` is empty unless the message was enqueued as a job. `replayed` is true if it comes from
+    its topic's history; `enqueued_at_ms` is then still the time at which it was published.
     """
 
     seq_number: int = 0
@@ -184,6 +187,7 @@ class MessageData(msgspec.Struct, omit_defaults=True):
     failure_count: int = 0
     lease_ms: int = 0
     job_id: str = ""
+    replayed: bool = False
 
     @property
     def text(self) -> str:

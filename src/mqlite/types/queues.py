@@ -156,12 +156,36 @@ class SubscriptionInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=
 
 
 class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
-    """A topic. Its `id` is a UUID, which changes when the topic is recreated."""
+    """A topic. Its `id` is a UUID, which changes when the topic is recreated. `retain_ms` is how
+    long it keeps its messages for a replay, or 0."""
 
     name: str
     id: str
     created_at_ms: int
     paused: bool = False
+    retain_ms: int = 0
+
+
+class ReplayResult(msgspec.Struct, kw_only=True, frozen=True):
+    """What a replay has delivered, or in a dry run would deliver.
+
+    - `count` is the number of deliveries. Of the `total` events in the period, the replay has
+      `examined` these and the ones that the filter has refused or failed on (`filter_errors`).
+    - `complete` is false if the history does not reach back to `since`. It has every event since
+      `history_from_ms`.
+    - `warning` says in words what is missing.
+    - `cursor` is empty once the replay is done. Until then, `waits_for` names what delays it.
+    """
+
+    count: int = 0
+    complete: bool = True
+    history_from_ms: int = 0
+    warning: str = ""
+    examined: int = 0
+    total: int = 0
+    filter_errors: int = 0
+    waits_for: str = ""
+    cursor: str = ""
 
 
 class FilterTest(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
@@ -240,7 +264,8 @@ class QueueSpace(msgspec.Struct, kw_only=True, frozen=True):
     backlog_bytes: int = 0
     dead_letter_bytes: int = 0
     retained_bytes: int = 0
-    """Finished messages that are kept for `retain_completed` or for their idempotency keys."""
+    """Finished messages that are kept for `retain_completed` or for their idempotency keys. If
+    `queue` names a topic, this is its history."""
     job_bytes: int = 0
     """The records of jobs, with their results, errors, steps and logs."""
 

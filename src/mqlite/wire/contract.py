@@ -25,6 +25,7 @@ from mqlite.requests import (
     publishing,
     queues,
     receiving,
+    replays,
     reports,
     resumable,
     schedules,
@@ -47,7 +48,14 @@ from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.jobs import Job, JobPage
 from mqlite.types.keys import CreatedKey, KeyPage
 from mqlite.types.messages import DeliveryStatus, Failure, MessageStatus, Published, SettleResult
-from mqlite.types.queues import FilterTest, QueueOverview, QueueStats, SubscriptionInfo, TopicInfo
+from mqlite.types.queues import (
+    FilterTest,
+    QueueOverview,
+    QueueStats,
+    ReplayResult,
+    SubscriptionInfo,
+    TopicInfo,
+)
 from mqlite.types.schedules import Schedule, ScheduleRun
 from mqlite.types.values import StoredValue
 from mqlite.wire import responses
@@ -242,7 +250,7 @@ RPCS: Final = (
         single_field_response_type("deliveries", list[DeliveryStatus]),
         UNSAFE,
     ),
-    _admin_rpc(topics.CreateTopic, responses.Done, REPEATABLE),
+    _admin_rpc(topics.CreateTopic, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.DeleteTopic, responses.Deleted, UNSAFE),
     _admin_rpc(topics.PauseTopic, responses.Done, REPEATABLE),
     _admin_rpc(topics.ResumeTopic, responses.Done, REPEATABLE),
@@ -348,6 +356,9 @@ RPCS: Final = (
     _admin_rpc(topics.DeclareSubscription, responses.QueueSaved, REPEATABLE),
     _queue_rpc(topics.CheckSubscription, topics.SubscriptionCheck, READ),
     _queue_rpc(receiving.HasSuccessors, single_field_response_type("has_successors", bool), READ),
+    # Our clients give every replay an id, so a retry cannot start a second one.
+    _admin_rpc(replays.Replay, ReplayResult, REPEATABLE),
+    _admin_rpc(replays.ContinueReplay, ReplayResult, REPEATABLE),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

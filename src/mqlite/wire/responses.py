@@ -85,7 +85,7 @@ class ListedJobs(ResponseBody[JobList]):
 
 
 class QueueSaved(ResponseBody[str | None]):
-    """The response to a change of a queue or subscription, which is empty without a warning."""
+    """The response to a change of a queue, topic or subscription, which is empty without a warning."""
 
     warning: str | None = None
 

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from mqlite.engine.activity import limit_overrides, task_history
+from mqlite.engine.catalog import resolve_queue
 from mqlite.engine.jobs import job_selection, job_tracking
 from mqlite.engine.jobs.job_windows import WindowRange
 from mqlite.engine.names import check_choice, check_name
@@ -149,6 +150,18 @@ def _check_moved_schedule(name: str, queue: str) -> OperationSteps[_Finding]:
     return None
 
 
+def _check_redrive(name: str, _: str) -> OperationSteps[_Finding]:
+    queue = yield from resolve_queue(name)
+    if queue is None or queue.kind != "subscription":
+        return None
+    command = shlex.join(["mqlite", "replay", name, "--since", "1h"])
+    problem = (
+        "a redrive takes only dead letters; to deliver completed messages again, replay them from a"
+        f" topic that has retain: {command}"
+    )
+    return problem, name, ()
+
+
 _CHECKS: Final[dict[str, Callable[[str, str], OperationSteps[_Finding]]]] = {
     "queue": partial(_check_listed, "queue topic", ""),
     "topic": partial(_check_listed, "topic", ""),
@@ -161,4 +174,5 @@ _CHECKS: Final[dict[str, Callable[[str, str], OperationSteps[_Finding]]]] = {
     "override": partial(_check_listed, "override", "the limit key {!r} had no override"),
     "property": _check_property,
     "job": _check_job,
+    "redrive": _check_redrive,
 }

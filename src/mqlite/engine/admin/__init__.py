@@ -6,5 +6,14 @@ from mqlite.runtime.lazy_imports import defer_submodules
 
 if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
-        __name__, "declarations", "inventory", "keys", "queues", "space", "sql_senders", "topics"
+        __name__,
+        "declarations",
+        "inventory",
+        "keys",
+        "queues",
+        "replays",
+        "retaining",
+        "space",
+        "sql_senders",
+        "topics",
     )

@@ -61,8 +61,12 @@ STOP_BLOCKING: Final = Sql.write("DELETE FROM mqlite_blocking_queues WHERE queue
 SELECT_LIVE_WORKERS: Final = Sql.no_lock(
     "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
 )
-_BLOCKING_FEATURE_LEVEL: Final = 2
+_FEATURE_LEVEL_OF_SETTINGS: Final = 2
 SET_PAUSED: Final = Sql.write("UPDATE mqlite_queues SET paused = ?, updated_at = ? WHERE id = ?")
+SET_PAUSED_AFTER_REPLAY: Final = Sql.write("""
+    UPDATE mqlite_replays SET stays_paused = ? WHERE queue_id = ? AND state = 'copying' RETURNING 1
+""")
+"""A running replay keeps its queue paused, so an operator's choice applies when it ends."""
 RELEASE_ALL_LEASES: Final = Sql.write("""
     UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
      WHERE queue_id = ? AND state = 'locked'
@@ -202,15 +206,20 @@ def _column_values(config: QueueConfig) -> list[Any]:
 def _start_blocking(queue_id: int, name: str) -> OperationSteps[str | None]:
     """Stores `block_on_dead_letter`. Returns a warning that names the workers that ignore it."""
     yield Statement(START_BLOCKING, (queue_id,))
-    now: int = yield GET_TIME
-    rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
-    workers = [msgspec.json.decode(report, type=WorkerReport) for (report,) in rows]
-    if names := name_workers_below(_BLOCKING_FEATURE_LEVEL, workers):
+    if names := (yield from name_older_workers()):
         return (
             f"workers of an older version ignore block_on_dead_letter of queue {name!r}, so its"
             f" groups may not wait until you upgrade them: {names}"
         )
     return None
+
+
+def name_older_workers() -> OperationSteps[str]:
+    """Names the running workers that know neither `block_on_dead_letter` nor a topic's `retain`."""
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
+    workers = [msgspec.json.decode(report, type=WorkerReport) for (report,) in rows]
+    return name_workers_below(_FEATURE_LEVEL_OF_SETTINGS, workers)
 
 
 def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[str | None]:
@@ -247,6 +256,9 @@ def set_paused(name: str, paused: bool) -> OperationSteps[None]:
     receivers can still finish the messages that they hold. Raises NotFound."""
     yield MARK_SAFE_TO_RETRY
     queue = yield from require_queue(name, field="name")
+    if queue.paused and (yield Statement(SET_PAUSED_AFTER_REPLAY, (int(paused), queue.id))):
+        yield CatalogChanged(queue.name)
+        return
     now: int = yield GET_TIME
     yield Statement(SET_PAUSED, (paused, now, queue.id))
     yield from announce_pause(queue, paused)

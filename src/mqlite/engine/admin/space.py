@@ -9,9 +9,11 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Final, NamedTuple
 
+from mqlite.engine.admin import retaining
 from mqlite.engine.catalog import all_queues
 from mqlite.engine.sizes import byte_length_sql
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
+from mqlite.engine.state.topic_history import history_id
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Statement, operation
 from mqlite.types.queues import QueueSpace
@@ -83,6 +85,8 @@ SELECT_SIZES: Final = {
 def estimate_space() -> OperationSteps[list[QueueSpace]]:
     """Returns the queues that hold anything, largest first."""
     names = {queue.id: queue.name for queue in (yield from all_queues().create_steps())}
+    for topic_id, topic in (yield from retaining.list_retaining().create_steps()):
+        names[history_id(topic_id)] = topic
     # The oldest rows stand for one half of a range, and the newest for the other.
     halves = []
     for kind, sql in COUNT_ROWS.items():

@@ -18,6 +18,7 @@ import msgspec
 
 from mqlite.engine.admin import queues, sql_senders
 from mqlite.engine.catalog import (
+    TOPIC_RETAIN_SQL,
     Queue,
     Topic,
     find_topic_of_queue,
@@ -58,8 +59,8 @@ DELETE_UNUSED_TOPIC: Final = Sql.write("""
        AND NOT EXISTS (SELECT 1 FROM mqlite_subscriptions WHERE topic = mqlite_topics.name)
 """)
 SET_TOPIC_PAUSED: Final = Sql.write("UPDATE mqlite_topics SET paused = ? WHERE name = ?")
-SELECT_TOPICS: Final = Sql.no_lock("""
-    SELECT name, uuid, paused, created_at FROM mqlite_topics WHERE name > ? ORDER BY name LIMIT ?
+SELECT_TOPICS: Final = Sql.no_lock(f"""
+    SELECT name, uuid, paused, created_at, {TOPIC_RETAIN_SQL} FROM mqlite_topics WHERE name > ? ORDER BY name LIMIT ?
 """)
 INSERT_SUBSCRIPTION: Final = Sql.write("""
     INSERT INTO mqlite_subscriptions (queue_id, topic, name, expr, created_at, updated_at)
@@ -68,6 +69,11 @@ INSERT_SUBSCRIPTION: Final = Sql.write("""
 UPDATE_FILTER: Final = Sql.write(
     "UPDATE mqlite_subscriptions SET expr = ?, updated_at = ? WHERE queue_id = ?"
 )
+UPDATE_PENDING_FILTER: Final = Sql.write("""
+    UPDATE mqlite_replays SET expr = ? WHERE queue_id = ? AND state = 'waiting'
+    RETURNING (SELECT t.name FROM mqlite_topics AS t WHERE t.id = topic_id)
+""")
+"""Sets the filter of a late subscription that its replay has not attached yet, and returns its topic."""
 DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE queue_id = ?")
 COUNT_UNFINISHED: Final = Sql.no_lock(f"""
     SELECT {count_in_state_sql("active")} + {count_in_state_sql("scheduled")} + {count_in_state_sql("deferred")}, {count_in_state_sql("locked")}
@@ -127,8 +133,10 @@ def list_topics(after: str = "", limit: int = -1) -> OperationSteps[list[TopicIn
     `limit` of -1 means all."""
     rows = yield Statement(SELECT_TOPICS, (after, limit))
     return [
-        TopicInfo(name=name, id=uuid, paused=bool(paused), created_at_ms=created_at)
-        for name, uuid, paused, created_at in rows
+        TopicInfo(
+            name=name, id=uuid, paused=bool(paused), created_at_ms=created_at, retain_ms=retain_ms
+        )
+        for name, uuid, paused, created_at, retain_ms in rows
     ]
 
 
@@ -190,17 +198,28 @@ def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> Operatio
     NameConflict if the queue belongs to another topic."""
     now: int = yield GET_TIME
     current_topic = yield from find_topic_of_queue(queue)
+    if current_topic is None and (
+        rows := (yield Statement(UPDATE_PENDING_FILTER, (expr, queue.id)))
+    ):
+        [(current_topic,)] = rows
     if current_topic is None:
-        stored_topic = yield from require_topic(topic)
-        if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
-            raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
-        _check_subscription_limit(stored_topic, additional=1)
-        yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
-        yield CatalogChanged(queue.name)
+        yield from attach(queue, topic, expr)
     elif current_topic != topic:
         raise NameConflict(f"{queue.name!r} is a subscription of topic {current_topic!r}")
     else:
         yield Statement(UPDATE_FILTER, (expr, now, queue.id))
+
+
+def attach(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
+    """Subscribes a backing queue that has no topic. Raises InvalidArgument, NameConflict."""
+    stored_topic = yield from require_topic(topic)
+    if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
+        raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
+    _check_subscription_limit(stored_topic, additional=1)
+    now: int = yield GET_TIME
+    yield Statement(INSERT_SUBSCRIPTION, (queue.id, topic, queue.name, expr, now, now))
+    yield CatalogChanged(queue.name)
+    yield CatalogChanged(topic)
 
 
 @operation()

@@ -17,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from mqlite.engine.activity import limit_overrides, task_history, task_pauses, workers
+from mqlite.engine.admin import replays
 from mqlite.engine.effects import (
     LEASE_EXPIRY_DUE,
     LIMIT_SLOT_DUE,
@@ -35,6 +36,7 @@ from mqlite.engine.state import (
     follow_up_runner,
     lease_expiry,
     stored_values,
+    topic_history,
     ttl_expiry,
 )
 from mqlite.engine.state.jobs import job_retention
@@ -123,14 +125,16 @@ def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
     """Deletes expired records by which the engine recognizes a retried request."""
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
-    # This has no deadline, and clients decode the names of passes, so it shares a frequent one.
+    # These have no deadline, and clients decode the names of passes, so they share a frequent one.
     yield from task_pauses.release_leftovers()
+    yield from replays.finish_all()
 
 
 def _delete_expired_history_and_values() -> TransactionPlan[None]:
     """Deletes finished messages, finished jobs, task statistics, worker records and stored values
     that are past their retention."""
     yield from _run_until_done(finished.forget, finished.CHUNK_ROWS)
+    yield from _run_until_done(topic_history.expire, topic_history.CHUNK_ROWS)
     # This erases the `on_cancel` calls of completed chains, so it must see their jobs first.
     yield from cancel_call_enqueueing.review_all()
     yield from _run_until_done(job_retention.forget_jobs, job_retention.JOBS_PER_TRANSACTION)

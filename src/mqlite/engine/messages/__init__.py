@@ -23,6 +23,7 @@ if not TYPE_CHECKING:
         "receive_attempts",
         "redriving",
         "renew",
+        "replay_copying",
         "restoring",
         "settle",
         "settle_batch",

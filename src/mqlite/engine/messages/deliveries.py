@@ -26,6 +26,7 @@ from mqlite.engine.messages.delivery_lookup import (
     find_delivery_by_seq,
     require_delivery,
 )
+from mqlite.engine.messages.views import readiness
 from mqlite.engine.state import (
     message_refs,
     removal,
@@ -86,12 +87,16 @@ def claim(
     error that the callback raises is passed on.
     """
     queue = yield from require_backing_queue(topic, subscription)
-    if queue.is_delivery_paused:
+    if queue.topic_paused or (queue.paused and not (yield from _is_paused_by_replay(queue))):
         raise Paused(f"{subscription!r} is paused" if queue.paused else f"{topic!r} is paused")
     queue_claim = receive.claim(
         queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve_memory, remote=True
     )
     return (yield from queue_claim.create_steps())
+
+
+def _is_paused_by_replay(queue: Queue) -> OperationSteps[bool]:
+    return bool((yield Statement(readiness.SELECT_RUNNING_REPLAY, (json.dumps([queue.name]),))))
 
 
 @operation(is_settlement=True)

@@ -22,7 +22,7 @@ from mqlite.engine.messages.delivery_lookup import (
     MESSAGE_ID_CONDITION,
     WAITING_STATES,
 )
-from mqlite.engine.state import text_truncation
+from mqlite.engine.state import text_truncation, topic_history
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, GetQueueById, OperationSteps, Statement, operation
@@ -55,7 +55,7 @@ SELECT_DELIVERY_BY_SEQ: Final = Sql.no_lock(f"""
 """)
 SELECT_MESSAGE: Final = tuple(
     Sql.no_lock(
-        f"SELECT enqueued_at, payload_id, {columns.OUT_MESSAGE_COLUMNS} FROM {table} WHERE seq = ?"
+        f"SELECT enqueued_at, {columns.ORIGINAL_TIME_SQL}, payload_id, {columns.OUT_MESSAGE_COLUMNS} FROM {table} WHERE seq = ?"
     )
     for table in ("mqlite_messages", "mqlite_finished")
 )
@@ -87,7 +87,10 @@ def cancel_message(
         rows = yield Statement(LOCK_QUEUED_BY_SEQ, (delivery.seq_number, queue.id))
         for seq, state, _token, *ref_columns in rows:  # at most one row
             if state in _CANCELABLE_STATES:
-                yield from cancel_unfinished_message(queue, MessageRef(*ref_columns), reason)
+                ref = MessageRef(*ref_columns)
+                yield from cancel_unfinished_message(queue, ref, reason)
+                if stored_topic.retain_ms and ref.payload_id is not None:
+                    yield from topic_history.delete([ref.payload_id])
                 # The status is built here, because the queue may not retain a canceled delivery.
                 canceled[seq] = msgspec.structs.replace(
                     delivery,
@@ -125,7 +128,8 @@ def _read_message_status(
         rows = yield Statement(select_finished, (seq,))
     if not rows:
         return None
-    published_at, payload_id, *message_columns = rows[0]
+    enqueued_at, original_time, payload_id, *message_columns = rows[0]
+    published_at = int(original_time or enqueued_at)
     idempotency_key = ""
     scheduled_at = None
     conflict_count = 0

@@ -95,7 +95,11 @@ def compute_fingerprint(message: Publication) -> bytes:
 
 
 def store_published_contents(
-    messages: Sequence[Publication], copy_counts: dict[int, int], visible_times: list[int]
+    messages: Sequence[Publication],
+    copy_counts: dict[int, int],
+    visible_times: list[int],
+    *,
+    in_order: bool = False,
 ) -> OperationSteps[dict[int, ContentColumns]]:
     """Stores the body and properties of each message that has at least one copy.
 
@@ -104,11 +108,15 @@ def store_published_contents(
     - `copy_counts[i]` is the number of its copies;
     - `visible_times[i]` is its delivery time;
     - `result[i]` is the payload id, properties and body to write into the row of each copy.
+
+    With `in_order`, the payloads' ids ascend with the index.
     """
     indexes = [index for index, count in copy_counts.items() if count]
     without_options = [
         index for index in indexes if publish_options_of(messages[index]) == NO_PUBLISH_OPTIONS
     ]
+    if in_order and len(without_options) < len(indexes):
+        without_options = []  # One statement stores both kinds.
     stored = yield from content.store_contents(
         [messages[index] for index in without_options],
         [copy_counts[index] for index in without_options],
@@ -122,9 +130,9 @@ def store_published_contents(
             message = messages[index]
             key = message.idempotency_key or None
             fingerprint = compute_fingerprint(message) if key else None
-            rows.append(
-                _payload_row(message, key, fingerprint, visible_times[index], conflicts=None)
-            )
+            has_options = publish_options_of(message) != NO_PUBLISH_OPTIONS
+            scheduled_at = visible_times[index] if has_options else None
+            rows.append(_payload_row(message, key, fingerprint, scheduled_at, conflicts=None))
         payload_ids: list[int] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, rows)
         for index, payload_id in zip(with_options, payload_ids, strict=True):
             content_by_index[index] = content_in_payload(payload_id)
@@ -161,7 +169,7 @@ def _payload_row(
     message: OutMessage | MessageData,
     idempotency_key: str | None,
     fingerprint: bytes | None,
-    scheduled_at: int,
+    scheduled_at: int | None,
     conflicts: int | None,
 ) -> Row:
     properties = encode_properties(message.properties)

@@ -29,7 +29,8 @@ from mqlite.engine.messages.publish_payloads import (
 )
 from mqlite.engine.messages.routing import Routes, update_routes
 from mqlite.engine.sizes import check_fan_out, check_text
-from mqlite.engine.state import dedup
+from mqlite.engine.state import dedup, topic_history
+from mqlite.engine.state.finished import IDEMPOTENCY_KEY_RETENTION_MS
 from mqlite.engine.steps import GET_TIME, GetQueueById, Operation, OperationSteps, Statement
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.runtime.uuids import new_uuid
@@ -144,8 +145,13 @@ def _publish(
 
     fast_path_queues = yield from _fast_path_queues(topic, messages)
     if fast_path_queues:
-        copy_counts = [len(fast_path_queues)] * len(messages)
+        copy_counts = [len(fast_path_queues) + bool(topic.retain_ms)] * len(messages)
+        if topic.retain_ms:
+            yield from topic_history.lock_order(topic, messages)
         contents = yield from content.store_contents(messages, copy_counts)
+        if topic.retain_ms:
+            by_index = dict(enumerate(contents))
+            yield from topic_history.record(topic, messages, by_index, now, visible_times)
         times = SendTimes(now, visible_at=now, ttl_ms=0)
         for queue in fast_path_queues:
             yield from insert_messages(queue, messages, contents, times)
@@ -273,7 +279,17 @@ def _insert_deliveries(
         for index in dedup_result.new_indexes:
             copy_counts[index] += 1
 
-    content_by_index = yield from store_published_contents(messages, copy_counts, visible_times)
+    topic = routes.topic
+    if topic.retain_ms:
+        for index in [index for index, count in copy_counts.items() if not count]:
+            if (yield from _repeats_unmatched(topic, messages[index], now)):
+                del copy_counts[index]
+        yield from send.reserve_for_history(topic, messages, copy_counts, dedup_results)
+    content_by_index = yield from store_published_contents(
+        messages, copy_counts, visible_times, in_order=bool(topic.retain_ms)
+    )
+    if topic.retain_ms:
+        yield from topic_history.record(topic, messages, content_by_index, now, visible_times)
     for queue, dedup_result in dedup_results:
         # `insert_messages` takes one time for all its messages, so group them by time.
         indexes_by_time: dict[int, list[int]] = {}
@@ -290,3 +306,12 @@ def _insert_deliveries(
             seq_by_index.update(zip(indexes, new_seqs, strict=True))
         yield from dedup.record_keys(queue, dedup_result, seq_by_index, now)
     return missed
+
+
+def _repeats_unmatched(topic: Topic, message: Publication, now: int) -> OperationSteps[bool]:
+    """Whether the message is the retry of one that no subscription has matched. No delivery remembers
+    its key, so the publisher does not see a duplicate, but the history must not get it twice."""
+    if not message.idempotency_key:
+        return False
+    fingerprint, after = compute_fingerprint(message), now - IDEMPOTENCY_KEY_RETENTION_MS
+    return (yield from topic_history.has_publication(topic, message.message_id, fingerprint, after))

@@ -133,7 +133,8 @@ def restore(queue: Queue, messages: Sequence[DeletedMessage]) -> OperationSteps[
             fifo_group is None,  # the column `head`: whether a receiver may take the message
             deleted.message.delivery_count - 1,  # the undone delivery does not count
             deleted.message.failure_count,
-            deleted.message.enqueued_at_ms,
+            # A replayed message's age counts from about the time at which it became visible.
+            deleted.visible_at if deleted.message.replayed else deleted.message.enqueued_at_ms,
             deleted.sort_at,
             deleted.visible_at,
             deleted.ttl_ms,
@@ -163,9 +164,9 @@ def _restore_contents(messages: Sequence[DeletedMessage]) -> OperationSteps[list
     `payload_id`, `properties` and `body` of its row."""
     # The messages without publish options (`terms`) can be stored in one batch. The loop below
     # stores the other messages individually, and puts all results in the order of `messages`.
-    stored = yield from content.store_contents(
-        [deleted.message for deleted in messages if not deleted.terms]
-    )
+    plain = [deleted.message for deleted in messages if not deleted.terms]
+    # A replayed message needs a payload, as a shared one does.
+    stored = yield from content.store_contents(plain, [1 + each.replayed for each in plain])
     contents_without_options = iter(stored)
     contents: list[ContentColumns] = []
     for deleted in messages:
@@ -175,4 +176,6 @@ def _restore_contents(messages: Sequence[DeletedMessage]) -> OperationSteps[list
             )
         else:
             contents.append(next(contents_without_options))
+        if deleted.message.replayed:
+            contents[-1] = (contents[-1][0], str(deleted.message.enqueued_at_ms), b"")
     return contents

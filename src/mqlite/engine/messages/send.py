@@ -32,7 +32,7 @@ from mqlite.engine.messages.insertion import (
 from mqlite.engine.messages.routing import Routes, update_routes
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import check_metadata, metadata_length
-from mqlite.engine.state import dedup, removal
+from mqlite.engine.state import dedup, removal, topic_history
 from mqlite.engine.state.dedup import DedupResult
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
@@ -205,20 +205,34 @@ def _send_to_topic(
         check_group_ids(queue, [messages[index] for index in indexes])
         dedup_result = yield from dedup.find_duplicates(queue, messages, indexes, times.now)
         dedup_results.append((queue, dedup_result))
-    return (yield from _insert_new_messages(dedup_results, messages, times))
+    retaining_topic = topic if topic.retain_ms else None
+    return (yield from _insert_new_messages(dedup_results, messages, times, retaining_topic))
 
 
 def _insert_new_messages(
     dedup_results: Sequence[tuple[Queue, DedupResult]],
     messages: Sequence[OutMessage],
     times: SendTimes,
+    retaining_topic: Topic | None = None,
 ) -> OperationSteps[SequenceNumbers]:
-    """Inserts into each queue the messages that its `DedupResult` lists as new.
+    """Inserts into each queue the messages that its `DedupResult` lists as new, and adds them to the
+    history of `retaining_topic`.
 
     If `messages` has just one message, a conflict is raised as DedupConflict. Otherwise the
     conflicts are returned in the result.
     """
-    content_by_index = yield from _store_contents_once(dedup_results, messages)
+    copy_counts = dict.fromkeys(range(len(messages)), 0)
+    for _, dedup_result in dedup_results:
+        for index in dedup_result.new_indexes:
+            copy_counts[index] += 1
+    if retaining_topic is not None:
+        yield from reserve_for_history(retaining_topic, messages, copy_counts, dedup_results)
+    content_by_index = yield from _store_contents_once(copy_counts, messages)
+    if retaining_topic is not None:
+        visible_times = [times.visible_at] * len(messages)
+        yield from topic_history.record(
+            retaining_topic, messages, content_by_index, times.now, visible_times, times.ttl_ms
+        )
 
     # Insert the copies. If several queues get a message, the last queue's number is returned.
     seqs = SequenceNumbers([0] * len(messages))
@@ -241,16 +255,35 @@ def _insert_new_messages(
     return seqs
 
 
+def reserve_for_history(
+    topic: Topic,
+    messages: Sequence[OutMessage],
+    copy_counts: dict[int, int],
+    dedup_results: Sequence[tuple[Queue, DedupResult]],
+) -> OperationSteps[None]:
+    """Raises the count of each message that the history keeps, so that it gets a payload. The
+    history leaves out only a message that every matching subscription has dropped as a duplicate."""
+    dropped = {
+        index
+        for _, result in dedup_results
+        for index in (
+            *result.duplicates_of_stored,
+            *result.duplicates_within_call,
+            *result.conflicts,
+        )
+    }
+    kept = [index for index, count in copy_counts.items() if count or index not in dropped]
+    for index in kept:
+        copy_counts[index] += 2
+    yield from topic_history.lock_order(topic, [messages[index] for index in kept])
+
+
 def _store_contents_once(
-    dedup_results: Sequence[tuple[Queue, DedupResult]], messages: Sequence[OutMessage]
+    copy_counts: Mapping[int, int], messages: Sequence[OutMessage]
 ) -> OperationSteps[dict[int, content.ContentColumns]]:
     """Stores each new message's content once, for all queues that get a copy. Returns the contents
     by index in `messages`."""
-    copy_counts = [0] * len(messages)
-    for _, dedup_result in dedup_results:
-        for index in dedup_result.new_indexes:
-            copy_counts[index] += 1
-    stored_indexes = [index for index, count in enumerate(copy_counts) if count]
+    stored_indexes = [index for index, count in copy_counts.items() if count]
     stored_contents = yield from content.store_contents(
         [messages[index] for index in stored_indexes],
         [copy_counts[index] for index in stored_indexes],
@@ -338,5 +371,8 @@ def cancel(queue_name: str, seq: int) -> OperationSteps[None]:
     rows = yield Statement(SELECT_CANCELABLE, (seq, queue.id))
     if not rows:
         raise NotFound(f"queue {quote_name(queue_name)} has no scheduled message {seq} to cancel")
-    yield from removal.finish_messages(queue, [MessageRef(*rows[0])], "canceled")
+    ref = MessageRef(*rows[0])
+    yield from removal.finish_messages(queue, [ref], "canceled")
+    if queue.kind == "subscription" and ref.payload_id is not None:
+        yield from topic_history.delete_if_undelivered(ref.payload_id)
     yield CountMessageEvent("canceled", queue.id)

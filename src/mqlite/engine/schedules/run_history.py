@@ -22,7 +22,7 @@ from mqlite.engine.schedules import schedules
 from mqlite.engine.schedules.schedules import ScheduleRef
 from mqlite.engine.state import text_truncation
 from mqlite.engine.state.jobs import job_retention
-from mqlite.engine.statements import Sql, in_list, no_text_index
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     RUNS_WITHOUT_WRITE_LOCK,
@@ -41,17 +41,20 @@ _RUN_COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finish
 _MESSAGE_IS_UNFINISHED: Final = f"""
     EXISTS (SELECT 1 FROM mqlite_messages AS m
              WHERE m.message_id = r.message_id AND m.message_id <> ''
+               AND (m.payload_id IS NULL OR m.properties = '')
                AND m.state <> 'dead_lettered' AND {catalog.queue_exists_sql("m")})
 """
-"""The SQL condition that the message of run `r` is neither finished nor a dead letter."""
-_MESSAGE_FINISHED_AT: Final = """
+"""The SQL condition that the message of run `r` is neither finished nor a dead letter. A replayed
+copy does not count; see `columns.ORIGINAL_TIME_SQL`."""
+_MESSAGE_FINISHED_AT: Final = f"""
     (SELECT coalesce(max(at), 0) FROM (
         SELECT f.finished_at AS at FROM mqlite_finished AS f
-         WHERE f.message_id = r.message_id AND f.message_id <> ''
+         WHERE f.message_id = r.message_id AND f.message_id <> '' AND {no_index("f.seq")} > 0
         UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
          WHERE m.message_id = r.message_id AND m.message_id <> '') AS ends)
 """
-"""SQL for when the message of run `r` was finished or dead-lettered, or 0 if that is unknown."""
+"""SQL for when the message of run `r` was finished or dead-lettered, or 0 if that is unknown. A
+topic's history, whose `seq` is negative, does not count."""
 
 SELECT_RUN: Final = Sql.no_lock(f"""
     SELECT {_RUN_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for = ?

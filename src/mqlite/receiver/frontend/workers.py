@@ -68,7 +68,7 @@ from mqlite.requests import base
 from mqlite.requests.schedules import build_schedule_config
 from mqlite.serialization.decoders import require_tag
 from mqlite.types.schedules import ScheduleSettings
-from mqlite.types.times import Duration
+from mqlite.types.times import Duration, When
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -154,20 +154,26 @@ class Workers:
         return declare
 
     def subscriber(
-        self, topic: str, name: str, *, expr: str = "", **options: Unpack[SubscriberOptions]
+        self,
+        topic: str,
+        name: str,
+        *,
+        expr: str = "",
+        since: When | None = None,
+        **options: Unpack[SubscriberOptions],
     ) -> Callable[[Callable[P, R]], Worker[Any, P, R]]:
         """Declare the subscription `name` of a topic, with the decorated function as its handler.
 
         The annotation of the function's first parameter is the type that the JSON body is decoded
         to. A union of classes needs a tag. A parameter that is annotated as `Delivery`, or not at
-        all, gets the message. `expr` is the filter, and `options` are those of `worker` and the
-        settings of `create_queue`.
+        all, gets the message. `expr` and `since` are those of `subscribe`, and `options` are those
+        of `worker` and the settings of `create_queue`.
 
         A worker's start, or `prepare(mq)`, creates the topic and the subscription, which retries a
         message nine times with a growing pause. After that it updates only the filter and the
         settings that are given here. Raises InvalidArgument.
         """
-        subscription, handler_options = split_declaration(topic, name, expr, options)
+        subscription, handler_options = split_declaration(topic, name, expr, since, options)
         validate_receiver_options(name, handler_options)
 
         def declare(handler: Callable[P, R]) -> Worker[Any, P, R]:

@@ -169,11 +169,13 @@ const COMMANDS = {
   Redrive: (body) => !body.rate_per_sec && ["redrive", [body.queue], { to: body.target, ...moved(body) }],
   Purge: (body) =>
     ["purge-dlq", [body.queue], Object.values(moved(body)).some(Boolean) ? moved(body) : { all: true }],
-  CreateTopic: ({ name }) => ["topics create", [name]],
+  CreateTopic: ({ name, retain_ms }) => ["topics create", [name], { retain: retain_ms === 0 ? "0" : durationFlag(retain_ms) }],
+  Replay: ({ queue, since_ago_ms, until_ago_ms, dry_run }) =>
+    ["replay", [queue], { since: durationFlag(since_ago_ms) || "0", until: durationFlag(until_ago_ms), "dry-run": dry_run }],
   DeleteTopic: ({ name }) => ["topics delete", [name]],
   PauseTopic: ({ name }) => ["topics pause", [name]],
   ResumeTopic: ({ name }) => ["topics resume", [name]],
-  Subscribe: ({ topic, name, filter }) => ["subscribe", [topic, name], { expr: filter?.expr }],
+  Subscribe: ({ topic, name, filter, since_ago_ms }) => ["subscribe", [topic, name], { expr: filter?.expr, since: durationFlag(since_ago_ms) }],
   Unsubscribe: ({ topic, name, discard_messages }) =>
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
   FindJobs: ({ queue, state, workflow, task, error, arguments: text, properties, before_seq, limit }) =>

@@ -9,10 +9,10 @@ import { redraw } from "./page.js";
 import { badge, withWarning } from "./parts.js";
 import { checkUnused } from "./settings.js";
 
-export const subscribe = (topic) => edit(`Subscribe to ${topic}`, { topic, expr: "" });
+export const subscribe = (topic, retain_ms) => edit(`Subscribe to ${topic}`, { topic, expr: "", retain_ms });
 export const editFilter = (subscription) => edit(`Filter of ${subscription.name}`, subscription);
 
-function edit(title, { topic, name, expr }) {
+function edit(title, { topic, name, expr, retain_ms }) {
   const trial = {};
   let samples = [];
   runTrial(trial, { expr });
@@ -22,6 +22,7 @@ function edit(title, { topic, name, expr }) {
     form(part("form"), {
       fields: [
         !name && { name: "name", label: "Name", hint: "Names the subscription and its queue" },
+        retain_ms > 0 && { name: "since_ago_ms", label: "Begin with the history of", kind: "duration", hint: "Empty: only new events" },
         {
           name: "expr",
           label: "Filter",
@@ -38,7 +39,7 @@ function edit(title, { topic, name, expr }) {
       ],
       check: name ? undefined : checkUnused,
       request: (values) =>
-        request("AdminService/Subscribe", { topic, name: name ?? values.name, filter: { expr: values.expr } }),
+        request("AdminService/Subscribe", { topic, name: name ?? values.name, filter: { expr: values.expr }, since_ago_ms: values.since_ago_ms || undefined }),
       submit: name ? "Save filter" : "Subscribe",
       done(response) {
         close();

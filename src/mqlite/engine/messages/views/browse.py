@@ -22,7 +22,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from mqlite.engine import columns, filters
-from mqlite.engine.catalog import Queue, require_queue, resolve_queue
+from mqlite.engine.catalog import Queue, Topic, require_queue, resolve_queue
 from mqlite.engine.messages.views.paging import (
     FAILED_CONDITIONS,
     find_seqs,
@@ -32,7 +32,7 @@ from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.sizes import (
     size_with_dead_letter_text,
 )
-from mqlite.engine.state import failure_causes, fifo, removal
+from mqlite.engine.state import failure_causes, fifo, removal, topic_history
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.state_ranges import index_ranges
 from mqlite.engine.statements import Sql, in_list
@@ -40,15 +40,23 @@ from mqlite.engine.steps import (
     GET_TIME,
     BlockingCall,
     OperationSteps,
+    ResolveName,
     Row,
     Statement,
     TransactionPlan,
     operation,
 )
+from mqlite.errors import PermissionDenied
 from mqlite.serialization.secret_values import has_marked_secret
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
-from mqlite.types.messages import MESSAGE_STATES, Hold, PeekedMessage, PeekedMessages
+from mqlite.types.messages import (
+    MESSAGE_STATES,
+    RETAINED_STATE,
+    Hold,
+    PeekedMessage,
+    PeekedMessages,
+)
 
 if TYPE_CHECKING:
     from mqlite.expr.message_filter import Filter
@@ -110,6 +118,8 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
     """Text that the message's latest error must contain, ignoring case."""
     failure_group: str = ""
     """The id of the message's *failure group*: the messages that failed for the same cause."""
+    may_read_history: bool = True
+    """Whether the caller may peek at a topic, which needs the permission `manage`."""
 
     @property
     def is_search(self) -> bool:
@@ -155,7 +165,7 @@ class PeekCriteria(msgspec.Struct, frozen=True, kw_only=True):
     def matches_fields(self, message: PeekedMessage) -> bool:
         """Whether the message meets every condition except `expr`."""
         return (
-            message.state in self.states
+            (message.state in self.states or message.state == RETAINED_STATE)
             and self.message_id in ("", message.message_id)
             and self.group_id in ("", message.group_id)
             and self.subject in ("", message.subject)
@@ -293,6 +303,11 @@ def read_candidates(
     still filter them. The page ends at `max_bytes`; 0 means the size limit of a response.
     """
     check_nonempty_text(queue_name)
+    target: Queue | Topic | None = yield ResolveName(queue_name)
+    if isinstance(target, Topic) and target.retain_ms:
+        return (
+            yield from _read_history(target, criteria, from_seq, limit, max_bytes, reserve_memory)
+        )
     find_queue = require_queue if criteria.with_diagnostics else resolve_queue
     queue = yield from find_queue(queue_name)
     if queue is None:
@@ -322,6 +337,37 @@ def read_candidates(
     if covered_count < len(seqs):
         last_seq = seqs[covered_count - 1]
         messages.next_from_seq = last_seq - 1 if newest_first else last_seq + 1
+    return messages
+
+
+def _read_history(
+    topic: Topic,
+    criteria: PeekCriteria,
+    from_number: int,
+    limit: int,
+    max_bytes: int,
+    reserve_memory: ReserveMemory | None,
+) -> OperationSteps[PeekedMessages]:
+    """Like `read_candidates`, for a topic's history. No message there is in a queue's state."""
+    if not criteria.may_read_history:
+        raise PermissionDenied(
+            f"reading the history of topic {topic.name!r} needs the permission manage"
+        )
+    if criteria.matches_only_failed or {*criteria.states} < {*MESSAGE_STATES}:
+        return PeekedMessages()
+    newest_first = criteria.newest_first
+    found = yield from topic_history.find_page(
+        topic, from_number, limit + 1, newest_first=newest_first, message_id=criteria.message_id
+    )
+    page, size = topic_history.cut_to_size(found[:limit], max_bytes)
+    if reserve_memory is not None:
+        reserve_memory(size)
+    messages = PeekedMessages((yield from topic_history.read_messages(page)))
+    messages.sort(key=attrgetter("seq_number"), reverse=newest_first)
+    for message in messages if criteria.with_diagnostics else ():
+        message.sensitive = has_marked_secret(message.body)
+    if len(page) < len(found):
+        messages.next_from_seq = found[len(page)][0]
     return messages
 
 

@@ -51,6 +51,11 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
      LIMIT 1
 """)
 """This is one statement, so that a job cannot be missed while it changes its state."""
+SELECT_RUNNING_REPLAY: Final = Sql.no_lock(f"""
+    SELECT 1 FROM mqlite_replays AS r JOIN mqlite_queues AS q ON q.id = r.queue_id
+     WHERE r.state <> 'done' AND r.stays_paused = 0 AND q.deleted_at IS NULL AND {in_list("q.name")} LIMIT 1
+""")
+"""Returns a row if a replay is about to give work to one of the named queues, which it has paused."""
 
 
 class QueueState(NamedTuple):
@@ -91,6 +96,8 @@ def has_work(names: Sequence[str], max_pause_ms: int = 0) -> OperationSteps[bool
     check_queue_names(names)
     # Maintenance soon releases these jobs. They are read first, so that a release cannot hide them.
     if (yield from held_jobs.find_resumed_tasks().create_steps()):
+        return True
+    if (yield Statement(SELECT_RUNNING_REPLAY, (json.dumps(names),))):
         return True
     now: int = yield GET_TIME
     parameters = (json.dumps(names), now, min(now + max_pause_ms, MAX_INT64), now, now)

@@ -14,9 +14,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from mqlite.engine import content, names
+from mqlite.engine import columns, content, names
 from mqlite.engine.messages import insertion
-from mqlite.engine.state import dedup, fifo, follow_ups
+from mqlite.engine.state import dedup, fifo, follow_ups, topic_history
 from mqlite.engine.statements import LockKind, Sql
 from mqlite.stores.postgres import settings, statements
 from mqlite.stores.postgres.locking import catalog_lock, key_locks
@@ -120,6 +120,9 @@ DECLARE
     {_FIFO_GROUP} text;
     {_IS_UNBLOCKED} bigint := 1;
     payload bigint;
+    history bigint;
+    is_strict boolean := false;
+    is_duplicate boolean;
     {_SEQ} bigint := 0;"""
 
 _TEXT_ARGUMENT_LIST: Final = ", ".join(
@@ -158,13 +161,64 @@ _VALIDATE_ARGUMENTS: Final = f"""
         PERFORM convert_to(concat_ws(' ', {_TEXT_ARGUMENT_LIST}, {_PROPERTIES_JSON}), 'UTF8');
     END IF;"""
 
+_SELECT_EARLIER_SEND: Final = _inline_parameters(
+    dedup.SELECT_STORED_KEY,
+    queue_id="target.id",
+    dedup_key=_DEDUP_KEY,
+    window_start="sent_at - target.dedup_window_ms",
+)
+_HISTORY_VALUES: Final = {
+    "seq": f"({topic_history.SEQ_OF_NUMBER_ZERO} + payload)",
+    "queue_id": "history",
+    "finished_at": "sent_at",
+    "enqueued_at": "sent_at",
+    "visible_at": "visible",
+    "ttl_ms": _TTL_MS,
+    **{name: f"coalesce({name}, '')" for name in columns.SENDER_COLUMN_LIST.split(", ")},
+    "body_size": "length(body)",
+    "priority": "coalesce(priority, 0)",
+    "payload_id": "payload",
+    "properties": "''",
+    "body": "''",
+}
+
+# Adds the message to the topic's history, if it has one, unless every subscription would drop it as a
+# duplicate. The lock on its group is that of `topic_history.lock_order`. The setting `mqlite.payload`
+# passes the payload on to the calls for the subscriptions, which share it.
+_RECORD_IN_HISTORY: Final = f"""
+        IF history IS NOT NULL THEN
+            FOR target IN
+                SELECT q.* FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id
+                 WHERE s.topic = queue ORDER BY s.name
+            LOOP
+                is_strict := is_strict OR target.ordering_mode = 'strict_fifo';
+                IF target.dedup_window_ms > 0 THEN
+                    {_lock_key_sql("dedup", _DEDUP_KEY)};
+                    {_as_perform(_SELECT_EARLIER_SEND)};
+                    is_duplicate := coalesce(is_duplicate, true) AND FOUND;
+                ELSE
+                    is_duplicate := false;
+                END IF;
+            END LOOP;
+        END IF;
+        IF history IS NOT NULL AND is_duplicate IS NOT TRUE THEN
+            FOREACH {_FIFO_GROUP} IN ARRAY array_remove(ARRAY[CASE WHEN is_strict THEN '' END, nullif(group_id, '')], NULL)
+            LOOP
+                {_lock_key_sql("group_send", _FIFO_GROUP).replace("target.id", "history")};
+            END LOOP;
+            {content.INSERT_PAYLOADS_PREFIX.text} (body, {_PROPERTIES_JSON}) RETURNING id INTO payload;
+            {_inline_parameters(topic_history.INSERT, **_HISTORY_VALUES).strip()};
+            PERFORM set_config('mqlite.payload', payload::text, true);
+        END IF;"""
+
 # Reads the queue's row into `target`, after taking the lock that keeps queues from being deleted.
 # If the argument `queue` names a topic, the function instead calls itself for each subscription.
 _FIND_QUEUE_OR_SEND_TO_TOPIC: Final = f"""
     {catalog_lock.LOCK_SHARED};
     SELECT * INTO target FROM mqlite_queues WHERE name = queue AND deleted_at IS NULL;
     IF NOT FOUND THEN
-        PERFORM 1 FROM mqlite_topics WHERE name = queue;
+        SELECT CASE WHEN (SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = t.id) > 0 THEN {topic_history.history_id(0)} - t.id END
+          INTO history FROM mqlite_topics AS t WHERE t.name = queue;
         IF NOT FOUND THEN
             RAISE 'queue % does not exist', quote_literal(queue) USING ERRCODE = 'undefined_object';
         END IF;
@@ -172,13 +226,16 @@ _FIND_QUEUE_OR_SEND_TO_TOPIC: Final = f"""
         IF FOUND THEN
             RAISE 'the topic % has filters, which the database cannot run', quote_literal(queue)
                 USING ERRCODE = 'feature_not_supported', HINT = 'Send by mqlite.outbox, or to a queue.';
-        END IF;
+        END IF;{_RECORD_IN_HISTORY}
         FOR subscription IN
             SELECT q.name FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id
              WHERE s.topic = queue ORDER BY s.name
         LOOP
             {_SEQ} := mqlite_send(subscription.name, body, {", ".join(OPTIONAL_ARGUMENTS)});
         END LOOP;
+        IF payload IS NOT NULL THEN
+            PERFORM set_config('mqlite.payload', '', true);
+        END IF;
         RETURN {_SEQ};
     END IF;"""
 
@@ -186,13 +243,6 @@ _REQUIRE_GROUP_ID: Final = """
     IF target.ordering_mode = 'group_fifo' AND coalesce(group_id, '') = '' THEN
         RAISE 'queue % requires a group_id', quote_literal(queue) USING ERRCODE = 'invalid_parameter_value';
     END IF;"""
-
-_SELECT_EARLIER_SEND: Final = _inline_parameters(
-    dedup.SELECT_STORED_KEY,
-    queue_id="target.id",
-    dedup_key=_DEDUP_KEY,
-    window_start="sent_at - target.dedup_window_ms",
-)
 
 # Skips a duplicate message. If an earlier send used the same key within the queue's deduplication
 # window, the function returns the sequence number of the earlier message. If the two bodies differ,
@@ -283,12 +333,13 @@ _STORE_DEDUP_KEY: Final = _inline_parameters(
 )
 
 # Stores the message, in four steps:
-# 1. If the body and the properties are large, put them into a separate row.
+# 1. If the body and the properties are large, put them into a separate row, unless the history has.
 # 2. Limit the message's time to live to the queue's default, if the queue has one.
 # 3. Insert the message.
 # 4. If the queue detects duplicates, record the deduplication key for later sends.
 _STORE_MESSAGE: Final = f"""
-    IF length(body) + octet_length({_PROPERTIES_JSON}) > {content.MAX_INLINE_BYTES} THEN
+    payload := nullif(current_setting('mqlite.payload', true), '')::bigint;
+    IF payload IS NULL AND length(body) + octet_length({_PROPERTIES_JSON}) > {content.MAX_INLINE_BYTES} THEN
         {content.INSERT_PAYLOADS_PREFIX.text} (body, {_PROPERTIES_JSON}) RETURNING id INTO payload;
     END IF;
     IF target.default_ttl_ms > 0 THEN

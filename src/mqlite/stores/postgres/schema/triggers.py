@@ -2,7 +2,8 @@
 
 During an upgrade, processes of mqlite 0.2 may keep running on the new schema. Those processes do
 not know the newer features, so they would make mistakes. Most triggers here refuse or correct such
-a mistake. The exception is `_CHECK_LEASE_AT_COMMIT`, which the current version needs itself.
+a mistake. The exceptions are `_CHECK_LEASE_AT_COMMIT` and `_RESERVE_NUMBERS_FOR_REPLAY`, which the
+current version needs itself.
 
 Several triggers must fire when a job ends, so they watch the job's column `forget_at`. That column
 is 0 until the job ends, and is then set to the time at which the job's row may be deleted.
@@ -157,7 +158,26 @@ CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
     EXECUTE FUNCTION mqlite_check_lease();
 """
 
+# A replay reserves sequence numbers while no other transaction writes. The documented grants give an
+# application's role no right to change a sequence. So this trigger does it as its owner, for the roles
+# that may write the replay's row. It sets `seq_offset` to the distance between the last reserved
+# number and the last number in the history.
+_RESERVE_NUMBERS_FOR_REPLAY: Final = """
+CREATE FUNCTION mqlite_reserve_numbers() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    numbers regclass := pg_get_serial_sequence(format('%I.%I', TG_TABLE_SCHEMA, 'mqlite_messages'), 'seq');
+BEGIN
+    NEW.seq_offset := setval(numbers, nextval(numbers) + NEW.last_id - NEW.after_id - 1) - NEW.last_id;
+    RETURN NEW;
+END $$;
+CREATE TRIGGER reserve BEFORE UPDATE ON mqlite_replays FOR EACH ROW
+    WHEN (OLD.state = 'waiting' AND NEW.state = 'copying' AND NEW.last_id > NEW.after_id)
+    EXECUTE FUNCTION mqlite_reserve_numbers();
+"""
+
 TRIGGERS_BY_MIGRATION: Final = {
+    "topic_history": _RESERVE_NUMBERS_FOR_REPLAY,
     "follow_ups": _REFUSE_STANDBY_CLAIM,
     "job_repair": _KEEP_CANCELED_WORKFLOW_JOBS,
     "checkpoints": (

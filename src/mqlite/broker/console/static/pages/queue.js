@@ -10,6 +10,7 @@ import { badge, card, clipStart, copies, empty, heading, notice, STATES, switche
 import { charts, ranges, loadHistory } from "../past.js";
 import { deadLetterLink, messageActions, messageBadge, preview, purge, redrive, why } from "../messages.js";
 import { receive } from "../receive.js";
+import { replay } from "../replay.js";
 import { filled, sendTo } from "../send.js";
 import { editQueue, pause, queueInfo } from "../settings.js";
 import { table } from "../table.js";
@@ -64,6 +65,7 @@ function actions({ queue, topic, paused, total }) {
     button("Send", () => sendTo(queue), "primary"),
     button("Receive", () => receive(request("QueueService/Receive", { queue }))),
     button(paused ? "Resume" : "Pause", () => pause([queue], paused)),
+    topic && button("Replay", () => replay(queue)),
     button("Settings", async () => editQueue(await queueInfo(queue))),
     button("Delete", async () => remove(await queueInfo(queue), topic, total)),
   ];

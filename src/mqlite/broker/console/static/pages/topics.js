@@ -5,10 +5,11 @@ import { act, dialog, perform } from "../dialog.js";
 import { h } from "../dom.js";
 import { editFilter, subscribe } from "../filter.js";
 import { form } from "../form.js";
-import { brief, count, counted } from "../format.js";
+import { brief, count, counted, duration } from "../format.js";
 import { href, redraw } from "../page.js";
 import { badge, card, empty, figure, heading, spread } from "../parts.js";
 import { publish } from "../publish.js";
+import { editRetain, history, SHOWN_EVENTS } from "../replay.js";
 import { queueInfo } from "../settings.js";
 
 const MAX_SHOWN = 8;
@@ -51,7 +52,17 @@ const rest = ({ name, subscriptions }) =>
 export const topic = {
   path: "topics/:topic",
   title: ({ params }) => params.topic,
-  load: loadTopics,
+  async load(page) {
+    const data = await loadTopics(page);
+    const { topic: queue } = page.params;
+    if (!data.topics?.some(({ name, retain_ms }) => name === queue && retain_ms)) return data;
+    const body = { queue, newest_first: true, max: SHOWN_EVENTS, body_bytes: 256, explain: true, expr: page.query.events };
+    const events = await page.call("QueueService/Peek", body).catch((problem) => {
+      if (problem.code !== "invalid_argument") throw problem;
+      return { problem: problem.message };
+    });
+    return { ...data, events };
+  },
   view(page) {
     const { topic: name } = page.params;
     const found = topicsOf(page).find((each) => each.name === name);
@@ -73,6 +84,7 @@ export const topic = {
         figure("Ready", brief(sum("active")), { hint: "wait for a receiver" }),
         figure("In progress", brief(sum("locked")), { hint: "are in progress" }),
         figure("Dead letters", brief(dead), { tone: dead ? "bad" : "", hint: dead ? "need attention" : "none" }),
+        found.retain_ms > 0 && figure("Retains", duration(found.retain_ms), { hint: "for a replay" }),
       ),
       card(
         "",
@@ -83,6 +95,7 @@ export const topic = {
         subscriptions.length > 0 && !shown.length && h("p.none", `None of ${count(subscriptions.length)} matches.`),
         more,
       ),
+      page.data.events && history(page, page.data.events),
       can("manage") && card("Look up a message", lookUp(name)),
     ];
   },
@@ -178,13 +191,14 @@ async function unsubscribe({ topic, name, stats }) {
   });
 }
 
-function actions({ name, paused, subscriptions }) {
+function actions({ name, paused, subscriptions, retain_ms }) {
   const toggle = paused
     ? () => perform(request("AdminService/ResumeTopic", { name }), "Resumed")
     : () => perform(request("AdminService/PauseTopic", { name }), "Paused: its subscriptions deliver nothing");
   return [
     h("button.changes.primary", { type: "button", onclick: () => publish(name) }, "Publish"),
-    h("button.changes", { type: "button", onclick: () => subscribe(name) }, "Subscribe"),
+    h("button.changes", { type: "button", onclick: () => subscribe(name, retain_ms) }, "Subscribe"),
+    h("button.changes", { type: "button", onclick: () => editRetain({ name, retain_ms }) }, "Retain"),
     h("button.changes", { type: "button", onclick: toggle }, paused ? "Resume" : "Pause"),
     h("button.changes", { type: "button", onclick: () => remove(name, subscriptions) }, "Delete"),
   ];

@@ -1,0 +1,102 @@
+// A topic's history: how long it is kept, its newest events, and their replay to a subscription.
+
+import { call, request } from "./api.js";
+import { dialog } from "./dialog.js";
+import { h } from "./dom.js";
+import { form } from "./form.js";
+import { count, counted, time } from "./format.js";
+import { redraw, refresh } from "./page.js";
+import { preview } from "./messages.js";
+import { card, copies, notice, notify, withWarning } from "./parts.js";
+
+const WAIT_MS = 200;
+export const SHOWN_EVENTS = 20;
+
+export const editRetain = ({ name, retain_ms = 0 }) =>
+  dialog(`History of ${name}`, ({ part, close }) =>
+    form(part("form"), {
+      fields: [{ name: "retain_ms", label: "Keep events for", kind: "duration", value: retain_ms, hint: "Lowering it deletes older events. Empty: keep none" }],
+      request: (values) => request("AdminService/CreateTopic", { name, retain_ms: values.retain_ms ?? 0 }),
+      submit: "Save",
+      done: (response) => (close(), withWarning(response, "Saved")),
+      cancel: () => close(),
+    }),
+  );
+
+/** Renders a page of a history, and the box that searches it. */
+export function history(page, { messages = [], problem }) {
+  const search = (event) => (event.preventDefault(), page.show({ events: event.target.elements.expr.value.trim() }), refresh());
+  const line = (message) =>
+    h("li", { key: message.seq_number }, time(message.enqueued_at_ms), h("div.clip", message.subject ?? ""), preview(message));
+  return card(
+    "History",
+    h(
+      "form.tools",
+      { onsubmit: search },
+      h("input", { type: "search", name: "expr", placeholder: 'Filter, such as subject == "order.placed"', "aria-label": "Search the history", autocomplete: "off" }),
+      h("button", "Search"),
+    ),
+    problem ? notice("bad", problem) : messages.length ? h("ul.lines", messages.map(line)) : h("p.none", "No recent event matches."),
+  );
+}
+
+/** Sends `first`, and then what `next` returns for each cursor, until the replay is done or the dialog has closed. */
+async function follow(state, first, next) {
+  const step = (result) => ((state.result = result), redraw(), result);
+  let result = step(first);
+  while (result.cursor && state.open) {
+    if (result.waits_for) await new Promise((resolve) => setTimeout(resolve, WAIT_MS));
+    result = step(await call(next(result.cursor)));
+  }
+  return result;
+}
+
+/** Asks for a period, counts its events, and replays them once the user has confirmed the count. */
+export async function replay(queue) {
+  const state = { open: true };
+  const start = (more) => request("AdminService/Replay", { queue, ...state.period, ...more });
+  const fail = (problem) => (Object.assign(state, { problem: problem.message, running: false }), redraw());
+  await dialog(`Replay to ${queue}`, ({ part, close }) => {
+    const run = async () => {
+      state.running = true;
+      redraw();
+      const next = (cursor) => request("AdminService/ContinueReplay", { queue, cursor });
+      const result = await follow(state, await call(start()), next);
+      notify(result.cursor ? "The replay continues in the background" : withWarning(result, `${counted(result.count, "event")} replayed`));
+      close();
+      refresh();
+    };
+    if (!state.result) {
+      return form(part("form"), {
+        fields: [
+          { name: "since_ago_ms", label: "Since", kind: "duration", value: 3600000, hint: "How long ago", half: true },
+          { name: "until_ago_ms", label: "Until", kind: "duration", hint: "Empty: now", half: true },
+        ],
+        request: ({ since_ago_ms, until_ago_ms }) =>
+          request("AdminService/Replay", { queue, since_ago_ms, until_ago_ms: until_ago_ms || undefined, dry_run: true }),
+        submit: "Preview",
+        done(first, { since_ago_ms, until_ago_ms }) {
+          state.period = { since_ago_ms, until_ago_ms: until_ago_ms || undefined };
+          follow(state, first, (cursor) => start({ dry_run: true, cursor })).catch(fail);
+        },
+        cancel: () => close(),
+      });
+    }
+    const { count: matches, examined, total, cursor, warning, waits_for } = state.result;
+    const text = cursor || state.running
+      ? `${count(examined)} of ${counted(total, "event")} examined${waits_for ? `; waiting for ${waits_for}` : ""}`
+      : `${counted(matches, "event")} will be delivered to ${queue} again.`;
+    return [
+      h("p", { role: "status" }, text),
+      warning && notice("warn", warning),
+      state.problem && notice("bad", state.problem),
+      h(
+        "div.buttons",
+        h("button.changes.primary", { type: "button", disabled: Boolean(cursor || state.running), onclick: () => run().catch(fail) }, "Replay"),
+        h("button", { type: "button", onclick: () => close() }, state.running ? "Close" : "Cancel"),
+        copies(() => start()),
+      ),
+    ];
+  });
+  state.open = false;
+}

@@ -1,0 +1,214 @@
+"""Writes, reads and deletes a topic's *history*: the messages that it keeps for `retain`.
+
+Version 0.5.0 deletes every payload to which neither `mqlite_messages` nor `mqlite_finished` refers.
+So that a history can share its payloads with the deliveries, its rows are in `mqlite_finished`, with
+a negative `queue_id` and `seq` that no statement about a queue matches.
+
+Each message of a history has a payload of its own. The payload's id is the message's *number* in
+the history, so a history takes no sequence numbers from the queues.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+
+from msgspec.structs import asdict
+
+from mqlite.engine import columns, content
+from mqlite.engine.catalog import Topic
+from mqlite.engine.sizes import (
+    MESSAGE_SIZE_SQL,
+    count_rows_fitting_response,
+    split_into_read_batches,
+)
+from mqlite.engine.state import chunks, fifo
+from mqlite.engine.statements import Sql, in_list, no_index
+from mqlite.engine.steps import (
+    GET_TIME,
+    SUPPORTS_COMBINED_WRITES,
+    ExecuteMany,
+    OperationSteps,
+    Row,
+    Statement,
+    operation,
+)
+from mqlite.types.messages import RETAINED_STATE, OutMessage, PeekedMessage
+
+CHUNK_ROWS: Final = 1000
+SEQ_OF_NUMBER_ZERO: Final = -(2**52)
+"""A row's `seq` is its number plus this, so it is negative and ascends."""
+IN_HISTORY_SQL: Final = "queue_id = ? AND seq < 0"
+"""The condition of the index `mqlite_finished_history`. Its parameter is `history_id`."""
+SIZED_NUMBER_COLUMNS: Final = f"payload_id, {MESSAGE_SIZE_SQL}"
+
+INSERT: Final = Sql.write(f"""
+    INSERT INTO mqlite_finished (
+        seq, queue_id, finished_at, enqueued_at, visible_at, ttl_ms, {columns.SENDER_COLUMN_LIST},
+        outcome, delivery_count, failure_count)
+    VALUES (?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS}, 'completed', 0, 0)
+""")
+SELECT_MESSAGES: Final = Sql.no_lock(f"""
+    SELECT payload_id, enqueued_at, visible_at, {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_finished
+     WHERE {in_list("seq")} ORDER BY seq
+""")
+SELECT_PAGE: Final = {
+    order: Sql.no_lock(f"""
+    SELECT {SIZED_NUMBER_COLUMNS} FROM mqlite_finished
+     WHERE {IN_HISTORY_SQL} AND seq {comparison} ? AND {no_index("finished_at")} >= ?
+     ORDER BY seq {order} LIMIT ?
+    """)
+    for order, comparison in (("ASC", ">="), ("DESC", "<="))
+}
+_HAS_MESSAGE_ID: Final = f"message_id = ? AND message_id <> '' AND {no_index('queue_id')} = ?"
+SELECT_BY_MESSAGE_ID: Final = Sql.no_lock(f"""
+    SELECT {SIZED_NUMBER_COLUMNS}, finished_at FROM mqlite_finished WHERE {_HAS_MESSAGE_ID}
+""")
+SELECT_FINGERPRINTS: Final = Sql.no_lock(f"""
+    SELECT (SELECT p.fingerprint FROM mqlite_payloads AS p WHERE p.id = payload_id)
+      FROM mqlite_finished WHERE {_HAS_MESSAGE_ID} AND {no_index("finished_at")} > ?
+""")
+SELECT_DELIVERY: Final = Sql.no_lock("SELECT seq FROM mqlite_messages WHERE payload_id = ? LIMIT 1")
+DELETE: Final = Sql.write(
+    f"DELETE FROM mqlite_finished WHERE {in_list('seq')} RETURNING payload_id"
+)
+
+SELECT_IDLE_HISTORIES: Final = Sql.no_lock("""
+    SELECT h.topic_id,
+           CASE WHEN EXISTS (SELECT 1 FROM mqlite_topics AS t WHERE t.id = h.topic_id) THEN h.retain_ms ELSE 0 END
+      FROM mqlite_topic_histories AS h
+     WHERE NOT EXISTS (SELECT 1 FROM mqlite_replays AS r WHERE r.topic_id = h.topic_id AND r.state <> 'done')
+""")
+"""Selects each history that no replay reads, and its `retain`, which is 0 for a deleted topic."""
+SELECT_EXPIRED: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_finished WHERE queue_id = ? AND finished_at < ? ORDER BY finished_at LIMIT ?
+""")
+DELETE_UNUSED_HISTORY: Final = Sql.write("""
+    DELETE FROM mqlite_topic_histories WHERE topic_id = ? AND (retain_ms = 0 AND began_at < ? OR NOT EXISTS (
+        SELECT 1 FROM mqlite_topics AS t WHERE t.id = mqlite_topic_histories.topic_id))
+""")
+_END_OF_TIME: Final = 2**62
+_UNUSED_GRACE_MS: Final = 24 * 3600 * 1000
+"""A publisher's open transaction can still add to a history that was turned off, so the record by
+which maintenance finds those rows stays this long."""
+
+
+def history_id(topic_id: int) -> int:
+    """Returns the `queue_id` of a topic's history. Canceled jobs have reserved 0 and -1."""
+    return -1 - topic_id
+
+
+def seqs_json(numbers: Iterable[int]) -> str:
+    return json.dumps([SEQ_OF_NUMBER_ZERO + number for number in numbers])
+
+
+def lock_order(topic: Topic, messages: Iterable[OutMessage]) -> OperationSteps[None]:
+    """Makes concurrent publishers to one FIFO group number their messages in the order in which the
+    subscriptions get them. Call it before storing the payloads. Only PostgreSQL needs it."""
+    groups = [message.group_id for message in messages if message.group_id]
+    if any(each.ordering_mode == "strict_fifo" for each in topic.subscriptions):
+        groups.append("")
+    if groups and (yield SUPPORTS_COMBINED_WRITES):
+        yield from fifo.compute_head_flags(history_id(topic.id), groups)
+
+
+def record(
+    topic: Topic,
+    messages: Sequence[OutMessage],
+    content_by_index: Mapping[int, content.ContentColumns],
+    now: int,
+    visible_times: Sequence[int],
+    ttl_ms: int = 0,
+) -> OperationSteps[None]:
+    """Adds the messages at the indexes of `content_by_index`, each of which must have a payload."""
+    rows = []
+    for index, stored in content_by_index.items():
+        assert stored[0] is not None
+        keys = (SEQ_OF_NUMBER_ZERO + stored[0], history_id(topic.id))
+        times = (now, now, visible_times[index], ttl_ms)
+        rows.append((*keys, *times, *columns.sender_column_values(messages[index], stored)))
+    if rows:
+        yield ExecuteMany(INSERT, rows)
+
+
+def has_publication(
+    topic: Topic, message_id: str, fingerprint: bytes, after: int
+) -> OperationSteps[bool]:
+    """Whether a message with this id and fingerprint was published after the given time."""
+    rows = yield Statement(SELECT_FINGERPRINTS, (message_id, history_id(topic.id), after))
+    return (fingerprint,) in rows
+
+
+def find_page(
+    topic: Topic, from_number: int, limit: int, *, newest_first: bool, message_id: str = ""
+) -> OperationSteps[list[Row]]:
+    """Returns the number and size of up to `limit` messages, beginning at `from_number`, or at one
+    end if that is 0."""
+    oldest: int = (yield GET_TIME) - topic.retain_ms
+    last_number = -SEQ_OF_NUMBER_ZERO - 1
+    start = min(from_number or (last_number if newest_first else 0), last_number)
+    if message_id:
+        rows = yield Statement(SELECT_BY_MESSAGE_ID, (message_id, history_id(topic.id)))
+        return [
+            (number, size)
+            for number, size, published_at in sorted(rows, reverse=newest_first)
+            if published_at >= oldest and (number <= start if newest_first else number >= start)
+        ][:limit]
+    parameters = (history_id(topic.id), SEQ_OF_NUMBER_ZERO + start, oldest, limit)
+    page: list[Row] = yield Statement(SELECT_PAGE["DESC" if newest_first else "ASC"], parameters)
+    return page
+
+
+def cut_to_size(numbers_and_sizes: Sequence[Row], max_bytes: int) -> tuple[Sequence[Row], int]:
+    """Returns the first messages that fit into `max_bytes`, but at least one, and their size."""
+    count, size = count_rows_fitting_response(numbers_and_sizes, max_bytes)
+    return numbers_and_sizes[:count], size
+
+
+def read_messages(numbers_and_sizes: Sequence[Row]) -> OperationSteps[list[PeekedMessage]]:
+    """Reads those of the messages that still exist. Each has its number as its `seq_number`."""
+    messages = []
+    for numbers in split_into_read_batches(numbers_and_sizes):
+        for row in (yield Statement(SELECT_MESSAGES, (seqs_json(numbers),))):
+            fields = asdict(columns.out_message_from_row(row[3:]))
+            messages.append(
+                PeekedMessage(
+                    seq_number=row[0],
+                    enqueued_at_ms=row[1],
+                    visible_at_ms=row[2],
+                    state=RETAINED_STATE,
+                    **fields,
+                )
+            )
+    return messages
+
+
+def delete(numbers: Iterable[int]) -> OperationSteps[int]:
+    """Deletes the messages with these numbers from any history, and returns how many there were."""
+    rows = yield Statement(DELETE, (seqs_json(numbers),))
+    yield from content.delete_unreferenced_payloads(payload_id for (payload_id,) in rows)
+    return len(rows)
+
+
+def delete_if_undelivered(payload_id: int) -> OperationSteps[None]:
+    """Deletes a canceled message from its history, once no queue has it any more."""
+    if not (yield Statement(SELECT_DELIVERY, (payload_id,))):
+        yield from delete([payload_id])
+
+
+@operation(logged_as="forget")
+def expire(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
+    """Deletes up to `limit` messages that are past their topic's `retain`. Returns `limit` if more
+    may be left, and otherwise 0."""
+    now: int = yield GET_TIME
+    for topic_id, retain_ms in (yield Statement(SELECT_IDLE_HISTORIES)):
+        before = now - retain_ms if retain_ms else _END_OF_TIME
+        rows = yield Statement(SELECT_EXPIRED, (history_id(topic_id), before, limit))
+        if seqs := [seq for (seq,) in rows]:
+            count = yield from chunks.count_fitting_in_chunk(seqs)
+            yield from delete(seq - SEQ_OF_NUMBER_ZERO for seq in seqs[:count])
+            return limit
+        if not retain_ms:
+            yield Statement(DELETE_UNUSED_HISTORY, (topic_id, now - _UNUSED_GRACE_MS))
+    return 0

@@ -1,0 +1,137 @@
+"""Requests that deliver a period of a topic's history to a subscription."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from datetime import datetime
+from typing import Final
+
+from msgspec.structs import replace
+
+from mqlite.durations import normalize_time, to_epoch_ms, to_ms
+from mqlite.errors import InvalidArgument, Unavailable
+from mqlite.requests import checks
+from mqlite.requests.base import PollPause, Request, RequestGenerator
+from mqlite.requests.queues import log_warning
+from mqlite.runtime.lazy_imports import secrets
+from mqlite.types.integers import Int64
+from mqlite.types.queues import ReplayResult
+from mqlite.types.times import When
+
+MAX_WAIT_S = 60.0
+_POLL_S: Final = 0.05
+
+
+class Replay(Request[ReplayResult]):
+    """Starts a replay, and does its first part. `ContinueReplay` does the rest; a dry run instead
+    repeats this request with the response's `cursor`.
+
+    Each end of the period is a time, or a duration before now. `id` lets the broker recognize a
+    retry.
+    """
+
+    queue: str = ""
+    since_ms: Int64 | None = None
+    since_ago_ms: Int64 | None = None
+    until_ms: Int64 | None = None
+    until_ago_ms: Int64 | None = None
+    id: str = ""
+    dry_run: bool = False
+    cursor: str = ""
+
+
+class ContinueReplay(Request[ReplayResult]):
+    """Does the next part of the replay at `cursor`, or without one of the queue's running replay."""
+
+    queue: str = ""
+    cursor: str = ""
+
+
+def past_time_fields(value: When | None, name: str) -> dict[str, int]:
+    """Converts a time, or a duration before now, to the request's field for it. Raises
+    InvalidArgument."""
+    if value is None:
+        return {}
+    if isinstance(value, str) and value.startswith("in "):
+        raise InvalidArgument(f"{name} is a time, or a duration before now, got {value!r}")
+    value = normalize_time(value.removesuffix(" ago") if isinstance(value, str) else value, name)
+    if isinstance(value, datetime):
+        return {f"{name}_ms": to_epoch_ms(value, name, now=0)}
+    return {f"{name}_ago_ms": to_ms(value, name)}
+
+
+def replay(
+    subscription: str,
+    *,
+    since: When,
+    until: When | None = None,
+    dry_run: bool = False,
+    progress: Callable[[ReplayResult], object] | None = None,
+) -> RequestGenerator[ReplayResult]:
+    """Deliver a period of the topic's history to a subscription again, through its current filter.
+    `since` and `until` are each a time, or a duration before now. `dry_run` only counts.
+
+    The result has the `count`. If the history does not reach back to `since`, `complete` is false,
+    and a warning is logged. `progress` is called with the result so far.
+
+    The subscription is paused until the call returns. If the call is interrupted, maintenance
+    finishes the replay. Raises NotFound, and InvalidArgument if the topic has no `retain` or a
+    replay of the subscription is running.
+    """
+    if progress is not None and not callable(progress):
+        raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
+    request = Replay(
+        queue=checks.validate_text(subscription, "subscription"),
+        dry_run=checks.validate_bool(dry_run, "dry_run"),
+        id="" if dry_run else secrets.token_hex(16),
+    )
+    request = replace(
+        request, **past_time_fields(since, "since"), **past_time_fields(until, "until")
+    )
+
+    def next_request(cursor: str) -> Request[ReplayResult]:
+        if dry_run:
+            return replace(request, cursor=cursor)
+        return ContinueReplay(queue=subscription, cursor=cursor)
+
+    result = yield from _run_to_end(subscription, request, next_request, progress)
+    if progress is None:
+        log_warning(result.warning)
+    return result
+
+
+def finish_replay(subscription: str) -> RequestGenerator[None]:
+    """Finishes the subscription's running replay, if it has one."""
+    first = ContinueReplay(queue=subscription)
+    result = yield from _run_to_end(
+        subscription, first, lambda cursor: replace(first, cursor=cursor)
+    )
+    if result.filter_errors:
+        log_warning(result.warning)
+
+
+def _run_to_end(
+    subscription: str,
+    request: Request[ReplayResult],
+    next_request: Callable[[str], Request[ReplayResult]],
+    progress: Callable[[ReplayResult], object] | None = None,
+) -> RequestGenerator[ReplayResult]:
+    examined, advanced_at = -1, time.monotonic()
+    while True:
+        result: ReplayResult = yield request
+        if progress is not None:
+            progress(result)
+        if not result.cursor:
+            return result
+        if result.examined != examined:
+            examined, advanced_at = result.examined, time.monotonic()
+        if result.waits_for:
+            if time.monotonic() - advanced_at > MAX_WAIT_S:
+                raise Unavailable(
+                    f"the replay of {subscription!r} still waits for {result.waits_for}; it stays"
+                    " recorded, and a running worker or broker finishes it after that",
+                    reason="open_transaction",
+                )
+            yield PollPause(_POLL_S)
+        request = next_request(result.cursor)
