@@ -95,9 +95,13 @@ def test_a_deploy_updates_the_filter_and_the_declared_settings_only(mq):
     assert (mq.list_queues()[0].paused, mq.stats("billing").total) == (True, 1)
 
 
-def test_an_existing_subscription_gets_no_defaults(mq):
+def test_an_existing_subscription_gets_no_defaults_but_a_warning(mq, caplog):
     mq.subscribe("orders", "billing")
+    prepare(mq, retry_delay="1s")
+    prepare(mq, retry_initial_delay=0)
+    assert "without a pause" not in caplog.text
     prepare(mq)
+    assert "without a pause" in caplog.text
     assert config_of(mq, "billing") == QueueConfig()
 
 
@@ -142,6 +146,7 @@ def test_a_refused_declaration_leaves_nothing_behind(mq, options, error, text):
                 "subject IS NULL",
                 "subject == NULL",
                 "subject IN ('a', 'b')",
+                "subject in ('a', 'b')",
                 "NOT subject == 'a'",
             )
         ),

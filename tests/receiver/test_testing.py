@@ -323,10 +323,15 @@ class TestMarked:
     def test_overridden(self):
         assert run() == 10
 
+@pytest.mark.mqlite(raise_error=True)
+def test_misspelled():
+    assert run() == 10
+
 def test_unmarked():
     assert run() == 10
 """)
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert ran.returncode == 0, ran.stdout
-    assert "3 passed" in ran.stdout
+    assert "4 passed" in ran.stdout
+    assert "has no option 'raise_error'" in ran.stdout

@@ -77,10 +77,13 @@ def replay(database: OpenDatabase, request: Replay) -> TransactionPlan[ReplayRes
 def check_subscription(
     database: OpenDatabase, request: topics.CheckSubscription
 ) -> TransactionPlan[topics.SubscriptionCheck]:
-    differences = yield declarations.check_subscription(
+    found = yield declarations.check_subscription(
         request.topic, request.name, request.expr, explicit_settings(request.config)
     )
-    return topics.SubscriptionCheck(differences is not None, differences or {})
+    if found is None:
+        return topics.SubscriptionCheck(exists=False)
+    differences, config = found
+    return topics.SubscriptionCheck(True, differences, config.retry_initial_delay_ms > 0)
 
 
 def _compile_ahead(expr: str) -> TransactionPlan[None]:

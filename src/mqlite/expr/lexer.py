@@ -359,9 +359,11 @@ class TokenCursor:
         token = self.current
         recent = self.tokens[max(self.position - 1, 0) : self.position + 1]
         text = "".join(each.value for each in recent if each.kind == OPERATOR)
+        before = [each.value for each in self.tokens[: self.position][-3:-1]]
         is_sql = (
             token[:2] == (OPERATOR, "=")
             or text == "<>"
+            or (token.value == "," and before == ["in", "("])
             or any(each.kind == IDENTIFIER and each.value.upper() in SQL_WORDS for each in recent)
         )
         hint = SQL_STYLE_HINT if is_sql else None

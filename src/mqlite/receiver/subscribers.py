@@ -47,6 +47,7 @@ class DeclaredSubscription(NamedTuple):
     settings: Mapping[str, Any]
     since: Mapping[str, int]
     """The request's field for `since`, if that is declared."""
+    declares_retry_delay: bool
 
     def default_settings(self) -> dict[str, Any]:
         """Returns the settings of a new subscription, as far as they are not declared."""
@@ -70,6 +71,12 @@ class DeclaredSubscription(NamedTuple):
         fields: dict[str, Any] = {"topic": self.topic, "name": self.name, "expr": self.expr}
         fields["config"] = ConfigFields(**self.settings)
         stored: SubscriptionCheck = yield CheckSubscription(**fields)
+        if stored.exists and not (stored.has_retry_delay or self.declares_retry_delay):
+            log.warning(
+                "the subscription %r retries without a pause, so a short outage makes dead letters of"
+                ' its messages; declare retry_initial_delay="2s", or 0 to keep it so',
+                self.name,
+            )
         if stored.exists and not stored.differences:
             return
         try:
@@ -153,5 +160,6 @@ def split_declaration(
         expr if checks.validate_text(expr, "expr").strip() else "",
         to_stored_settings(settings),
         past_time_fields(since, "since"),
+        declares_retry_delay="retry_initial_delay" in options or "retry_delay" in options,
     )
     return subscription, handler_options

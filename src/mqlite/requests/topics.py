@@ -57,6 +57,7 @@ class SubscriptionCheck(msgspec.Struct, frozen=True):
     exists: bool
     differences: dict[str, Any] = {}
     """The stored values that differ from the request's, under `expr` or a setting's name."""
+    has_retry_delay: bool = False
 
 
 class CheckSubscription(Request[SubscriptionCheck]):

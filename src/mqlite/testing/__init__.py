@@ -275,5 +275,8 @@ def _make_queue_handler(queue: str, handler: Handler, options: ReceiverOptions) 
 
 def _require_sync_handler(queue_handler: QueueHandler) -> QueueHandler:
     if queue_handler.is_async:
-        raise InvalidArgument("handler is a coroutine function; use the _async helper")
+        raise InvalidArgument(
+            f"the handler of {queue_handler.lane.queue!r} is a coroutine function; use the _async"
+            " helper, work_async or drain_async"
+        )
     return queue_handler

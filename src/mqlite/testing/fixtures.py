@@ -5,6 +5,7 @@ pytest_plugins = ["mqlite.testing.fixtures"]
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -33,7 +34,11 @@ def _marker_options(test: pytest.Item) -> dict[str, Any]:
 @pytest.fixture(autouse=True)
 def _mqlite_marker(request: pytest.FixtureRequest) -> Iterator[None]:
     """Makes the marker's `raise_errors` the default of `testing.work` and `testing.drain`."""
-    inline.raise_errors_by_default = bool(_marker_options(request.node).get("raise_errors"))
+    options = _marker_options(request.node)
+    if unknown := options.keys() - {"raise_errors", "hooks", "empty"}:
+        text = f"the marker mqlite has no option {min(unknown)!r}; it has raise_errors, hooks and empty"
+        warnings.warn(text, stacklevel=1)
+    inline.raise_errors_by_default = bool(options.get("raise_errors"))
     yield
     inline.raise_errors_by_default = False
 

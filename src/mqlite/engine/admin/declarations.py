@@ -43,9 +43,9 @@ def declare_subscription(
 @operation(read_only=True)
 def check_subscription(
     topic: str, name: str, expr: str, settings: Mapping[str, Any]
-) -> OperationSteps[dict[str, Any] | None]:
-    """Returns the stored values that `declare_subscription` would change, or None if the topic has
-    no such subscription. Raises InvalidArgument."""
+) -> OperationSteps[tuple[dict[str, Any], QueueConfig] | None]:
+    """Returns the stored values that `declare_subscription` would change, and all stored settings.
+    Returns None if the topic has no such subscription. Raises InvalidArgument."""
     check_name(topic, field="topic")
     check_name(name, field="name")
     queue = yield from resolve_queue(name)
@@ -56,7 +56,9 @@ def check_subscription(
         if subscription.queue_id == queue.id:
             stored = {"expr": subscription.expr, **asdict(queue.config)}
             declared = {"expr": expr, **asdict(_apply_unchecked(settings, queue.config))}
-            return {key: value for key, value in stored.items() if value != declared[key]}
+            return {
+                key: value for key, value in stored.items() if value != declared[key]
+            }, queue.config
     return None
 
 
