@@ -154,7 +154,7 @@ HOT: Final[dict[str, list[str]]] = {
     # Names
     "catalog.SELECT_QUEUE": ["mqlite_queues_name (name=?)", ROWID, _TOPIC],
     "catalog.SELECT_QUEUE_BY_ID": [ROWID, _TOPIC],
-    "catalog.SELECT_TOPIC": [_TOPIC],
+    "catalog.SELECT_TOPIC": [_TOPIC, ROWID],
     "catalog.SELECT_SUBSCRIPTIONS_OF": [
         "sqlite_autoindex_mqlite_subscriptions_1 (topic=?)",
         ROWID,
@@ -319,6 +319,28 @@ HOT: Final[dict[str, list[str]]] = {
         ROWID,
         "mqlite_messages_line (queue_id=? AND line=? AND seq>?)",
     ],
+    "replay_copying.SELECT_ENDS": ["mqlite_finished_history (queue_id=? AND seq<?)"],
+    "replay_copying.COUNT_PERIOD": [
+        "mqlite_finished_queue (queue_id=? AND finished_at>? AND finished_at<?)"
+    ],
+    "replay_copying.SELECT_CHUNK": [
+        "mqlite_finished_history (queue_id=? AND seq>? AND seq<?)",
+        ROWID,
+    ],
+    "replay_copying.LOCK_MESSAGES": [ROWID],
+    "replay_copying.INSERT_DELIVERIES": [],
+    "topic_history.INSERT": [],
+    "topic_history.SELECT_MESSAGES": [ROWID],
+    "topic_history.SELECT_PAGE[ASC]": [
+        "mqlite_finished_history (queue_id=? AND seq>? AND seq<?)",
+        ROWID,
+    ],
+    "topic_history.SELECT_PAGE[DESC]": ["mqlite_finished_history (queue_id=? AND seq<?)", ROWID],
+    "topic_history.SELECT_BY_MESSAGE_ID": ["mqlite_finished_id (message_id=?)", ROWID],
+    "topic_history.SELECT_FINGERPRINTS": ["mqlite_finished_id (message_id=?)", ROWID],
+    "topic_history.SELECT_DELIVERY": ["mqlite_messages_payload (payload_id=?)"],
+    "topic_history.DELETE": [ROWID],
+    "topic_history.SELECT_EXPIRED": ["mqlite_finished_queue (queue_id=? AND finished_at<?)"],
     "readiness.SELECT_NEXT": [
         "mqlite_queues_name (name=?)",
         ROWID,
@@ -1003,6 +1025,7 @@ HOT: Final[dict[str, list[str]]] = {
 }
 
 _ONCE: Final = "an administrator's call, on the few rows of queues or subscriptions"
+_FEW_HISTORIES: Final = "on the few rows that describe histories and replays"
 _ON_OPEN: Final = "once on open, and reads what it is there to change"
 _QUEUED: Final = "while runs are queued, of which a schedule has at most a hundred"
 _REORDER: Final = "reconfiguring across the strict boundary rewrites every live row on purpose"
@@ -1059,6 +1082,28 @@ COLD: Final[dict[str, str]] = {
     "topics.SET_TOPIC_PAUSED": _ONCE,
     "topics.SELECT_TOPICS": _ONCE,
     "sql_senders.SELECT_CALLERS": _ONCE,
+    "queues.SET_PAUSED_AFTER_REPLAY": _FEW_HISTORIES,
+    "replays.SELECT_BY_ID": _FEW_HISTORIES,
+    "replays.LOCK_BY_ID": _FEW_HISTORIES,
+    "replays.LOCK_WITHOUT_WRITERS": _FEW_HISTORIES,
+    "replays.SELECT_RUNNING_OF_QUEUE": _FEW_HISTORIES,
+    "replays.SELECT_ALL": _FEW_HISTORIES,
+    "replays.INSERT": _FEW_HISTORIES,
+    "replays.UPDATE": _FEW_HISTORIES,
+    "replays.DELETE": _FEW_HISTORIES,
+    "replays.SELECT_TOPIC_NAME": _FEW_HISTORIES,
+    "replays.SELECT_FILTER": _FEW_HISTORIES,
+    "replays.SELECT_OPEN_WRITERS": _FEW_HISTORIES,
+    "retaining.UPSERT_HISTORY": _FEW_HISTORIES,
+    "retaining.SELECT_BEGAN_AT": _FEW_HISTORIES,
+    "retaining.SELECT_RUNNING_REPLAY": _FEW_HISTORIES,
+    "retaining.SELECT_RETAINING_TOPICS": _FEW_HISTORIES,
+    "topics.UPDATE_PENDING_FILTER": _FEW_HISTORIES,
+    "replay_copying.CREATE_SEQUENCE_ROW": _FEW_HISTORIES,
+    "replay_copying.RESERVE_SEQS": _FEW_HISTORIES,
+    "readiness.SELECT_RUNNING_REPLAY": _FEW_HISTORIES,
+    "topic_history.SELECT_IDLE_HISTORIES": _FEW_HISTORIES,
+    "topic_history.DELETE_UNUSED_HISTORY": _FEW_HISTORIES,
     **{
         f"schedules.{name}": _ONCE
         for name in (

@@ -3363,7 +3363,7 @@ INSERT INTO mqlite_replays (replay_id, queue_id, state, subscribes, expr, starte
 SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays WHERE replay_id = $1 FOR UPDATE;
 
 -- replays.LOCK_WITHOUT_WRITERS (exclusive, is_exclusive, may_wait_for_row_lock)
-SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays WHERE replay_id = $1;
+UPDATE mqlite_replays SET ended_at = 0 WHERE replay_id = $1 AND state = 'waiting' RETURNING replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors;
 
 -- replays.SELECT_ALL (no_lock)
 SELECT replay_id, queue_id, state, subscribes, expr, started_at, ended_at, stays_paused, seq_offset, topic_id, since, until, history_from, oldest, after_id, last_id, total, examined, matched, filter_errors FROM mqlite_replays ORDER BY started_at, replay_id;

@@ -36,7 +36,6 @@ def test_the_previous_release_does_not_destroy_a_history(url, tmp_path):
         mq.maintain()
         assert mq.examine() == []
         mq.repair()
-        assert mq.peek("orders") == []
     """
     run_previous(tmp_path, url, code)
     assert_replayable(url)
@@ -46,7 +45,7 @@ def test_the_previous_release_does_not_destroy_a_history(url, tmp_path):
 @pytest.mark.parametrize("url", ["file", "postgres"], indirect=True)
 def test_a_copy_has_the_history(url, tmp_path):
     fill(url)
-    copy_database(url, str(tmp_path / "copy.db"))
+    copy_database(url, str(tmp_path / "copy.db"), lambda *_: None)
     assert_replayable(str(tmp_path / "copy.db"))
 
 

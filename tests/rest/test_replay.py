@@ -25,7 +25,7 @@ def test_two_copies_with_one_id_settle_separately(rest, mq, verb):
             assert rest.settle(path, delivery, "ack").status == 200
         else:
             item = {"message_id": message_id, "receipt_token": delivery["receipt_token"]}
-            rest.post(f"{path}/batch/ack", [item])
+            rest.post(f"{path}/messages/batch/ack", [item])
         assert [each.replayed for each in mq.peek("orders/billing")] == left
 
 
@@ -35,7 +35,7 @@ def test_a_claim_during_a_replay_is_empty_and_no_error(rest, mq, monkeypatch):
     mq.create_topic("orders", retain="1d")
     rest.publish("orders")
     assert mq.do(Replay(queue="orders/billing", since_ago_ms=60_000)).cursor
-    reply = rest.post(subscriber_path("orders", "billing") + "/claim?timeout=0s", None)
+    reply = rest.post(subscriber_path("orders", "billing") + "/claim?timeout=1ms", None)
     assert reply.status == 200
 
 

@@ -101,7 +101,10 @@ _COLUMNS: Final = (*_OWN_FIELDS, *ReplayScan.__struct_fields__)
 _SELECT: Final = f"SELECT {', '.join(_COLUMNS)} FROM mqlite_replays"
 SELECT_BY_ID: Final = Sql.no_lock(f"{_SELECT} WHERE replay_id = ?")
 LOCK_BY_ID: Final = Sql.for_update(f"{_SELECT} WHERE replay_id = ?")
-LOCK_WITHOUT_WRITERS: Final = Sql.exclusive(f"{_SELECT} WHERE replay_id = ?")
+LOCK_WITHOUT_WRITERS: Final = Sql.exclusive(
+    f"UPDATE mqlite_replays SET ended_at = 0 WHERE replay_id = ? AND state = 'waiting' RETURNING {', '.join(_COLUMNS)}"
+)
+"""Returns the replay if it still waits. It changes nothing, but keeps all other writers out."""
 SELECT_RUNNING_OF_QUEUE: Final = Sql.no_lock(f"{_SELECT} WHERE queue_id = ? AND state <> 'done'")
 SELECT_ALL: Final = Sql.no_lock(f"{_SELECT} ORDER BY started_at, replay_id")
 INSERT: Final = Sql.write(
@@ -338,8 +341,8 @@ def describe_open_writers(*, only_long: bool = False) -> OperationSteps[str]:
 def _begin(replay_id: str) -> OperationSteps[_Replay | None]:
     yield MARK_SAFE_TO_RETRY
     current = yield from _find(LOCK_WITHOUT_WRITERS, replay_id)
-    if current is None or current.state != "waiting":
-        return current
+    if current is None:  # Another process has begun it.
+        return (yield from _find(SELECT_BY_ID, replay_id))
     queue: Queue | None = yield GetQueueById(current.queue_id)
     topic_rows = yield Statement(SELECT_TOPIC_NAME, (current.scan.topic_id,))
     if queue is not None and current.subscribes:

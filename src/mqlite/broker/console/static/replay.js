@@ -15,8 +15,8 @@ export const SHOWN_EVENTS = 20;
 export const editRetain = ({ name, retain_ms = 0 }) =>
   dialog(`History of ${name}`, ({ part, close }) =>
     form(part("form"), {
-      fields: [{ name: "retain_ms", label: "Keep events for", kind: "duration", value: retain_ms, hint: "Lowering it deletes older events. Empty: keep none" }],
-      request: (values) => request("AdminService/CreateTopic", { name, retain_ms: values.retain_ms ?? 0 }),
+      fields: [{ name: "retain_ms", label: "Keep events for", kind: "duration", value: retain_ms, hint: "Lowering it deletes older events. 0: keep none" }],
+      request: (values) => request("AdminService/CreateTopic", { name, ...values }),
       submit: "Save",
       done: (response) => (close(), withWarning(response, "Saved")),
       cancel: () => close(),
@@ -70,7 +70,7 @@ export async function replay(queue) {
       return form(part("form"), {
         fields: [
           { name: "since_ago_ms", label: "Since", kind: "duration", value: 3600000, hint: "How long ago", half: true },
-          { name: "until_ago_ms", label: "Until", kind: "duration", hint: "Empty: now", half: true },
+          { name: "until_ago_ms", label: "Until", kind: "duration", value: 0, hint: "0: now", half: true },
         ],
         request: ({ since_ago_ms, until_ago_ms }) =>
           request("AdminService/Replay", { queue, since_ago_ms, until_ago_ms: until_ago_ms || undefined, dry_run: true }),
@@ -91,10 +91,10 @@ export async function replay(queue) {
       warning && notice("warn", warning),
       state.problem && notice("bad", state.problem),
       h(
-        "div.buttons",
-        h("button.changes.primary", { type: "button", disabled: Boolean(cursor || state.running), onclick: () => run().catch(fail) }, "Replay"),
-        h("button", { type: "button", onclick: () => close() }, state.running ? "Close" : "Cancel"),
+        "footer",
         copies(() => start()),
+        h("button", { type: "button", onclick: () => close() }, state.running ? "Close" : "Cancel"),
+        h("button.changes.primary", { type: "button", disabled: Boolean(cursor || state.running), onclick: () => run().catch(fail) }, "Replay"),
       ),
     ];
   });
