@@ -46,6 +46,7 @@ CASES = [
     ("pause ordrs", call("pause_queue", "ordrs"), QUEUE, 1),
     ("resume ordrs", call("resume_queue", "ordrs"), QUEUE, 1),
     ("redrive ordrs", call("redrive", "ordrs"), QUEUE, 1),
+    ("replay ordrs --since 1h", call("replay", "ordrs", since="1h"), QUEUE, 1),
     ("purge-dlq ordrs --all", call("purge", "ordrs"), QUEUE, 1),
     ("jobs enqueue ordrs x", call("enqueue", "ordrs"), QUEUE, 1),
     ("publish evnts x", call("publish", "evnts", "x"), TOPIC, 1),

@@ -171,7 +171,7 @@ def test_a_retried_long_poll_waits_only_for_the_remaining_time() -> None:
     [
         (complete, 30),
         (poll, 50),
-        (lambda: deadletters.redrive("q"), 50),
+        (lambda: deadletters.Redrive(queue="q"), 50),
         (lambda: deadletters.purge("q"), 50),
     ],
     ids=["complete", "poll", "redrive", "purge"],

@@ -100,7 +100,7 @@ def test_a_failed_job_ages_from_its_failure_and_a_message_from_its_send(world, m
     world.later(3 * DAY)
     for _ in range(2):
         one(mq, "q").reject("Down")
-    world.later(DAY)
+    world.later(DAY + 1)
     assert [each.body for each in mq.peek("q", state="dead_lettered")] == [b"job"]
     world.later(DAY + HOUR)
     assert mq.stats("q").dead_lettered == 0

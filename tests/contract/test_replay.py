@@ -310,6 +310,7 @@ def test_what_cannot_be_replayed_is_refused_with_the_remedy(mq, orders, caplog):
         (lambda: mq.replay("billing", since="1h", until="2h"), "earlier than since"),
         (lambda: mq.replay("billing", since="2999-01-01T00:00:00Z"), "future"),
         (lambda: mq.replay("billing", since="-1h"), "since"),
+        (lambda: mq.replay("billing", since=0), "whole history"),
         (lambda: mq.replay("billing", since=None), "since must be given"),
         (lambda: mq.replay("billing", since=1_790_000_000), "Unix time"),
     ]:

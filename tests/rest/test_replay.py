@@ -4,6 +4,7 @@ import pytest
 
 import mqlite
 from mqlite.requests.replays import Replay
+from support.patience import eventually, start
 
 from .conftest import STORES
 from .support import subscriber_path
@@ -29,14 +30,17 @@ def test_two_copies_with_one_id_settle_separately(rest, mq, verb):
         assert [each.replayed for each in mq.peek("orders/billing")] == left
 
 
-def test_a_claim_during_a_replay_is_empty_and_no_error(rest, mq, monkeypatch):
+def test_a_claim_during_a_replay_waits_for_its_end(rest, mq, monkeypatch):
     monkeypatch.setattr("mqlite.engine.admin.replays._CHUNKS_PER_CALL", 1)
     rest.create("orders", "billing")
     mq.create_topic("orders", retain="1d")
     rest.publish("orders")
     assert mq.do(Replay(queue="orders/billing", since_ago_ms=60_000)).cursor
-    reply = rest.post(subscriber_path("orders", "billing") + "/claim?timeout=1ms", None)
-    assert reply.status == 200
+    claim = start(rest.claim, "orders", "billing")
+    [queue] = mq.list_queues()
+    eventually(lambda: mq.core.store.waiters.count_waiters(int(queue.generation)) or claim.done())
+    mq.maintain()
+    assert len(claim.result()) == 2
 
 
 def test_the_history_needs_manage(tmp_path):

@@ -105,7 +105,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.delete_topic("deleted")
         mq.create_topic("retaining", retain="1d")
         mq.send("retaining", "early")
-        mq.subscribe("retaining", "late", since="1h")
+        mq.subscribe("retaining", "replayed", since="1h")
         mq.create_schedule("hourly", queue="kept", cron="0 * * * *", body="tick")
         mq.run_schedule("hourly")
         mq.create_key("ab" * 16, name="worker", permissions=["listen"])

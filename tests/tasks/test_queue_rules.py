@@ -55,6 +55,7 @@ SETTINGS = [
     ({"retain_completed": "1s"}, DONE, ""),
     ({"keep_leases": True}, DONE, ""),
     ({"claim_order": "sequence"}, DONE, ""),
+    ({"block_on_dead_letter": True}, DONE, ""),
 ]
 COMMANDS = {
     "peek": (lambda mq, seq: mq.peek(Q), DONE, ""),

@@ -128,6 +128,7 @@ def format_peeked_message(message: PeekedMessage) -> str:
     if message.last_error[:_COMPARED_CHARS] != message.dead_letter_description[:_COMPARED_CHARS]:
         failure_fields["error"] = message.last_error
     hold = _format_hold(message.hold, message.state) + _format_blocking(message)
+    hold += " replayed=true" if message.replayed else ""
     return (
         f"seq={message.seq_number} state={message.state}{hold}"
         f" deliveries={message.delivery_count}{format_fields({'job': message.job_id})}"

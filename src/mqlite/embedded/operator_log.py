@@ -60,6 +60,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     sending.DeliverNow: "queue seq_numbers",
     publishing.CancelMessage: "topic message_id reason",
     topics.CreateTopic: "name retain_ms",
+    replays.ContinueReplay: "queue",
     replays.Replay: "queue since_ms since_ago_ms until_ms until_ago_ms",
     topics.DeleteTopic: "name",
     topics.PauseTopic: "name",
@@ -126,10 +127,11 @@ def log_request(request: Request[Any], result: Any) -> None:
     count = getattr(result, "count", None)
     if isinstance(request, bulk.BulkStep) and (request.dry_run or not count):
         return
-    if isinstance(request, replays.Replay):
-        if request.dry_run:
+    if isinstance(request, replays.Replay | replays.ContinueReplay):
+        # A replay is logged at its start, and with its count at its end.
+        count = None if result.cursor else count
+        if request.dry_run if isinstance(request, replays.Replay) else not count:
             return
-        count = None  # The replay may not be done yet.
     fields = {name: attrgetter(name)(request) for name in LOGGED_FIELDS[type(request)].split()}
     log_change(type(request).__name__, fields | ({"count": count} if type(count) is int else {}))
 

@@ -75,7 +75,8 @@ def _compile_cached(expr: str) -> Filter | InvalidFilter:
     try:
         return compile_filter(expr)
     except Exception as error:
-        return InvalidFilter(_full_error_text(error))
+        advice = getattr(error, "advice", None)
+        return InvalidFilter(_full_error_text(error) + (f"\n{advice}" if advice else ""))
 
 
 @lru_cache(_CACHED_TOPICS)

@@ -83,7 +83,7 @@ class _Checker(nodes.Visitor[Type]):
         rule: Callable[..., Type],
         *rule_arguments: Any,
         key_node_at_fault: Node | None = None,
-        hint: str | None = None,
+        advice: str | None = None,
     ) -> Type:
         """Calls `rule`, which computes a result type from operand types.
 
@@ -93,7 +93,9 @@ class _Checker(nodes.Visitor[Type]):
         try:
             return rule(*rule_arguments)
         except TypeCheckError as rule_error:
-            raise self._error_at(node, str(rule_error), hint) from None
+            error = self._error_at(node, str(rule_error))
+            error.advice = advice
+            raise error from None
         except KeyTypeError as rule_error:
             raise self._error_at(key_node_at_fault or node, str(rule_error)) from None
 
@@ -141,9 +143,9 @@ class _Checker(nodes.Visitor[Type]):
             candidates = [*self.env.variables, *let_names]
         suggestion = suggest_name(name, candidates)
         hint = None if suggestion is None else f'did you mean "{suggestion}"?'
-        if name.upper() in SQL_WORDS:
-            hint = SQL_STYLE_HINT
-        return self._error_at(node, f"unknown name {name}", hint)
+        error = self._error_at(node, f"unknown name {name}", hint)
+        error.advice = SQL_STYLE_HINT if name.upper() in SQL_WORDS else None
+        return error
 
     def visit_loop_variable(self, node: nodes.LoopVariable) -> Walk[Type]:
         """Returns the type of a loop's variable. The element, `#`, has an empty name."""
@@ -166,8 +168,8 @@ class _Checker(nodes.Visitor[Type]):
         if node.op == "matches" and isinstance(node.right, nodes.Literal):
             self._check_regex(node, node.right.value)
         is_text_and_number = (left.is_number or right.is_number) and types.STRING in (left, right)
-        hint = NUMBER_HINT if is_text_and_number and node.op in _COMPARISONS else None
-        return self._apply_rule(node, type_rules.binary_type, node.op, left, right, hint=hint)
+        advice = NUMBER_HINT if is_text_and_number and node.op in _COMPARISONS else None
+        return self._apply_rule(node, type_rules.binary_type, node.op, left, right, advice=advice)
 
     def _check_regex(self, node: nodes.Binary, pattern: object) -> None:
         if isinstance(pattern, str):

@@ -18,6 +18,10 @@ class ExprError(Exception):
     source, and then `hint`, if there is one.
     """
 
+    advice: str | None = None
+    """Help for the author of a subscription's filter. Unlike `hint`, it is no part of the error's text,
+    which matches that of the Go program."""
+
     def __init__(
         self,
         message: str,

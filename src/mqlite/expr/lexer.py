@@ -366,5 +366,6 @@ class TokenCursor:
             or (token.value == "," and before == ["in", "("])
             or any(each.kind == IDENTIFIER and each.value.upper() in SQL_WORDS for each in recent)
         )
-        hint = SQL_STYLE_HINT if is_sql else None
-        return ExprSyntaxError(f"unexpected token {token}", self.source, token.offset, hint)
+        error = self.error(f"unexpected token {token}")
+        error.advice = SQL_STYLE_HINT if is_sql else None
+        return error

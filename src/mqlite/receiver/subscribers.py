@@ -45,7 +45,7 @@ class DeclaredSubscription(NamedTuple):
     name: str
     expr: str
     settings: Mapping[str, Any]
-    since: Mapping[str, int]
+    since: Mapping[str, Any]
     """The request's field for `since`, if that is declared."""
     declares_retry_delay: bool
 

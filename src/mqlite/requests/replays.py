@@ -55,10 +55,21 @@ def past_time_fields(value: When | None, name: str) -> dict[str, int]:
         return {}
     if isinstance(value, str) and value.startswith("in "):
         raise InvalidArgument(f"{name} is a time, or a duration before now, got {value!r}")
-    value = normalize_time(value.removesuffix(" ago") if isinstance(value, str) else value, name)
-    if isinstance(value, datetime):
-        return {f"{name}_ms": to_epoch_ms(value, name, now=0)}
-    return {f"{name}_ago_ms": to_ms(value, name)}
+    try:
+        value = normalize_time(
+            value.removesuffix(" ago") if isinstance(value, str) else value, name
+        )
+        if isinstance(value, datetime):
+            return {f"{name}_ms": to_epoch_ms(value, name, now=0)}
+        ago_ms = to_ms(value, name)
+    except InvalidArgument as error:
+        forms = 'a time such as "2026-01-31T09:00:00Z", or a duration before now'
+        raise InvalidArgument(f"{error}. {name} takes {forms}") from None
+    if name == "since" and not ago_ms:
+        raise InvalidArgument(
+            'since=0 would mean now; for the whole history, give the retain of the topic, such as "7d"'
+        )
+    return {f"{name}_ago_ms": ago_ms}
 
 
 def replay(

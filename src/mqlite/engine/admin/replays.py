@@ -175,7 +175,7 @@ def _start(name: str, period: ReplayPeriod, replay_id: str) -> OperationSteps[st
     if running := (yield from _find(SELECT_RUNNING_OF_QUEUE, queue.id)):
         raise InvalidArgument(
             f"a replay of {name!r} is already running, since {format_rfc3339(running.started_at)};"
-            " `mqlite status` shows its progress"
+            " if its caller has stopped, a worker or broker finishes it"
         )
     return (yield from _record(queue, topic, period, replay_id, subscribes=False)).replay_id
 
@@ -484,7 +484,8 @@ def describe_running() -> OperationSteps[list[str]]:
         if each.state == "copying":
             text = (
                 f"a replay of {queue.name!r} has examined {each.scan.examined:,} of"
-                f" {max(each.scan.total, 0):,} events, and pauses the subscription until it is done"
+                f" {max(each.scan.total, 0):,} events, and pauses the subscription until it is done;"
+                " if its caller has stopped, a worker or broker finishes it"
             )
         sentences.append(f"{text}; it may wait for {writers}" if writers else text)
     return sentences

@@ -178,7 +178,8 @@ def _filter(expr: str, messages: Sequence[PeekedMessage]) -> tuple[list[int], in
     """Returns the numbers of the matches, and for how many messages the filter failed. If time ran
     out, it also returns the number of the first message that it has not examined, and otherwise 0."""
     compiled = filters.compile_or_placeholder(expr)
-    matches, error_count, ends_at = [], 0, thread_time() + _FILTER_SECONDS
+    matches: list[int] = []
+    error_count, ends_at = 0, thread_time() + _FILTER_SECONDS
     for message in messages:
         if message is not messages[0] and thread_time() > ends_at:
             return matches, error_count, message.seq_number

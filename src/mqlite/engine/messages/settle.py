@@ -195,9 +195,7 @@ def reject(
         delivery_count = row[message_refs.MESSAGE_REF_COLUMN_COUNT]
         failed = [(ref, delivery_count)]
         yield from failure_history.record_failures(failed, now, error, report, rejected=True)
-    yield from removal.dead_letter(
-        queue, [ref], reason, description=description or None, at_ms=now
-    )
+    yield from removal.dead_letter(queue, [ref], reason, description=description or None, at_ms=now)
     yield CountMessageEvent("rejected", queue.id)
     yield receipts.final_insert_statement(seq, request_digest, now)
 
