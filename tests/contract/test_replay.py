@@ -7,6 +7,7 @@ import pytest
 import mqlite
 from mqlite import InvalidArgument, NotFound
 from mqlite.requests.activity import HasWork
+from mqlite.requests.receiving import CancelReceive
 from mqlite.requests.replays import Replay
 
 HOUR = 3_600_000
@@ -339,3 +340,35 @@ def test_a_delete_by_property_erases_from_the_history(world, mq, orders):
     assert mq.delete_matching(**acme) == 2
     assert texts(mq.peek("orders") + mq.peek("news")) == ["other", "other"]
     assert world.rows("SELECT count(*) FROM mqlite_payloads") == [(2,)]
+
+
+def test_a_buffered_message_is_in_the_history(world, mq, orders):
+    published = mq.publish("orders", "buffered", wait=False)
+    mq = world.reopen()  # Closing writes the buffer.
+    assert [each.message_id for each in mq.peek("orders")] == [published.message_id]
+
+
+@pytest.mark.parametrize("key", ["", "k"])
+def test_an_undone_receive_leaves_a_message_replayed(world, mq, orders, key):
+    mq.publish("orders", "event", idempotency_key=key, properties={"k": "v"})
+    [original] = drain(mq, "billing")
+    world.later(HOUR)
+    mq.replay("billing", since="2h")
+    mq.receive("billing", mode="receive_and_delete", attempt_id="lost")
+    mq.do(CancelReceive(queue="billing", receive_attempt_id="lost"))
+    [again] = mq.receive("billing")
+    assert (again.replayed, again.enqueued_at, again.properties) == (
+        True,
+        original.enqueued_at,
+        {"k": "v"},
+    )
+
+
+def test_a_replay_waits_behind_a_blocking_dead_letter(mq, orders):
+    mq.update_queue("billing", block_on_dead_letter=True)
+    mq.publish("orders", "placed", group_id="g")
+    mq.receive("billing")[0].reject()
+    assert mq.replay("billing", since="1h").count == 1
+    assert mq.receive("billing") == []
+    mq.purge("billing")
+    assert [(each.text, each.replayed) for each in drain(mq, "billing")] == [("placed", True)]

@@ -69,6 +69,10 @@ def test_a_restricted_role_works_once_the_owner_has_migrated(
         mq.send("q", "x", group_id="1", message_id="1")
         [message] = mq.receive("q")
         message.complete()
+        mq.create_topic("orders", retain="1h")
+        mq.send("orders", "early")
+        mq.subscribe("orders", "late", since="1h")  # It reserves sequence numbers.
+        assert [each.text for each in mq.peek("late")] == ["early"]
         mq.maintain()
         assert mq.examine() == []
         assert mq.status().warnings == []
