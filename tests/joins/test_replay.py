@@ -63,6 +63,29 @@ def test_mqlite_send_adds_to_the_history_and_a_late_subscription_waits_for_it(mo
         assert mq.examine() == []
 
 
+@pytest.mark.slow
+def test_a_replay_yields_to_a_transaction_that_holds_one_of_its_groups(monkeypatch):
+    def publish_slowly(progress):
+        if not steps:
+            mqlite.outbox(shop, schema=schema).publish("orders", "b live", group_id="b")
+        elif progress.waits_for:
+            mqlite.outbox(shop, schema=schema).publish("orders", "a live", group_id="a")
+            shop.commit()
+        steps.append(bool(progress.waits_for))
+
+    monkeypatch.setattr("mqlite.engine.admin.replays._CHUNKS_PER_CALL", 1)
+    url, steps = servers.database(), []
+    with mqlite.open(url) as mq, psycopg.connect(**servers.arguments(url)) as shop:
+        [(schema,)] = shop.execute("SELECT current_schema()")
+        mq.create_topic("orders", retain="1d")
+        mq.send_batch("orders", [mqlite.message(group, group_id=group) for group in "ab"])
+        mq.subscribe("orders", "billing")
+        assert mq.replay("billing", since="1h", progress=publish_slowly).count == 2
+        assert True in steps
+        assert [each.text for each in mq.peek("billing")] == ["a", "b", "b live", "a live"]
+        assert [each.text for each in mq.receive("billing", max_messages=9)] == ["a", "b"]
+
+
 PUBLISHER = """
 import os, random, sys, time
 import mqlite

@@ -322,7 +322,9 @@ def _do_chunks(current: _Replay | None) -> TransactionPlan[tuple[_Replay | None,
                 current = yield _begin(current.replay_id)
             else:
                 numbers, scan = yield from replay_copying.scan_chunk(current.scan, current.expr)
-                current = yield _deliver(current, numbers, scan)
+                # If a chunk waited long for a group that a publisher's transaction holds, it would
+                # block the publishers of its other groups, and could deadlock with that transaction.
+                current = yield replace(_deliver(current, numbers, scan), fail_fast_if_locked=True)
     except Unavailable as error:
         if error.reason not in _LOCK_REASONS:
             raise
