@@ -163,7 +163,7 @@ CREATE CONSTRAINT TRIGGER lease AFTER INSERT OR UPDATE ON mqlite_checkpoints
 # that may write the replay's row. It sets `seq_offset` to the distance between the last reserved
 # number and the last number in the history.
 _RESERVE_NUMBERS_FOR_REPLAY: Final = """
-CREATE FUNCTION mqlite_reserve_numbers() RETURNS trigger
+CREATE OR REPLACE FUNCTION mqlite_reserve_numbers() RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     numbers regclass := pg_get_serial_sequence(format('%I.%I', TG_TABLE_SCHEMA, 'mqlite_messages'), 'seq');
