@@ -41,7 +41,7 @@ def is_json_object(annotation: Any) -> bool:
 
 
 def has_discriminator(annotation: Any) -> bool:
-    """Returns whether the annotation tells pydantic how to choose a member."""
+    """Returns whether the annotation has a discriminator for pydantic."""
     if type(annotation).__name__ == "TypeAliasType":
         return has_discriminator(annotation.__value__)
     return "pydantic" in sys.modules and any(

@@ -1,6 +1,6 @@
 """Keeps an access key for named queues away from the jobs in those queues.
 
-Whoever holds a job's message reads the job's arguments and decides its result, which can start or
+A job's consumer reads the job's arguments and decides its result, which can start or
 cancel jobs in other queues. So a request that meets a job's message is refused, and changes nothing.
 """
 

@@ -316,7 +316,7 @@ def _do_chunks(current: _Replay | None) -> TransactionPlan[tuple[_Replay | None,
             if current is None or current.state == "done":
                 break
             if current.state == "waiting":
-                # Even a failed request for the lock delays publishers, so make none in vain.
+                # Even a failed request for the lock delays publishers, so avoid needless ones.
                 if writers := (yield describe_open_writers(only_long=True)):
                     return current, writers
                 current = yield _begin(current.replay_id)
