@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 import pytest
 
 import mqlite
@@ -219,11 +221,13 @@ def test_a_short_history_is_replayed_and_reported(world, mq, orders, caplog):
 )
 def test_live_messages_wait_behind_a_replay(world, mq, orders, small_steps, settings):
     def publish(progress):
-        assert not progress.cursor or mq.receive("billing") == []
-        assert not progress.cursor or "a replay of 'billing'" in str(mq.status().warnings)
-        world.clock.advance(1)
-        for group in "ab":
-            mq.publish("orders", f"{group} live {len(steps)}", group_id=group)
+        # An async handle calls this on its event loop, which cannot wait for itself.
+        with mq.inner.blocking() if "async" in world.way else nullcontext(mq) as other:
+            assert not progress.cursor or other.receive("billing") == []
+            assert not progress.cursor or "a replay of 'billing'" in str(other.status().warnings)
+            world.clock.advance(1)
+            for group in "ab":
+                other.publish("orders", f"{group} live {len(steps)}", group_id=group)
         steps.append(progress.examined)
 
     steps = []
