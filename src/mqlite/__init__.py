@@ -107,7 +107,11 @@ if TYPE_CHECKING:
         TaskStats as TaskStats,
         WorkerInfo as WorkerInfo,
     )
-    from .types.controls import LimitInfo as LimitInfo, PausedTask as PausedTask
+    from .types.controls import (
+        LimitInfo as LimitInfo,
+        PausedProperty as PausedProperty,
+        PausedTask as PausedTask,
+    )
     from .types.job_steps import JobStep as JobStep
     from .types.jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
     from .types.keys import (
@@ -169,7 +173,7 @@ else:
             VersionConflict WorkerCrashed WrongProcess
         """,
         "types.job_steps": "JobStep",
-        "types.controls": "LimitInfo PausedTask",
+        "types.controls": "LimitInfo PausedProperty PausedTask",
         "types.jobs": "Job JobPage Limit OutJob",
         "types.keys": "AccessKey CreatedKey KeyPage generate_key_id",
         "types.messages": """

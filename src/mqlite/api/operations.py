@@ -40,6 +40,7 @@ from mqlite.requests import (
     receiving,
     replays,
     reports,
+    reruns,
     resumable,
     schedules,
     sending,
@@ -250,6 +251,7 @@ class BaseMQ(TransactionOperations, BaseHandle):
     list_steps = make_sync_method(resumable.list_steps)
     list_children = make_sync_method(resumable.list_children)
     retry_job = make_sync_method(jobs.retry_job)
+    rerun_job = make_sync_method(reruns.rerun_job)
     report_progress = make_sync_method(jobs.report_progress)
 
     receive = _receive_method(receiving.receive)
@@ -275,6 +277,9 @@ class BaseMQ(TransactionOperations, BaseHandle):
     pause_task = make_sync_method(controls.pause_task)
     resume_task = make_sync_method(controls.resume_task)
     list_paused_tasks = make_sync_method(controls.list_paused_tasks)
+    pause_property = make_sync_method(controls.pause_property)
+    resume_property = make_sync_method(controls.resume_property)
+    list_paused_properties = make_sync_method(controls.list_paused_properties)
     set_limit = make_sync_method(controls.set_limit)
     reset_limit = make_sync_method(controls.reset_limit)
     list_limits = make_sync_method(controls.list_limits)
@@ -382,6 +387,7 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     list_steps = make_async_method(resumable.list_steps)
     list_children = make_async_method(resumable.list_children)
     retry_job = make_async_method(jobs.retry_job)
+    rerun_job = make_async_method(reruns.rerun_job)
     report_progress = make_async_method(jobs.report_progress)
 
     receive = _async_receive_method(receiving.receive)
@@ -407,6 +413,9 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     pause_task = make_async_method(controls.pause_task)
     resume_task = make_async_method(controls.resume_task)
     list_paused_tasks = make_async_method(controls.list_paused_tasks)
+    pause_property = make_async_method(controls.pause_property)
+    resume_property = make_async_method(controls.resume_property)
+    list_paused_properties = make_async_method(controls.list_paused_properties)
     set_limit = make_async_method(controls.set_limit)
     reset_limit = make_async_method(controls.reset_limit)
     list_limits = make_async_method(controls.list_limits)

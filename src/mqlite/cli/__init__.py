@@ -114,14 +114,19 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
         CommandEntry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
         CommandEntry("jobs retry", "jobs.retry", "retry a failed job and its canceled dependents"),
+        CommandEntry("jobs rerun", "jobs.rerun", "enqueue a new job from a finished one"),
         CommandEntry("jobs cancel", "jobs.cancel", "cancel a job and its dependents"),
         CommandEntry(
             "jobs update", "activity.controls.update_job", "correct a waiting or failed job"
         ),
         CommandEntry("tasks list", "activity.tasks.list_tasks", "list tasks and their jobs"),
-        CommandEntry("tasks pause", "activity.controls.pause", "hold the jobs of one task"),
-        CommandEntry("tasks resume", "activity.controls.resume", "let a paused task run"),
-        CommandEntry("tasks paused", "activity.controls.list_paused", "list the paused tasks"),
+        CommandEntry(
+            "tasks pause", "activity.controls.pause", "hold the jobs of a task or property"
+        ),
+        CommandEntry("tasks resume", "activity.controls.resume", "let paused jobs run"),
+        CommandEntry(
+            "tasks paused", "activity.controls.list_paused", "list paused tasks and properties"
+        ),
         CommandEntry("limits list", "activity.controls.list_limits", "list limits and their jobs"),
         CommandEntry("limits set", "activity.controls.set_limit", "override or pause a limit"),
         CommandEntry("limits reset", "activity.controls.reset_limit", "remove a limit's override"),

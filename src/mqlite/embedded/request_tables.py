@@ -20,6 +20,7 @@ from mqlite.engine.activity import (
     job_inspection,
     limit_overrides,
     name_hints,
+    property_pauses,
     task_pauses,
     timeline,
     workers,
@@ -35,6 +36,7 @@ from mqlite.engine.admin import (
 )
 from mqlite.engine.jobs import (
     checkpoint_listing,
+    job_reruns,
     job_retry,
     job_signals,
     job_tracking,
@@ -65,6 +67,7 @@ from mqlite.requests import (
     receiving,
     replays,
     reports,
+    reruns,
     resumable,
     schedules,
     sending,
@@ -135,6 +138,7 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
         r.seq_number, r.lock_token, r.attempt
     ),
     controls.ListPausedTasks: lambda r: task_pauses.list_paused(),
+    controls.ListPausedProperties: lambda r: property_pauses.list_paused(),
     controls.SetLimit: lambda r: limit_overrides.set_limit(
         r.key, r.concurrency, r.rate, r.per_ms, r.paused, r.pause_ms, current_operator()
     ),
@@ -296,6 +300,21 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
     ),
     controls.ResumeTask: lambda database, r: activity_plans.change_counts(
         database, task_pauses.resume(r.name)
+    ),
+    controls.PauseProperty: lambda database, r: activity_plans.change_counts(
+        database, property_pauses.pause(r.name, r.value, current_operator())
+    ),
+    controls.ResumeProperty: lambda database, r: activity_plans.change_counts(
+        database, property_pauses.resume(r.name, r.value)
+    ),
+    reruns.RerunJob: lambda database, r: job_reruns.rerun_job(
+        r.id,
+        new_id=r.new_id,
+        from_step=r.from_step,
+        kwargs=r.kwargs,
+        secret={*r.secret},
+        parameters=r.parameters,
+        max_bytes=database.max_message_bytes,
     ),
     deadletters.Redrive: plans.redrive,
     deadletters.Purge: plans.purge,

@@ -19,7 +19,7 @@ from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.serialization.encoders import to_json
 from mqlite.serialization.secret_values import has_secret
-from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedTask
+from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedProperty, PausedTask
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, Job
 from mqlite.types.limits import MAX_PRIORITY
@@ -37,6 +37,22 @@ class ResumeTask(Request[None]):
 
 
 class ListPausedTasks(Request[list[PausedTask]]):
+    pass
+
+
+class PauseProperty(Request[str]):
+    """Returns a warning, or ""."""
+
+    name: str = ""
+    value: str = ""
+
+
+class ResumeProperty(Request[None]):
+    name: str = ""
+    value: str = ""
+
+
+class ListPausedProperties(Request[list[PausedProperty]]):
     pass
 
 
@@ -132,6 +148,21 @@ def _describe_missed(name: str, action: str) -> RequestGenerator[str]:
 def list_paused_tasks() -> Request[list[PausedTask]]:
     """List the paused tasks by name."""
     return ListPausedTasks()
+
+
+def pause_property(name: str, value: str) -> RequestGenerator[None]:
+    """Hold the present and future jobs that have this property, until `resume_property`."""
+    yield PauseProperty(name=name, value=value)
+
+
+def resume_property(name: str, value: str) -> RequestGenerator[None]:
+    """Let the jobs of a paused property run."""
+    yield ResumeProperty(name=name, value=value)
+
+
+def list_paused_properties() -> Request[list[PausedProperty]]:
+    """List the paused properties by name and value."""
+    return ListPausedProperties()
 
 
 def set_limit(

@@ -21,6 +21,16 @@ class PausedTask(msgspec.Struct, kw_only=True):
     changed_by: str = ""
 
 
+class PausedProperty(msgspec.Struct, kw_only=True):
+    """A paused value of a property, with the number of due jobs that are `held`."""
+
+    name: str
+    value: str
+    held: int = 0
+    changed_at_ms: int = 0
+    changed_by: str = ""
+
+
 class TaskFacts(msgspec.Struct, frozen=True, omit_defaults=True):
     """What operators' calls need to know of a task's code; see `requests.task_facts`."""
 

@@ -201,8 +201,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     parent_id: str = ""
     """The id of the job whose `gather` created it."""
     paused: str = ""
-    """`"task"`, `"limit"` or `"queue"` if the job cannot start because that is paused. Listings
-    report only `"task"`, and omit the next two fields."""
+    """`"task"`, `"property"`, `"limit"` or `"queue"` if the job cannot start because that is paused.
+    Listings report only the first two, and omit the next two fields."""
     canceled_by: str = ""
     """Who canceled it: an access key's name or a local user."""
     updated_by: str = ""

@@ -27,6 +27,7 @@ from mqlite.requests import (
     receiving,
     replays,
     reports,
+    reruns,
     resumable,
     schedules,
     sending,
@@ -43,7 +44,7 @@ from mqlite.types.activity import (
     TaskStats,
     WorkerInfo,
 )
-from mqlite.types.controls import LimitInfo, PausedTask
+from mqlite.types.controls import LimitInfo, PausedProperty, PausedTask
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.jobs import Job, JobPage
 from mqlite.types.keys import CreatedKey, KeyPage
@@ -359,6 +360,21 @@ RPCS: Final = (
     # Our clients give every replay an id, so a retry cannot start a second one.
     _admin_rpc(replays.Replay, ReplayResult, REPEATABLE),
     _admin_rpc(replays.ContinueReplay, ReplayResult, REPEATABLE),
+    # Our clients give every rerun an id, so a retry cannot enqueue it twice.
+    _admin_rpc(reruns.RerunJob, Job, REPEATABLE),
+    _admin_rpc(
+        controls.PauseProperty,
+        single_field_response_type("warning", str),
+        REPEATABLE,
+        work_ms=_MOVE_BACKLOG_MS,
+    ),
+    _admin_rpc(controls.ResumeProperty, responses.Done, REPEATABLE, work_ms=_MOVE_BACKLOG_MS),
+    # A property's value is a user's data, so a monitor may not list it.
+    _queue_rpc(
+        controls.ListPausedProperties,
+        single_field_response_type("properties", list[PausedProperty]),
+        READ,
+    ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

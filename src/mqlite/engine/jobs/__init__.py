@@ -14,6 +14,8 @@ if not TYPE_CHECKING:
         "job_arguments",
         "job_enqueueing",
         "job_history",
+        "job_events",
+        "job_reruns",
         "job_retry",
         "job_search",
         "job_selection",

@@ -48,7 +48,7 @@ _FIELD_SQL: Final = {
     "waiting_for": "j.waiting_for",
     "step": "j.step",  # the depth in the job's workflow; 0 for a job without predecessors
     "parent_id": "j.parent_id",
-    "paused": f"""CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND {control_sql.task_is_paused("j.subject")} THEN 'task' END""",
+    "paused": f"""CASE WHEN j.forget_at = 0 AND m.state <> 'locked' THEN {control_sql.pause_of("j")} END""",
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())

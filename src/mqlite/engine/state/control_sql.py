@@ -16,6 +16,11 @@ def task_is_paused(task: str) -> str:
     return f"(SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = {task}) IS NOT NULL"
 
 
+def pause_of(job: str) -> str:
+    """Returns SQL for the kind of pause that holds a job, which is NULL without one."""
+    return f"CASE WHEN {task_is_paused(f'{job}.subject')} THEN 'task' END"
+
+
 def override_column(column: str, key: str) -> str:
     """Returns SQL for a column of a key's override, which is NULL without one."""
     return f"(SELECT o.{column} FROM mqlite_limit_overrides AS o WHERE o.limit_key = {key})"

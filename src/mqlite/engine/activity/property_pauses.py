@@ -1,0 +1,1 @@
+"""Pauses and resumes the jobs that have a property."""

@@ -1,0 +1,1 @@
+"""Stores and reads the events that running jobs emit."""

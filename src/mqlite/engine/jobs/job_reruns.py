@@ -1,0 +1,1 @@
+"""Enqueues a new job from a finished one."""
