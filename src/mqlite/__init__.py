@@ -112,6 +112,7 @@ if TYPE_CHECKING:
         PausedProperty as PausedProperty,
         PausedTask as PausedTask,
     )
+    from .types.job_events import JobEvent as JobEvent
     from .types.job_steps import JobStep as JobStep
     from .types.jobs import Job as Job, JobPage as JobPage, Limit as Limit, OutJob as OutJob
     from .types.keys import (
@@ -172,6 +173,7 @@ else:
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
             VersionConflict WorkerCrashed WrongProcess
         """,
+        "types.job_events": "JobEvent",
         "types.job_steps": "JobStep",
         "types.controls": "LimitInfo PausedProperty PausedTask",
         "types.jobs": "Job JobPage Limit OutJob",

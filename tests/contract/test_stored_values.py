@@ -7,7 +7,7 @@ import pytest
 import mqlite
 from contract.looks import HOUR, MINUTE
 from contract.ways import World
-from mqlite.engine.state.stored_values import change_signal_for_keys, delete_expired
+from mqlite.engine.state.stored_values import change_signals, delete_expired
 from mqlite.queue import MQ
 from support.patience import eventually, start
 
@@ -63,11 +63,11 @@ def test_maintenance_deletes_expired_keys(world: World, mq: MQ) -> None:
     assert mq.append_item("short", "y") == 1
 
 
-@pytest.mark.parametrize("keys", [["k"], ["other", "k"]])
+@pytest.mark.parametrize("keys", [["k"], ["other", "k"], [*"abcdefghijklmnopq"]])
 def test_a_reader_waits_for_a_new_version(world: World, mq: MQ, keys: list[str]) -> None:
     known = {"k": mq.set_value("k", "old")}
     reader = start(lambda: mq.get_values(keys, known=known, wait=20))
-    eventually(lambda: world.core.store.waiters.count_waiters(change_signal_for_keys(keys).channel))
+    eventually(lambda: world.core.store.waiters.count_waiters(change_signals(keys)[0].channel))
     mq.set_value("k", "new")
     assert reader.result()["k"].data == b"new"
 

@@ -10,7 +10,7 @@ would cause a circular import, because `mqlite.receiver` imports this module.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from functools import cached_property, partial
 from types import TracebackType
 from typing import (
@@ -32,6 +32,7 @@ from mqlite.requests import (
     bulk,
     controls,
     deadletters,
+    events,
     hooks,
     jobs,
     keys,
@@ -57,7 +58,9 @@ from mqlite.requests.base import (
     run_requests,
     run_requests_async,
 )
+from mqlite.types.job_events import JobEvent
 from mqlite.types.messages import Received
+from mqlite.types.times import Duration
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -298,6 +301,16 @@ class BaseMQ(TransactionOperations, BaseHandle):
     history = make_sync_method(reports.history)
     list_stats = make_sync_method(reports.list_stats)
 
+    def job_events(
+        self, job: jobs.JobRef, *, after: int | str | None = None, timeout: Duration | None = None
+    ) -> Iterator[JobEvent]:
+        """Iterate over the events of a job and of its descendants by `gather`, as they arrive, until
+        the job has finished. `after` is the `number` of the last event that the caller has seen.
+
+        The iterator raises NotFound, and TimeoutError if the job is unfinished after `timeout`.
+        """
+        return events.EventReader(job, after, timeout).iterate(self)
+
     @abstractmethod
     def do(self, request: Request[T], /) -> T:
         """Run a request and return its result. Every operation calls this."""
@@ -433,6 +446,16 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     observe = make_async_method(reports.observe)
     history = make_async_method(reports.history)
     list_stats = make_async_method(reports.list_stats)
+
+    def job_events(
+        self, job: jobs.JobRef, *, after: int | str | None = None, timeout: Duration | None = None
+    ) -> AsyncIterator[JobEvent]:
+        """Iterate over the events of a job and of its descendants by `gather`, as they arrive, until
+        the job has finished. `after` is the `number` of the last event that the caller has seen.
+
+        The iterator raises NotFound, and TimeoutError if the job is unfinished after `timeout`.
+        """
+        return events.EventReader(job, after, timeout).iterate_async(self)
 
     @abstractmethod
     async def do(self, request: Request[T], /) -> T:

@@ -111,6 +111,7 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry("jobs list", "jobs.list_jobs", "list jobs, and what they wait for"),
         CommandEntry("jobs show", "jobs.show", "show a job, its steps and its workflow"),
         CommandEntry("jobs stack", "activity.failures.stack", "show where a running job is"),
+        CommandEntry("jobs events", "activity.events.events", "print or follow a job's events"),
         CommandEntry("jobs wait", "jobs.wait", "wait for a job, and print its result"),
         CommandEntry("jobs signal", "jobs.signal", "send a job the signal that it waits for"),
         CommandEntry("jobs retry", "jobs.retry", "retry a failed job and its canceled dependents"),

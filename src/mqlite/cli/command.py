@@ -50,7 +50,15 @@ not exist. Scripts rely on their output and exit code."""
 _READING_COMMANDS: Final = (
     *_LISTING_COMMANDS,
     *("message", "peek", "metrics", "test-filter", "failures", "attempts", "failure-groups"),
-    *("jobs show", "jobs stack", "jobs wait", "tasks paused", "limits list", "task-stats"),
+    *(
+        "jobs show",
+        "jobs stack",
+        "jobs events",
+        "jobs wait",
+        "tasks paused",
+        "limits list",
+        "task-stats",
+    ),
     *("tasks list", "workers list", "health", "schedules next", "schedules runs"),
     *("backup", "copy", "doctor", "console", "mcp"),
 )

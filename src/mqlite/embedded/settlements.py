@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from mqlite.engine.activity import job_inspection, uncounted_runs
-from mqlite.engine.jobs import checkpoints, job_history, parking
+from mqlite.engine.jobs import checkpoints, job_events, job_history, parking
 from mqlite.engine.messages import (
     renew,
     settle,
@@ -26,6 +26,7 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument
 from mqlite.requests import (
     checks,
+    events,
     resumable,
     settling,
 )
@@ -226,6 +227,15 @@ def _save_step_errors(request: resumable.SaveStepErrors) -> Operation[None]:
     return saving
 
 
+def _save_events(request: events.SaveEvents) -> Operation[None]:
+    checked = [
+        msgspec.structs.replace(each, value=events.encode_event(each.value))
+        for each in request.events
+    ]
+    batch = job_events.EventBatch(request.run_id, request.offset, request.attempt, checked)
+    return job_events.save(request.queue, request.seq_number, request.lock_token, batch)
+
+
 def save_checkpoint(request: resumable.SaveCheckpoint, max_bytes: int) -> Operation[bool]:
     field = resumable.describe_value(request.kind, request.name)
     value = encode_result_or_empty(request.value, max_bytes, field) or None
@@ -251,6 +261,7 @@ OPERATION_BUILDERS: Final[dict[type[Request[Any]], Callable[[Any], Operation[Any
     settling.RenewBatch: _renew_batch,
     resumable.Park: _park,
     resumable.SaveStepErrors: _save_step_errors,
+    events.SaveEvents: _save_events,
     resumable.ReadHistory: lambda r: job_history.read(
         r.seq_number, r.lock_token, r.after, r.from_gather
     ),

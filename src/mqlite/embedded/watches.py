@@ -13,7 +13,7 @@ from typing import Any, Final
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.activity import job_inspection
 from mqlite.engine.effects import WakeWaiters
-from mqlite.engine.jobs import job_tracking
+from mqlite.engine.jobs import job_events, job_tracking
 from mqlite.engine.messages.views import readiness
 from mqlite.engine.state import stored_values
 from mqlite.engine.state.jobs import job_ending
@@ -21,12 +21,14 @@ from mqlite.engine.steps import Operation
 from mqlite.errors import Closed
 from mqlite.requests.activity import GetStack
 from mqlite.requests.base import WatchRequest
+from mqlite.requests.events import ReadEvents
 from mqlite.requests.jobs import CanceledJobs, GetJob
 from mqlite.requests.receiving import Readiness, WaitForMessages
 from mqlite.requests.values import GetValues
 from mqlite.runtime.interrupts import run_in_new_thread
 from mqlite.stores.store import Store
-from mqlite.stores.waiters import TaskWaiter, ThreadWaiter
+from mqlite.stores.waiters import TaskWaiter, ThreadWaiter, Unchanged
+from mqlite.types.job_events import EventPage
 from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
 
@@ -42,8 +44,14 @@ class _Condition:
     poll would leave a reference cycle behind.
     """
 
-    def __init__(self, query: Operation[Any], wake_on: Iterable[WakeWaiters]) -> None:
+    def __init__(
+        self,
+        query: Operation[Any],
+        wake_on: Iterable[WakeWaiters],
+        unchanged: Unchanged | None = None,
+    ) -> None:
         self.query = query
+        self.unchanged = unchanged
         self.channels = [event.channel for event in wake_on]
         """The channels on which a commit announces that the result may have changed. An empty list
         means that the channels are not known yet."""
@@ -61,6 +69,20 @@ class _Condition:
 class _JobEndCondition(_Condition):
     def check_result(self, job: Job, /) -> bool:
         return job.finished
+
+
+class _EventCondition(_Condition):
+    def __init__(self, request: ReadEvents) -> None:
+        signals = job_events.new_event_signal(request.id), job_ending.job_ended_signal(request.id)
+        super().__init__(job_events.read(request.id, request.after), wake_on=signals)
+        self._job_id = request.id
+
+    def check_result(self, read: job_events.EventRead, /) -> bool:
+        self.unchanged = Unchanged(self._job_id, (read.root_seq, read.seen_id))
+        return bool(read.page.events or read.page.has_more or read.page.finished)
+
+    def to_response(self, result: job_events.EventRead) -> EventPage:
+        return result.page
 
 
 class _CancelCondition(_Condition):
@@ -131,7 +153,10 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
             # `is_outermost=True` lets the query end its own transaction, which saves a round trip.
             query=job_tracking.get_job(request.id, is_outermost=True),
             wake_on=[job_ending.job_ended_signal(request.id)],
+            unchanged=Unchanged(unfinished_job_id=request.id),
         )
+    if isinstance(request, ReadEvents):
+        return _EventCondition(request)
     if isinstance(request, GetStack):
         return _Condition(
             query=job_inspection.read_stack(request.id, request.after),
@@ -141,7 +166,10 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
         return _Condition(
             # The query returns only the values that have changed.
             query=stored_values.get_values(request.keys, request.known),
-            wake_on=[stored_values.change_signal_for_keys(request.keys)],
+            wake_on=stored_values.change_signals(request.keys),
+            unchanged=Unchanged(
+                value_versions=stored_values.by_stored_key(request.keys, request.known)
+            ),
         )
     if isinstance(request, WaitForMessages):
         return _QueueCondition(request)
@@ -173,6 +201,7 @@ def watch(store: Store, request: WatchRequest[Any], long_polls: LongPollStopper)
             result = store.run(condition.query)
             if condition.check_result(result):
                 break
+            waiter.unchanged = condition.unchanged
             wait_until = _wall_clock_deadline(store, deadline, long_polls)
             if wait_until is None:
                 break
@@ -203,6 +232,7 @@ async def watch_async(store: Store, request: WatchRequest[Any], long_polls: Long
             result = await store.run_async(condition.query)
             if condition.check_result(result):
                 break
+            waiter.unchanged = condition.unchanged
             wait_until = _wall_clock_deadline(store, deadline, long_polls)
             if wait_until is None:
                 break

@@ -23,7 +23,13 @@ from mqlite.receiver.attempt_reports import attach_attempt_report
 from mqlite.receiver.outcome_settlement import outcome_for_settlement
 from mqlite.receiver.outcomes import Complete, Outcome, Reject
 from mqlite.receiver.state import BlockedSettlement, Claim
-from mqlite.requests.base import AsyncRequestRunner, Request, RequestRunner
+from mqlite.requests.base import (
+    AsyncRequestRunner,
+    Request,
+    RequestRunner,
+    run_requests,
+    run_requests_async,
+)
 from mqlite.requests.jobs import ReportProgress
 from mqlite.requests.settling import Complete as CompleteRequest, Renew, RenewBatch, Settlement
 from mqlite.types.messages import RenewResult
@@ -118,6 +124,8 @@ class _GuardedRunner:
         response: T
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
+                if claim.before_settlement:
+                    run_requests(self._inner_runner, claim.before_settlement())
                 response = self._inner_runner.do(request)
                 # The response is true if the message has used up its attempts, and was therefore
                 # moved to the dead-letter queue. A rejected message is always moved there.
@@ -156,6 +164,8 @@ class _AsyncGuardedRunner:
         response: T
         if _ends_lease(request):
             with _guard_settlement(claim, request) as outcome:
+                if claim.before_settlement:
+                    await run_requests_async(self._inner_runner, claim.before_settlement())
                 response = await self._inner_runner.do(request)
                 # The response is true if the message has used up its attempts, and was therefore
                 # moved to the dead-letter queue. A rejected message is always moved there.

@@ -106,6 +106,8 @@ class Claim:
     after_hooks: Callable[[], Any] | None = None
     """What a task with steps must do after its `around_job` hooks, which may hold a transaction,
     and before its job is settled. The result is awaited for an async handler."""
+    before_settlement: Callable[[], Any] | None = None
+    """Returns the requests that must run before the handler itself settles the message."""
 
     # The progress of the settlement.
     is_dead_lettered = False
@@ -152,7 +154,8 @@ class Claim:
         until the garbage collector runs.
         """
         self.message = _NO_MESSAGE
-        self.on_lost = self.after_hooks = self.blocked_settlement = self.batch = None
+        self.on_lost = self.after_hooks = self.before_settlement = None
+        self.blocked_settlement = self.batch = None
 
     def _transition(self, event: str) -> bool:
         """Applies an event of `TRANSITIONS`, and returns whether the state changed."""

@@ -86,6 +86,10 @@ class Store(ABC):
     schema_version: Final = SCHEMA_VERSION
     is_on_server: ClassVar[bool] = False
     """Whether the database is on a server, so that each operation needs a round trip."""
+    has_concurrent_writers: ClassVar[bool] = False
+    """Whether other writers can go on while an application's transaction has written."""
+    serves_other_threads: ClassVar[bool] = True
+    """False if the store runs on a connection that belongs to one of the application's threads."""
     short_lived_process_skips_maintenance: ClassVar[bool] = False
     """Whether a process that exits soon, such as a CLI command, installs no maintenance passes."""
     quick_cleanup_s: ClassVar[float] = 0.25

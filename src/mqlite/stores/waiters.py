@@ -21,11 +21,11 @@ from __future__ import annotations
 
 import threading
 from bisect import bisect_left, insort
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from itertools import count
 from types import TracebackType
-from typing import Final, Self
+from typing import Final, NamedTuple, Self
 
 from mqlite.clock import Clock
 from mqlite.errors import Closed
@@ -35,6 +35,17 @@ from mqlite.runtime.locks import new_lock
 
 _POLL_MS: Final = 50
 """How often a waiting thread calls `Waiters.poll_other_processes`, if that is set."""
+
+
+class Unchanged(NamedTuple):
+    """What a watcher waits to change. A store can check this for all watchers in one statement,
+    instead of waking each of them in case a notification was lost."""
+
+    unfinished_job_id: str = ""
+    newest_event: tuple[int, int] | None = None
+    """The sequence number of a root job, and the id above which it has no event."""
+    value_versions: Mapping[str, int] = {}
+    """The versions that the watcher knows, or 0, by the stored form of their keys."""
 
 
 class Waiters:
@@ -76,6 +87,12 @@ class Waiters:
     def active_channels(self) -> list[int]:
         """Returns the channels that have waiters."""
         return [*{*self._sleeping.copy(), *self._watchers.copy()}]
+
+    def expectations(self) -> list[tuple[int, Unchanged | None]]:
+        """Returns each watcher's `unchanged`, with one of its channels."""
+        with self._lock:
+            watchers = {each: channel for channel, all_ in self._watchers.items() for each in all_}
+        return [(channel, watcher.unchanged) for watcher, channel in watchers.items()]
 
     def wake_for_new_messages(self, queue_id: int, message_count: int) -> None:
         """Wakes one receiver for each new message, the longest-waiting first. Notifies other
@@ -222,6 +239,8 @@ class _BaseWaiter:
     """The event loop of a waiting task, or None for a thread."""
     watched_channels: Collection[int] = ()
     """The channels of a watcher. It is empty for a receiver."""
+    unchanged: Unchanged | None = None
+    """What a watcher waits to change, if that can be said."""
     all_processes_know = False
     """Whether the other processes have also learned of the cause of the last wake-up."""
 

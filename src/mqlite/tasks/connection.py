@@ -9,10 +9,12 @@ connection or an ORM session as the option `on=`. The methods here call that val
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import mqlite
+from mqlite.clock import Clock, SystemClock
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.body_limit import max_body_bytes
@@ -24,6 +26,7 @@ from mqlite.requests.base import (
     run_requests,
     run_requests_async,
 )
+from mqlite.requests.events import EventReader
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
@@ -38,7 +41,8 @@ from mqlite.tasks.location import (
 )
 from mqlite.tasks.queue_setup import create_missing_queues
 from mqlite.tasks.steps.transactions import is_async_connection, is_mqlite_handle
-from mqlite.tasks.wait_hints import WaitHints
+from mqlite.tasks.wait_hints import _WARN_AFTER_MS, WaitHints
+from mqlite.types.job_events import JobEvent
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
 from mqlite.wire.codec import MAX_REQUEST_BYTES
@@ -116,6 +120,11 @@ class AppConnection:
                     self._mq = self.open()
         return self._mq
 
+    @property
+    def clock(self) -> Clock:
+        """The handle's clock. Tracing reads it before a request, so this opens nothing."""
+        return SystemClock() if self._mq is None else self._mq.clock
+
     def open(self) -> MQ:
         """Returns a new sync handle, which the caller must close."""
         return self.factory.open()
@@ -173,6 +182,20 @@ class AppConnection:
     async def wait_async(self, job_id: str, timeout: Duration | None) -> Job:  # noqa: ASYNC109
         handle = await self.async_handle()
         return await run_requests_async(handle, self._wait_hints.wait(handle, job_id, timeout))
+
+    def events(self, reader: EventReader) -> Iterator[JobEvent]:
+        while not reader.is_done:
+            yield from self.run(self._read_events(self.mq, reader))
+
+    async def events_async(self, reader: EventReader) -> AsyncIterator[JobEvent]:
+        while not reader.is_done:
+            handle = await self.async_handle()
+            for event in await self.run_async(self._read_events(handle, reader)):
+                yield event
+
+    def _read_events(self, mq: Any, reader: EventReader) -> RequestGenerator[list[JobEvent]]:
+        warn = partial(self._wait_hints.warn, mq, waited_ms=_WARN_AFTER_MS)
+        return reader.read_with_hint(mq.clock, _WARN_AFTER_MS, warn)
 
     def warn_of_obstacle(self, job: Job) -> RequestGenerator[bool]:
         return self._wait_hints.warn(self.mq, job)

@@ -13,10 +13,11 @@ from inspect import isawaitable
 from typing import Any, Final, ParamSpec, TypeVar, cast, overload
 
 from mqlite.durations import to_ms
+from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument, LockLost, MqliteError
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
-from mqlite.requests import controls, jobs
+from mqlite.requests import checks, controls, events, jobs
 from mqlite.requests.base import (
     RequestGenerator,
     RequestOrGenerator,
@@ -27,6 +28,7 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks.exception_groups import deciding_exception
 from mqlite.tasks.retries import attempt_number_of
 from mqlite.tasks.steps import step_calls, waits
+from mqlite.tasks.steps.event_writer import EventWriter
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.resumable import JobRun
 from mqlite.tasks.steps.run_failures import prepare_retry, stop_run
@@ -87,6 +89,24 @@ class TaskContext:
     async def areport_progress(self, progress: float, note: str = "") -> None:
         """`report_progress` for async tasks."""
         await self._execute_async(self._report_progress(progress, note))
+
+    def emit(self, value: Any, *, id: str | int | None = None) -> None:
+        """Pass a JSON value of up to 64 KiB to the readers of `job.events()`.
+
+        The event is written in the background, and before the next step, wait or outcome. The call
+        waits only if the task emits faster than that. Outside of a step, it repeats when the function
+        starts again, unless the job already has an event with this `id`.
+
+        Raises InvalidArgument, MessageTooLarge, and LockLost once the task is `canceled`.
+        """
+        if (writer := self._emit(value, id)) and writer.is_full:
+            self._execute(writer.wait_for_space())
+
+    @must_be_awaited
+    async def aemit(self, value: Any, *, id: str | int | None = None) -> None:
+        """`emit` for async tasks."""
+        if (writer := self._emit(value, id)) and writer.is_full:
+            await self._execute_async(writer.wait_for_space())
 
     def pause_limit(self, duration: Duration) -> None:
         """Start no job with this job's limit key for `duration`, which is capped at an hour. It
@@ -417,6 +437,18 @@ class TaskContext:
         if self.message is not None:
             yield jobs.report_progress(self.message.queue, *self.message.lease, progress, note)
 
+    def _emit(self, value: Any, id_: str | int | None) -> EventWriter | None:
+        encoded = events.encode_event(value)
+        name = "" if id_ is None else checks.id_to_text(id_)
+        if id_ is not None:
+            check_name(name, "id")
+        if self.message is None:
+            self._warn_if_context_is_missing("event", name or "emit")
+            return None
+        writer = self._job_run.event_writer()
+        writer.add(encoded, name)
+        return writer
+
     def _pause_limit(self, duration: Duration) -> RequestGenerator[None]:
         pause_ms = to_ms(duration, "duration")
         if self.message is not None:
@@ -516,7 +548,7 @@ def current_task() -> TaskContext:
     """Return the context of the running task. It is also available in `around_job` hooks.
 
     If the function was called directly, outside of a job, the context's `id` is empty. Steps then
-    simply call their function, progress and checkpoints are ignored, and waits raise
+    simply call their function, progress, events and checkpoints are ignored, and waits raise
     InvalidArgument.
     """
     return _current_task_context.get(_NO_JOB_CONTEXT)

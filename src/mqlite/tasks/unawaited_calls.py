@@ -26,6 +26,9 @@ class UnawaitedCalls:
         self._new_count = 0
 
     def add(self, coroutine: Any, description: str) -> None:
+        with suppress(IndexError):  # A run may emit many events without any step.
+            if getcoroutinestate((last := self._calls.pop())[0]) == CORO_CREATED:
+                self._calls.append(last)
         self._calls.append((coroutine, description))
         self._new_count += 1
 
@@ -77,6 +80,7 @@ class _WatchedCall(partial[Any]):
         method: Any = self.func
         coroutine = method(*args, **kwargs)
         name = args[0] if args else kwargs.get("name")
-        label = repr(name[:100]) if isinstance(name, str) else "..."
+        is_named = isinstance(name, str) and method.__name__ != "aemit"  # An event is no name.
+        label = repr(str(name)[:100]) if is_named else "..."
         method.__self__._job_run.async_calls.add(coroutine, f"{method.__name__}({label})")
         return coroutine

@@ -20,6 +20,7 @@ from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
 from mqlite.requests.base import Request
+from mqlite.requests.events import EventReader
 from mqlite.runtime.single_warnings import process_warnings
 from mqlite.tasks.app import App
 from mqlite.tasks.connection import AppConnection, refuse_async_connection
@@ -30,6 +31,7 @@ from mqlite.testing.delays import skip_next_delay
 from mqlite.testing.inline import InlineRunner
 from mqlite.testing.sessions import HeldJobs
 from mqlite.testing.task_calls import TaskCallHistory
+from mqlite.types.job_events import JobEvent
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
 
@@ -186,6 +188,22 @@ class InlineConnection(AppConnection):
                     break
         return self.embedded.get_job(job_id)
 
+    def events(self, reader: EventReader) -> Iterator[JobEvent]:
+        if not self.embedded.get_job(self._require_committed(reader.job_id)).finished:
+            self.wait(reader.job_id, reader.timeout)
+        yield from self._stored_events(reader)
+
+    async def events_async(self, reader: EventReader) -> AsyncIterator[JobEvent]:
+        if not self.embedded.get_job(self._require_committed(reader.job_id)).finished:
+            await self.wait_async(reader.job_id, reader.timeout)
+        for event in self._stored_events(reader):
+            yield event
+
+    def _stored_events(self, reader: EventReader) -> Iterator[JobEvent]:
+        """Nothing runs while the test iterates, so waiting for more would never end."""
+        reader.timeout_ms = 0
+        return reader.iterate(self.embedded)
+
     def _run_next(self, runner: InlineRunner) -> bool:
         """Runs one due message of the runner's queue. Returns whether there was one."""
         with self._raising_failures(runner):
@@ -254,10 +272,14 @@ class InlineConnection(AppConnection):
 
     def _begin_wait(self, job_id: str, timeout: Duration | None) -> int:
         """Returns the wait's deadline. Raises NotFound if the job is not committed yet."""
+        self._require_committed(job_id)
+        return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
+
+    def _require_committed(self, job_id: str) -> str:
         self._enqueue_held_jobs_early()
         if job_id in self.held_jobs.held_job_ids():
             raise NotFound(f"job {job_id} does not exist until its session commits")
-        return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
+        return job_id
 
     def _make_runners(self) -> list[InlineRunner]:
         mq = self.embedded

@@ -20,6 +20,7 @@ from mqlite.requests import (
     bulk,
     controls,
     deadletters,
+    events,
     jobs,
     keys,
     publishing,
@@ -45,6 +46,7 @@ from mqlite.types.activity import (
     WorkerInfo,
 )
 from mqlite.types.controls import LimitInfo, PausedProperty, PausedTask
+from mqlite.types.job_events import EventPage
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.jobs import Job, JobPage
 from mqlite.types.keys import CreatedKey, KeyPage
@@ -375,6 +377,8 @@ RPCS: Final = (
         single_field_response_type("properties", list[PausedProperty]),
         READ,
     ),
+    _settlement_rpc(events.SaveEvents),
+    _queue_rpc(events.ReadEvents, EventPage, READ, permission="send or listen"),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

@@ -1,1 +1,236 @@
-"""Stores and reads the events that running jobs emit."""
+"""Stores and reads the events that running jobs emit.
+
+A job's *root* is the topmost job above it by `gather`, or the job itself. Writers lock the root
+before they draw their ids. So a reader never sees an id before a lower one of the same root, and
+the last id that it has seen is all that it needs to continue.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.effects import WakeWaiters
+from mqlite.engine.jobs import checkpoints, job_tracking
+from mqlite.engine.names import check_name, check_range
+from mqlite.engine.state import job_states
+from mqlite.engine.state.jobs import job_notes
+from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_text_index
+from mqlite.engine.steps import (
+    GET_TIME,
+    IN_APP_TRANSACTION,
+    Insert,
+    Operation,
+    OperationSteps,
+    Statement,
+    operation,
+)
+from mqlite.errors import Unsupported
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.job_events import (
+    MAX_EVENTS_PER_JOB,
+    MAX_EVENTS_PER_PAGE,
+    EventPage,
+    JobEvent,
+    NewEvent,
+    count_on_page,
+)
+
+_IS_GATHERED: Final = f"""(SELECT d.place FROM mqlite_dependencies AS d WHERE d.after_id = child.job_id
+    AND {no_text_index("d.job_id")} = child.parent_id AND {no_index("d.place")} < 0 LIMIT 1) IS NOT NULL"""
+"""False once the job's parent is deleted, even if another job has the parent's id by now."""
+SELECT_PARENT: Final = Sql.no_lock(f"""
+    SELECT parent.seq, parent.job_id, parent.parent_id FROM mqlite_jobs AS child
+     CROSS JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
+     WHERE child.seq = ? AND {_IS_GATHERED}
+""")
+SELECT_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT child.seq, child.job_id FROM mqlite_dependencies AS d
+     CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     WHERE {in_list("d.job_id")} AND d.place < 0 AND child.parent_id = d.job_id
+""")
+LOCK_ROOT_AND_SELECT_LAST: Final = Sql.with_advisory_lock(
+    """
+    SELECT ordinal, run, run_id, run_offset FROM mqlite_task_events
+     WHERE CAST(? AS TEXT) <> '' AND seq = ? ORDER BY ordinal DESC LIMIT 1
+    """,
+    key=LockKeySpec(parameter_indexes=(0,), kind="engine"),
+)
+SELECT_USED_IDS: Final = Sql.no_lock(f"""
+    SELECT event_id FROM mqlite_task_events WHERE {in_list("event_id")} AND event_id <> '' AND seq = ?
+""")
+INSERT: Final = Sql.write("""
+    INSERT INTO mqlite_task_events
+        (seq, root_seq, ordinal, run, run_id, run_offset, attempt, emitted_at, event_id, data) VALUES
+""")
+SELECT_JOB: Final = Sql.no_lock("""
+    SELECT seq, parent_id, forget_at, coalesce((SELECT max(id) FROM mqlite_task_events), 0)
+      FROM mqlite_jobs WHERE job_id = ?
+""")
+_SELECT_SIZES: Final = f"""
+    SELECT e.id, length(e.data) FROM mqlite_task_events AS e WHERE {{}} AND (
+        SELECT j.retain_ms FROM mqlite_jobs AS j WHERE j.seq = e.seq) <> {job_states.ERASED_RETAIN_MS}
+     ORDER BY {{}} LIMIT {MAX_EVENTS_PER_PAGE + 1}
+"""
+"""Version 0.5 erases a running job by emptying its row, which leaves its events for a while."""
+SELECT_SIZES_OF_ROOT: Final = Sql.no_lock(
+    _SELECT_SIZES.format("e.root_seq = ? AND e.id > ? AND e.id <= ?", "e.root_seq, e.id")
+)
+SELECT_SIZES_OF_JOBS: Final = Sql.no_lock(
+    _SELECT_SIZES.format(
+        f"{in_list('e.seq')} AND {no_index('e.id')} > ? AND {no_index('e.id')} <= ?",
+        no_index("e.id"),
+    )
+)
+SELECT_EVENTS: Final = Sql.no_lock(f"""
+    SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at
+      FROM mqlite_task_events AS e CROSS JOIN mqlite_jobs AS j ON j.seq = e.seq
+     WHERE {in_list("e.id")} ORDER BY e.id
+""")
+
+
+class EventBatch(NamedTuple):
+    """Consecutive events of one run. `offset` says how many the run has emitted before them."""
+
+    run_id: int
+    offset: int
+    attempt: int
+    events: Sequence[NewEvent]
+
+
+class EventRead(NamedTuple):
+    """A page, and where new events would appear: under `root_seq`, with an id above `seen_id`."""
+
+    page: EventPage
+    root_seq: int
+    seen_id: int
+
+
+def new_event_signal(job_id: str) -> WakeWaiters:
+    """Returns the notification for the readers of a job."""
+    return WakeWaiters.for_name(f"events {job_id}")
+
+
+def save(queue_name: str, seq: int, token: str, batch: EventBatch) -> Operation[None]:
+    """Stores the events of a leased job, except those that it already has or has no space for.
+    Raises InvalidArgument, NotFound, LockLost."""
+    check_range("the number of events", len(batch.events), 1, MAX_EVENTS_PER_PAGE)
+    check_range("offset", batch.offset, 0, MAX_INT64 - MAX_EVENTS_PER_PAGE)
+    for event in batch.events:
+        if event.id:
+            check_name(event.id, "id")
+    steps = partial(_save, queue_name, seq, token, batch)
+    return Operation("save_events", steps, is_settlement=True)
+
+
+def _save(queue_name: str, seq: int, token: str, batch: EventBatch) -> OperationSteps[None]:
+    if (yield IN_APP_TRANSACTION):
+        raise Unsupported("events cannot be stored in an application's PostgreSQL transaction")
+    queue = yield from require_queue(queue_name)
+    now: int = yield GET_TIME
+    # This lock also delays the job's end, so a reader that sees the end has seen every event.
+    job_id, _ = yield from checkpoints.require_lease((seq, queue.id, token, now), lock=True)
+    lineage = yield from _lineage(seq, job_id)
+    root_seq, root_id = lineage[-1]
+    rows = yield Statement(LOCK_ROOT_AND_SELECT_LAST, (f"events {root_id}", seq))
+    ordinal, run, last_run_id, last_offset = rows[0] if rows else (0, 0, None, 0)
+    if last_run_id != batch.run_id:
+        run, last_offset = run + 1, -1
+    unsaved = [each for each in enumerate(batch.events, batch.offset) if each[0] > last_offset]
+    unsaved = yield from _without_used_ids(seq, unsaved)
+    if len(unsaved) > (space := MAX_EVENTS_PER_JOB - ordinal):
+        del unsaved[space:]
+        warning = f"events were dropped, because a job can have {MAX_EVENTS_PER_JOB:,} at most"
+        yield from job_notes.add("warning", [(seq, warning)])
+    if not unsaved:
+        return
+    yield from checkpoints.require_space(sum(len(event.value) for _, event in unsaved))
+    yield Insert(
+        INSERT,
+        "(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        [
+            (
+                *(seq, root_seq, ordinal + count, run, batch.run_id, offset, batch.attempt),
+                *(event.emitted_at_ms or now, event.id, bytes(event.value)),
+            )
+            for count, (offset, event) in enumerate(unsaved, 1)
+        ],
+    )
+    for _, each_id in lineage:
+        yield new_event_signal(each_id)
+
+
+def _without_used_ids(
+    seq: int, events: list[tuple[int, NewEvent]]
+) -> OperationSteps[list[tuple[int, NewEvent]]]:
+    if not (ids := [event.id for _, event in events if event.id]):
+        return events
+    used = {id_ for (id_,) in (yield Statement(SELECT_USED_IDS, (json.dumps(ids), seq)))}
+    kept = []
+    for offset, event in events:
+        if not event.id or event.id not in used:
+            used.add(event.id)
+            kept.append((offset, event))
+    return kept
+
+
+def _lineage(seq: int, job_id: str) -> OperationSteps[list[tuple[int, str]]]:
+    """Returns the sequence numbers and ids of a job and of the jobs above it, up to its root."""
+    lineage = [(seq, job_id)]
+    while rows := (yield Statement(SELECT_PARENT, (lineage[-1][0],))):
+        [(parent_seq, parent_id, grandparent_id)] = rows
+        lineage.append((parent_seq, parent_id))
+        if not grandparent_id:
+            break
+    return lineage
+
+
+@operation(read_only=True)
+def read(job_id: str, after: int) -> OperationSteps[EventRead]:
+    """Returns the next page of the events of a job and its descendants. Raises InvalidArgument,
+    NotFound."""
+    check_name(job_id, "id")
+    # The state and the newest id come first. Otherwise the job could end, or get a new child, after
+    # the statements below, and the reader would skip events.
+    rows = yield Statement(SELECT_JOB, (job_id,))
+    if not rows:
+        raise job_tracking.job_not_found_error(job_id)
+    [(seq, parent_id, forget_at, newest_id)] = rows
+    root_seq = (yield from _lineage(seq, job_id))[-1][0] if parent_id else seq
+    sizes = []
+    if newest_id > after and parent_id:
+        seqs = [seq, *(yield from _descendants(job_id))]
+        sizes = yield Statement(SELECT_SIZES_OF_JOBS, (json.dumps(seqs), after, newest_id))
+    elif newest_id > after:
+        sizes = yield Statement(SELECT_SIZES_OF_ROOT, (seq, after, newest_id))
+    ids = [id_ for id_, _ in sizes[: count_on_page([size for _, size in sizes])]]
+    rows = (yield Statement(SELECT_EVENTS, (json.dumps(ids),))) if ids else []
+    events = [
+        JobEvent(
+            number=id_,
+            value=msgspec.json.decode(data),
+            job_id=emitter,
+            attempt=attempt,
+            run=run,
+            id=event_id,
+            emitted_at_ms=emitted_at,
+        )
+        for id_, data, emitter, attempt, run, event_id, emitted_at in rows
+    ]
+    page = EventPage(events=events, has_more=len(ids) < len(sizes), finished=forget_at > 0)
+    return EventRead(page, root_seq, max(after, newest_id) if parent_id else after)
+
+
+def _descendants(job_id: str) -> OperationSteps[list[int]]:
+    seqs: list[int] = []
+    ids = [job_id]
+    while ids:
+        rows = yield Statement(SELECT_CHILDREN, (json.dumps(ids),))
+        seqs += [seq for seq, _ in rows]
+        ids = [id_ for _, id_ in rows]
+    return seqs

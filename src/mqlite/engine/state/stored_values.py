@@ -31,7 +31,8 @@ _NEVER: Final = MAX_INT64
 """The stored `expires_at` of a key that does not expire."""
 _ANY_CHANGE: Final = WakeWaiters.for_name("values")
 """A reader can wait for a key to change. Every set or append sends this wake-up after its commit,
-for the readers that wait for several keys."""
+for the readers that wait for many keys."""
+_MAX_WATCHED_KEYS: Final = 16
 _LOCK_EACH_KEY: Final = LockKeySpec(parameter_indexes=(), json_list_index=0)
 """On PostgreSQL, takes one lock for each key in the first parameter, a JSON list."""
 
@@ -81,10 +82,18 @@ class _ValueRow(NamedTuple):
     item_count: int
 
 
-def change_signal_for_keys(keys: Sequence[str]) -> WakeWaiters:
-    """Returns the wake-up that a reader of these keys waits for. A reader of several keys is woken
-    by every set or append, whatever its key."""
-    return WakeWaiters.for_name(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
+def change_signals(keys: Sequence[str]) -> list[WakeWaiters]:
+    """Returns the wake-ups that a reader of these keys waits for. A reader of many keys is woken by
+    every set or append, whatever its key."""
+    if 0 < len(keys) <= _MAX_WATCHED_KEYS:
+        return [WakeWaiters.for_name(f"value {key}") for key in keys]
+    return [_ANY_CHANGE]
+
+
+def by_stored_key(keys: Sequence[str], known_versions: Mapping[str, int]) -> dict[str, int]:
+    """Returns each key's known version, or 0, by the key's stored form. Raises like `get_values`."""
+    _validated_keys_json(keys)
+    return {_encode_key(key): known_versions.get(key, 0) for key in keys}
 
 
 def set_value(
@@ -173,7 +182,7 @@ def _write_row(
     )
     if old_row is not None and old_row.expires_at <= now:
         yield Statement(DELETE_ITEMS, (_keys_json([key]),))
-    yield change_signal_for_keys([key])
+    yield change_signals([key])[0]
     yield _ANY_CHANGE
     return version
 

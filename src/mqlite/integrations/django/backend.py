@@ -47,6 +47,7 @@ from mqlite.requests import task_facts
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settings import to_stored_settings
 from mqlite.tasks import periodic
+from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.context import refuse_if_deleted
 from mqlite.tasks.execution import build_task_route
 from mqlite.tasks.location import size_limits
@@ -55,9 +56,11 @@ from mqlite.tasks.queue_setup import warn_of_cutoffs
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
 from mqlite.tasks.unknown_tasks import UnknownTasks
+from mqlite.types.jobs import Job
 from mqlite.types.queues import TASK_QUEUE_SETTINGS, QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
+_connections_by_location: Final[dict[str, AppConnection]] = {}
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -194,6 +197,22 @@ class MqliteBackend(BaseTaskBackend):
             return open_on_connection(connections[alias], schema, size_limits())
         return mqlite.open(database.mqlite_location_of(alias, schema), **size_limits())
 
+    @property
+    def _connection(self) -> AppConnection:
+        """The handle of `TaskJob`s. Django creates a backend for each thread, so they share it."""
+        alias = self.config.database
+        if database.is_in_test_case(connections[alias]):
+            return AppConnection(self._open_handle())
+        database.check_test_access(connections[alias])
+        location = database.mqlite_location_of(alias, self.config.schema)
+        if location not in _connections_by_location:
+            connection = AppConnection(lambda: mqlite.open(location, **size_limits()))
+            _connections_by_location.setdefault(location, connection)
+        return _connections_by_location[location]
+
+    def _decode_result(self, job: Job) -> Any:
+        return msgspec.convert(job.result, TaskRecord).return_value
+
     def _needs_migration(self) -> bool:
         """Whether `open` would create or update a table or queue."""
         try:
@@ -245,7 +264,7 @@ class MqliteBackend(BaseTaskBackend):
         return build_task_route(
             rules,
             call_task=partial(execution.run_task, self, retry),
-            decode_result=lambda job: msgspec.convert(job.result, TaskRecord).return_value,
+            decode_result=self._decode_result,
             failure_to_outcome=partial(_outcome_of_timeout_or_crash, retry),
         )
 
@@ -271,6 +290,12 @@ class MqliteBackend(BaseTaskBackend):
         module, _, name = options.path_by_alias.get(path, path).rpartition(".")
         task = getattr(sys.modules.get(module), name, None)
         return isinstance(task, base.Task) and task.backend == self.alias
+
+
+def close_shared_handles() -> None:
+    """Closes the handles of `TaskJob`s. The next use opens them again."""
+    for connection in [*_connections_by_location.values()]:
+        connection.close()
 
 
 def all_backends() -> list[MqliteBackend]:

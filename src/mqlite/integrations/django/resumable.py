@@ -1,4 +1,4 @@
-"""Lets Django's tasks use two features of mqlite: child jobs and signals.
+"""Lets Django's tasks use more of mqlite: child jobs, signals, events and reruns.
 
 A running job can start other jobs, its *children*, and wait for their results. A job can also wait
 for a *signal*: a named value, such as an approval, that the application sends to the job. These
@@ -14,6 +14,7 @@ from typing import Any, cast
 from asgiref.sync import sync_to_async
 
 import mqlite
+from mqlite.requests import checks
 
 
 def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
@@ -44,6 +45,14 @@ def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Jo
 async def asignal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
     """The async version of `signal`."""
     return await sync_to_async(signal)(task, result_id, name, value)
+
+
+def get_job(task: Any, result_id: str) -> mqlite.TaskJob[Any]:
+    """Return the `TaskJob` of a result of `task`, for example for its `events` or `rerun`.
+
+    It uses a connection of mqlite's own, which does not take part in Django's transactions.
+    """
+    return mqlite.TaskJob(_backend_of(task), checks.validate_job_id(result_id, "result_id"))
 
 
 def _backend_of(task: Any) -> Any:

@@ -34,6 +34,8 @@ def open_on_connection(connection: Any, schema: str, options: Any) -> Embedded:
 
 
 class _TestCaseStore(Store):
+    serves_other_threads = False
+
     def __init__(self, connection: Any, schema: str) -> None:
         # Like a database in memory, the test's transaction cannot be opened a second time.
         super().__init__(

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar, cast
 from mqlite.api.messages import AsyncMessage
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.receiver.state import Claim
-from mqlite.requests.base import Request
+from mqlite.requests.base import Request, RequestRunner
 from mqlite.requests.jobs import ReportProgress
 from mqlite.runtime.backoff import backoff
 from mqlite.runtime.lazy_imports import asyncio
@@ -65,11 +65,18 @@ class _Runner:
 
 
 class RetryingRunner(_Runner):
+    def __init__(self, message: Any, mq: RequestRunner | None = None) -> None:
+        """`mq` is a sync handle to use instead of the message's own."""
+        super().__init__(message)
+        self._mq = mq
+
     def do(self, request: Request[T], /) -> T:
         message = self._message
         outage = _Outage(message.claim)
         while True:
             try:
+                if self._mq is not None:
+                    return self._mq.do(request)
                 if not isinstance(message, AsyncMessage):
                     return cast(T, message._runner.do(request))
                 with self._message.mq.blocking() as mq:  # An async task has called a sync method.

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from inspect import isawaitable, iscoroutine
+from itertools import chain
 from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -42,6 +43,7 @@ from mqlite.serialization.exceptions.classes import find_class
 from mqlite.tasks.steps import transactions
 from mqlite.tasks.steps.checkpoint_usage import CheckpointUsage
 from mqlite.tasks.steps.concurrency import RunConcurrency, current_caller
+from mqlite.tasks.steps.event_writer import EventWriter
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.record_errors import RecordErrorTracker
 from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
@@ -171,6 +173,7 @@ class JobRun:
         """The requests that set or clear the flag `fatal`, after the run has failed."""
         self.failed_in: Any = None
         """The thread or asyncio task in which the task's function has failed, if it has."""
+        self._events: EventWriter | None = None
 
         self._lock = new_lock()
         self._used_names: set[str] = set()
@@ -203,6 +206,25 @@ class JobRun:
             finally:
                 del self._loading_by_loop[loop]
                 loading.set()
+
+    # Events
+
+    def event_writer(self) -> EventWriter:
+        """Returns the run's writer, and has its events stored before the job is settled."""
+        if not self.job_id:
+            raise InvalidArgument("this message is no job, so it has no events; enqueue it instead")
+        with self._lock:
+            if self._events is None:
+                self._events = EventWriter(self.message)
+                self.message.claim.before_settlement = self._events.flush
+        if not self.message.claim.settled:
+            self.finish_after_hooks()
+        return self._events
+
+    def save_events(self, transaction: Any = None) -> RequestGenerator[None]:
+        """Commits the emitted events, unless `transaction` could block that; see `save_errors`."""
+        if self._events and not transactions.may_block_writes(self.message.mq, transaction):
+            yield from self._events.flush()
 
     # Steps and checkpoints
 
@@ -321,6 +343,7 @@ class JobRun:
         self.checkpoints.note_written(name, value, request.value)
         self.step_errors.note_progress()
         yield from self.save_errors(transaction)
+        yield from self.save_events(transaction)
         return request
 
     def build_save_request(self, kind: str, name: str, value: Any) -> SaveCheckpoint:
@@ -361,7 +384,8 @@ class JobRun:
             self.save(request, transaction)
 
     def _prepare_save(self, request: SaveCheckpoint, on: Any) -> tuple[Any, RequestGenerator[None]]:
-        return transactions.prepare_save(self.message.mq, on, request, self._error_requests())
+        earlier = chain(self._events.requests() if self._events else (), self._error_requests())
+        return transactions.prepare_save(self.message.mq, on, request, earlier)
 
     def save_errors(self, transaction: Any = None) -> RequestGenerator[None]:
         """Commits the changes to the errors of steps, unless `transaction` could block that.
@@ -500,3 +524,4 @@ class JobRun:
             yield from self.save_errors()
             while self.flag_changes:
                 yield self.flag_changes.pop()
+            yield from self.save_events()

@@ -124,7 +124,7 @@ class StepCall:
         run, transaction = self._run, self._transaction
         run.check_step_may_run(self._name, transaction)
         transactions.check_transaction(run.message, transaction)
-        run.execute(run.save_errors(transaction))
+        run.execute(self._save_earlier())
         with run.executing_step(self._name), self._recording_errors():
             result = step_calls.require_sync_result(self._name, self._call())
             request = run.execute(self._build_request(result))
@@ -136,7 +136,7 @@ class StepCall:
         run.check_step_may_run(self._name, transaction)
         await transactions.check_transaction_async(run.message, transaction)
         with run.executing_step(self._name), self._recording_errors():
-            await run.execute_async(run.save_errors(transaction))
+            await run.execute_async(self._save_earlier())
             if self._fn is asyncio.to_thread and transaction is None:
                 # A cancellation does not stop a thread, so the step must still store its result.
                 return await run.concurrency.shield_step(self._await_and_store())
@@ -164,9 +164,14 @@ class StepCall:
         await self._run.save_async(request, self._transaction)
         return request.value
 
+    def _save_earlier(self) -> RequestGenerator[None]:
+        yield from self._run.save_errors(self._transaction)
+        yield from self._run.save_events(self._transaction)
+
     def _build_request(self, result: Any) -> RequestGenerator[SaveCheckpoint]:
         self._must_not_repeat = True
         request = yield from self._run.build_value_request("step", self._name, result)
+        yield from self._run.save_events(self._transaction)  # A stored step emits none again.
         # If saving in a transaction fails, the rollback undoes the step, which may then run again.
         self._must_not_repeat = self._transaction is None
         return request

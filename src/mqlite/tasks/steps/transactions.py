@@ -156,15 +156,15 @@ def _is_in_mqlite_transaction(worker_mq: Any) -> bool:
 
 
 def prepare_save(
-    worker_mq: Any, connection: Any, request: SaveCheckpoint, errors: Iterable[SaveStepErrors]
+    worker_mq: Any, connection: Any, request: SaveCheckpoint, earlier: Iterable[Request[None]]
 ) -> tuple[Any, RequestGenerator[None]]:
     """Returns a handle, and the requests with which it stores a step in the connection's open
-    transaction, after the `errors` of earlier steps that could not be stored outside of it."""
+    transaction, after the `earlier` events and errors that could not be stored outside of it."""
     holder = _test_holder_for(connection)
 
     def requests() -> RequestGenerator[None]:
         if may_block_writes(worker_mq, connection):
-            yield from errors
+            yield from earlier
         if not (holder.hold_request(connection, request) if holder else (yield request)):
             # An earlier run's worker sent its commit and died. That commit took effect only after
             # this run had read the job's steps.

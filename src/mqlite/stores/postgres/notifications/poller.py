@@ -7,14 +7,19 @@ There are two kinds of poll. Each is a single statement, which keeps the load on
 
 - A *quick poll* finds the queues that have a message for a waiter, and checks for follow-ups.
 - A *full poll* runs about once a second, and includes the quick poll. It also checks whether queues
-  or topics have changed, and when maintenance is next due.
+  or topics have changed, and when maintenance is next due. If there are watchers, a second statement
+  checks all of them.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from time import monotonic
 from typing import Any, Final
 
+from psycopg.errors import UndefinedTable
+
+from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.maintenance import due_times
 from mqlite.engine.state import fifo
 from mqlite.stores.due_times import MaintenanceDueTimes
@@ -34,7 +39,7 @@ _QUICK_POLL: Final = f"""
                  ORDER BY priority DESC, sort_at, seq LIMIT 1)),
            EXISTS (SELECT 1 FROM mqlite_follow_ups WHERE due_at = 0)
 """
-"""Takes the channels that have waiters as `$1`, and selects two values:
+"""Takes the ids of the queues that have waiters as `$1`, and selects two values:
 
 - The ids of the queues in `$1` that have a message ready. With EXISTS instead of ORDER BY, the
   server may read the whole backlog.
@@ -47,11 +52,24 @@ _FULL_POLL: Final = f"""{_QUICK_POLL},
 """
 """Selects the two values of the quick poll, and then:
 
-- The channels in `$1` that are not the id of an existing queue. Each stands for an event or for a
-  deleted queue.
+- The queues in `$1` that were deleted.
 - The catalog version, a number that grows whenever a queue or topic changes.
 - Several columns that say when each kind of maintenance work is next due.
 """
+_ENDED_JOBS: Final = """
+    SELECT w.channel FROM unnest(${}::bigint[], ${}::text[]) AS w (channel, job_id)
+     WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = w.job_id AND j.forget_at = 0)
+"""
+_NEW_EVENTS: Final = """
+    SELECT w.channel FROM unnest(${}::bigint[], ${}::bigint[], ${}::bigint[]) AS w (channel, root_seq, id)
+     WHERE w.id < (SELECT max(e.id) FROM mqlite_task_events AS e WHERE e.root_seq = w.root_seq)
+"""
+_CHANGED_VALUES: Final = """
+    SELECT w.channel
+      FROM unnest(${}::bigint[], ${}::text[], ${}::bigint[], ${}::bigint[]) AS w (channel, key, version, now)
+      JOIN mqlite_values AS v ON v.key = w.key AND v.version <> w.version AND v.expires_at > w.now
+"""
+"""These three select the channels of the watchers that have news. Each parameter is a column."""
 
 
 class Poller:
@@ -88,6 +106,7 @@ class Poller:
         """Runs a full poll if one is due. Otherwise it runs a quick poll, if there are waiters.
         Returns the ids of the queues that have a message for a waiter."""
         channels = self._waiters.active_channels()
+        channels = [each for each in channels if each < WakeWaiters.FIRST_CHANNEL]
         is_full_poll = monotonic() - self._last_full_poll_at >= full_poll_interval_s
         if not (channels or is_full_poll):
             return []
@@ -104,11 +123,9 @@ class Poller:
 
     def _apply_full_poll(self, connection: Connection, full_poll_columns: list[Any]) -> None:
         self._last_full_poll_at = monotonic()
-        non_queue_channels, catalog_version, *due_columns = full_poll_columns
+        deleted_queue_ids, catalog_version, *due_columns = full_poll_columns
         self._name_cache.advance_to(catalog_version)  # drops cached queues and topics if stale
-        # Each of these channels stands for an event or a deleted queue. The poll cannot see whether
-        # an event has happened, so wake all these waiters and let them check for themselves.
-        for channel in non_queue_channels:
+        for channel in {*deleted_queue_ids, *self._find_watchers_with_news(connection)}:
             self._waiters.wake_channel(channel)
         for due in due_times.due_work_from_row(due_columns, self._clock.now()):
             self._maintenance_due_times.record_due_time(due.kind, due.at)
@@ -116,3 +133,31 @@ class Poller:
             self._clock_synced_at = monotonic()
             self._clock.measure(connection)
         self._stalled_session_check.run_if_due(connection)
+
+    def _find_watchers_with_news(self, connection: Connection) -> set[int]:
+        """Returns the channels of the watchers that may have missed a notification."""
+        channels: set[int] = set()
+        rows_by_sql: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
+        now = self._clock.now()
+        expectations = self._waiters.expectations()
+        for channel, unchanged in expectations:
+            if unchanged is None:
+                if channel >= WakeWaiters.FIRST_CHANNEL:  # It must check for itself.
+                    channels.add(channel)
+                continue
+            if unchanged.unfinished_job_id:
+                rows_by_sql[_ENDED_JOBS].append((channel, unchanged.unfinished_job_id))
+            if unchanged.newest_event:
+                rows_by_sql[_NEW_EVENTS].append((channel, *unchanged.newest_event))
+            for key, version in unchanged.value_versions.items():
+                rows_by_sql[_CHANGED_VALUES].append((channel, key, version, now))
+        if not rows_by_sql:
+            return channels
+        columns = [[*each] for rows in rows_by_sql.values() for each in zip(*rows, strict=True)]
+        sql = "UNION".join(rows_by_sql).format(*range(1, len(columns) + 1))
+        try:
+            # The best plan depends on the number of watchers, so the statement is not prepared.
+            found = connection.execute(qualify_tables(self._schema, sql), columns, prepare=False)
+        except UndefinedTable:  # A command that only reads has left the schema as it was.
+            return {each for each, _ in expectations if each >= WakeWaiters.FIRST_CHANNEL}
+        return channels | {channel for (channel,) in found.fetchall()}
