@@ -402,7 +402,7 @@ def test_the_django_worker_names_the_backends(start: Start) -> None:
 def test_the_guide_to_tenants_shows_the_translator_as_it_is() -> None:
     source = "\n".join(file.read_text() for file in (EXAMPLES / "translator").glob("*.py"))
     shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tenants.md"), re.M | re.S)
-    assert [part in source for part in shown] == [True] * 5
+    assert [part in source for part in shown] == [True] * 7
 
 
 def test_the_translator_serves_tenants_with_real_workers(start: Start, tmp_path: Path) -> None:
@@ -438,4 +438,5 @@ def test_the_translator_serves_tenants_with_real_workers(start: Start, tmp_path:
     assert rejected["done"] < 150
     assert fetched(f"{large}/cancel", b"") == {"state": "canceled"}
     assert fetched(large)["done"] < 300
-    eventually(lambda: not [*(tmp_path / "uploads").iterdir()])
+    eventually(lambda: not (tmp_path / "uploads" / large.rpartition("/")[2]).exists())
+    assert len([*(tmp_path / "uploads").iterdir()]) == 2

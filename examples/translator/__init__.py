@@ -5,5 +5,8 @@ uvicorn examples.translator.web:api &
 mqlite worker examples.translator.jobs:app &
 curl --json '["one", "two"]' localhost:8000/acme/documents
 curl localhost:8000/acme/documents/ID
+curl -N localhost:8000/acme/documents/ID/events    # or open .../ID/view in a browser
 curl -X POST localhost:8000/acme/documents/ID/cancel
+curl -X POST localhost:8000/acme/documents/ID/rerun
+curl -X PUT localhost:8000/acme/hold
 """

@@ -1,4 +1,4 @@
-"""The tasks: a document has a job for each page, and its upload is removed however it ends."""
+"""The tasks: a document has a job for each page, which emits its translation."""
 
 import json
 import os
@@ -15,17 +15,20 @@ app = mqlite.App("translator.db", concurrency=16)
 
 
 @app.task(limit=mqlite.limit("api", rate=5, per="1s", count="starts", share="{tenant}"))
-def page(tenant: str, document_id: str, text: str) -> str:
+def page(tenant: str, document_id: str, number: int, text: str) -> str:
+    task = mqlite.current_task()
     try:
         with urlopen(API_URL, text.encode(), timeout=30) as response:
-            return str(response.read().decode())
+            translation: str = response.read().decode()
     except HTTPError as error:
         if error.code == 429:
-            mqlite.current_task().pause_limit(int(error.headers["Retry-After"]))
+            task.pause_limit(int(error.headers["Retry-After"]))
             raise mqlite.Snooze(0) from None
         if error.code == 422:
             raise reject(document_id, "the API has rejected a page") from None
         raise
+    task.emit({"page": number, "text": translation}, id="translated")
+    return translation
 
 
 def reject(document_id: str, reason: str) -> mqlite.Reject:
@@ -35,27 +38,28 @@ def reject(document_id: str, reason: str) -> mqlite.Reject:
 
 
 @app.task(priority=1)
-def document(tenant: str) -> list[str]:
+def document(tenant: str, upload_id: str) -> list[str]:
     task = mqlite.current_task()
-    texts = json.loads((UPLOADS / task.id).read_bytes())
     try:
-        return task.gather("pages", [page.job(tenant, task.id, text) for text in texts])
+        texts = json.loads((UPLOADS / upload_id).read_bytes())
+        calls = [page.job(tenant, task.id, n, text) for n, text in enumerate(texts, 1)]
+        return task.gather("pages", calls)
+    except FileNotFoundError:
+        raise mqlite.Reject("the upload was removed") from None
     except mqlite.JobFailed as error:
         raise mqlite.Reject(error.job.error) from None
 
 
 @app.task(priority=1)
-def remove_upload(document_id: str) -> None:
-    (UPLOADS / document_id).unlink(missing_ok=True)
+def remove_upload(upload_id: str) -> None:
+    (UPLOADS / upload_id).unlink(missing_ok=True)
 
 
 def start(tenant: str, document_id: str) -> None:
     owner = {"tenant": tenant}
     remove = remove_upload.using(properties=owner)
-    steps = mqlite.chain(
-        document.using(id=document_id, properties=owner).job(tenant),
-        remove.job(document_id),
-        on_failure=remove.job(document_id),
+    translation = mqlite.chain(
+        document.using(id=document_id, properties=owner).job(tenant, document_id),
         on_cancel=remove.job(document_id),
     )
-    app.enqueue_batch(steps)
+    app.enqueue_batch([translation, remove.using(delay="1d").job(document_id)])

@@ -1,11 +1,15 @@
-"""The routes. A real service takes the tenant from the user's credentials, not from the path."""
+"""The routes. A real service takes the tenant from the user's credentials, not from the path, and
+lets only its operators hold a tenant."""
 
 import json
+from collections.abc import AsyncIterator
 from contextlib import suppress
-from typing import Any
+from pathlib import Path
+from typing import Annotated, Any
 from uuid import UUID, uuid4
 
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, Header, HTTPException
+from fastapi.responses import FileResponse, StreamingResponse
 
 import mqlite
 
@@ -24,9 +28,9 @@ def upload(tenant: str, pages: list[str]) -> dict[str, str]:
 
 
 @api.get("/{tenant}/documents/{id}")
-def progress(tenant: str, id: UUID) -> dict[str, Any]:
-    job = find(tenant, id)
-    pages = app.mq.list_children(job, "pages") if app.mq.list_steps(job) else []
+async def progress(tenant: str, id: UUID) -> dict[str, Any]:
+    job = await find(tenant, id)
+    pages = await app.amq.list_children(job, "pages") if await app.amq.list_steps(job) else []
     return {
         "state": job.state if job.finished else "translating",
         "done": sum(page.state == "completed" for page in pages),
@@ -36,14 +40,54 @@ def progress(tenant: str, id: UUID) -> dict[str, Any]:
     }
 
 
+@api.get("/{tenant}/documents/{id}/events")
+async def events(
+    tenant: str, id: UUID, last_event_id: Annotated[int, Header(ge=0, lt=2**63)] = 0
+) -> StreamingResponse:
+    job = document.get_job(await find(tenant, id))
+
+    async def stream() -> AsyncIterator[str]:
+        yield "retry: 500\n\n"
+        with suppress(TimeoutError):  # The browser reconnects, before a proxy cuts it off.
+            async for event in job.aevents(after=last_event_id, timeout="25s"):
+                yield f"id: {event.number}\ndata: {json.dumps(event.value)}\n\n"
+            yield f"event: end\ndata: {(await job.astatus()).state}\n\n"
+
+    return StreamingResponse(stream(), media_type="text/event-stream")
+
+
+@api.get("/{tenant}/documents/{id}/view")
+def view() -> FileResponse:
+    return FileResponse(Path(__file__).with_name("view.html"))
+
+
 @api.post("/{tenant}/documents/{id}/cancel")
-def cancel(tenant: str, id: UUID) -> dict[str, str]:
-    return {"state": app.mq.cancel_job(find(tenant, id), "canceled by its owner").state}
+async def cancel(tenant: str, id: UUID) -> dict[str, str]:
+    job = await app.amq.cancel_job(await find(tenant, id), "canceled by its owner")
+    return {"state": job.state}
 
 
-def find(tenant: str, id: UUID) -> mqlite.Job:
+@api.post("/{tenant}/documents/{id}/rerun", status_code=202)
+async def rerun(tenant: str, id: UUID) -> dict[str, str]:
+    job = await find(tenant, id)
+    if job.state not in ("completed", "failed"):
+        raise HTTPException(409, f"the document is {job.state}")
+    return {"id": (await document.get_job(job).arerun()).id}
+
+
+@api.put("/{tenant}/hold", status_code=204)
+async def hold(tenant: str) -> None:
+    await app.amq.pause_property("tenant", tenant)
+
+
+@api.delete("/{tenant}/hold", status_code=204)
+async def release(tenant: str) -> None:
+    await app.amq.resume_property("tenant", tenant)
+
+
+async def find(tenant: str, id: UUID) -> mqlite.Job:
     with suppress(mqlite.NotFound):
-        job = document.get_job(id).status()
+        job = await document.get_job(id).astatus()
         if job.subject == document.name and job.properties.get("tenant") == tenant:
             return job
     raise HTTPException(404)

@@ -21,7 +21,7 @@ from django.utils import timezone
 
 import mqlite
 from mqlite import testing
-from mqlite.integrations.django import job, signal as send_signal, task_options
+from mqlite.integrations.django import get_job, job, signal as send_signal, task_options
 from mqlite.integrations.django.backend import MqliteBackend
 from mqlite.integrations.django.compat import base, exceptions, signals, task_backends
 
@@ -47,6 +47,18 @@ def fail(context: Any, times: int, text: str = "no") -> int:
     if context.attempt <= times:
         raise KeyError(text)
     return context.attempt
+
+
+@base.task
+def narrate(fails: bool = False) -> str:
+    with transaction.atomic():
+        Group.objects.create(name=mqlite.current_task().id)
+        for number in range(2500):
+            mqlite.current_task().emit(number)
+    async_to_sync(mqlite.current_task().aemit)("last")
+    if fails:
+        raise mqlite.Reject("Hopeless")
+    return "done"
 
 
 @base.task
@@ -274,6 +286,14 @@ class Cases(SimpleTestCase):
         assert not send_signal(order_flow, result.id, "approved", "yes").duplicate
         done = self.worked(result)
         assert (done.return_value, done.attempts, done.errors) == ([2, 1, "yes"], 1, [])
+
+    def test_a_task_emits_events_also_inside_its_transaction(self) -> None:
+        for fails in (False, True):
+            result = self.worked(narrate.enqueue(fails))
+            events = get_job(narrate, result.id).events()
+            assert [event.value for event in events] == [*range(2500), "last"]
+        again = get_job(narrate, result.id).rerun(kwargs={"fails": False})
+        assert self.worked(narrate.get_result(again.id)).return_value == again.result() == "done"
 
     def test_a_retry_clears_the_timeout_of_an_async_task(self) -> None:
         result = nap.enqueue()

@@ -13,6 +13,7 @@ import pytest
 from support import libsql, postgres
 
 from .cleanup_jobs import CleanupJobModel
+from .event_jobs import EventJobModel
 from .jobs import JobModel
 from .scheduled_jobs import ScheduledJobModel
 from .shared_jobs import QuotaJobModel
@@ -78,3 +79,12 @@ def test_controlled_jobs_on_servers_behave_as_the_model(tmp_path: Path) -> None:
     run(postgres.fresh_schema(), SEEDS[0], STEPS // 4, CleanupJobModel)
     with libsql.turso_server(tmp_path / "mq.db") as server:
         run(server.url, SEEDS[0], STEPS // 10, CleanupJobModel)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_events_behave_as_the_model(tmp_path: Path, seed: int) -> None:
+    run(str(tmp_path / "mq.db"), seed, STEPS, EventJobModel)
+
+
+def test_events_on_postgresql_behave_as_the_model() -> None:
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 4, EventJobModel)

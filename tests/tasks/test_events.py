@@ -35,7 +35,8 @@ def location(request, tmp_path):
             mq = stack.enter_context(mqlite.open(path))
             yield stack.enter_context(mq.serving(tokens="off"))
         elif request.param == "libsql":
-            yield stack.enter_context(libsql.sqlite_server(tmp_path / "mq.db")).url
+            url = stack.enter_context(libsql.sqlite_server(tmp_path / "mq.db")).url
+            yield lambda: mqlite.open(url)
         else:
             yield postgres.fresh_schema() if request.param == "postgres" else path
 

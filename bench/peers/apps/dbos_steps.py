@@ -1,8 +1,9 @@
-"""The flows of `bench.peers.steps` on DBOS, with its telemetry off."""
+"""The flows of `bench.peers.steps` and `bench.peers.streams` on DBOS, with its telemetry off."""
 
 import asyncio
 import sqlite3
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -39,6 +40,21 @@ async def wait() -> None:
     await DBOS.recv_async("approved", timeout_seconds=3 * 24 * 3600)
 
 
+@DBOS.step()
+def write_tokens(count: int, interval_s: float) -> None:
+    began = time.monotonic()
+    for number in range(count):
+        time.sleep(max(began + number * interval_s - time.monotonic(), 0))
+        DBOS.write_stream("tokens", {"text": f"token {number}"})
+
+
+@DBOS.workflow()
+def stream(count: int, interval_s: float) -> None:
+    """A write inside a step is the cheaper kind, because DBOS stores no checkpoint for it."""
+    write_tokens(count, interval_s)
+    DBOS.close_stream("tokens")
+
+
 def start(concurrency: int) -> None:
     global _pool
     _pool = ThreadPoolExecutor(concurrency)
@@ -65,3 +81,14 @@ def add_waiting(count: int) -> None:
             await DBOS.start_workflow_async(wait)
 
     asyncio.run_coroutine_threadsafe(start_all(), _loop).result()
+
+
+async def start_stream(count: int, interval_s: float) -> str:
+    """A stream without events stays open."""
+    if count:
+        return (await asyncio.to_thread(DBOS.start_workflow, stream, count, interval_s)).workflow_id
+    return (await DBOS.start_workflow_async(wait)).workflow_id
+
+
+async def read_stream(workflow_id: str) -> int:
+    return len([value async for value in DBOS.read_stream_async(workflow_id, "tokens")])

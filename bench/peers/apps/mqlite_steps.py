@@ -1,4 +1,4 @@
-"""The flows of `bench.peers.steps` on mqlite."""
+"""The flows of `bench.peers.steps` and `bench.peers.streams` on mqlite."""
 
 import threading
 import time
@@ -21,6 +21,13 @@ def wait() -> None:
     mqlite.current_task().wait_signal("approved", timeout="3d")
 
 
+def stream(count: int, interval_s: float) -> None:
+    task, began = mqlite.current_task(), time.monotonic()
+    for number in range(count):
+        time.sleep(max(began + number * interval_s - time.monotonic(), 0))
+        task.emit({"text": f"token {number}"})
+
+
 app: mqlite.App
 
 
@@ -29,6 +36,7 @@ def start(concurrency: int) -> None:
     app = mqlite.App(URL, concurrency=concurrency)
     app.task(flow, name="flow")
     app.task(wait, name="wait")
+    app.task(stream, name="stream")
     app.prepare()
     threading.Thread(target=app.run, kwargs={"handle_signals": False}, daemon=True).start()
 
@@ -42,3 +50,13 @@ def add_waiting(count: int) -> None:
     *_, last = app.enqueue_batch(app.tasks["wait"].job() for _ in range(count))
     while last.status().state != "scheduled":
         time.sleep(0.01)
+
+
+async def start_stream(count: int, interval_s: float) -> str:
+    """A stream without events stays open."""
+    job = app.tasks["stream"].aenqueue(count, interval_s) if count else app.tasks["wait"].aenqueue()
+    return (await job).id
+
+
+async def read_stream(job_id: str) -> int:
+    return len([event async for event in app.get_job(job_id).aevents()])
