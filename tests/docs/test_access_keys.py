@@ -41,6 +41,7 @@ EXAMPLES = {
     "attempts": ["{job}", "q {deferred}"],
     "failure-groups": ["", "--queue q"],
     "jobs show": ["{job}"],
+    "jobs events": ["{job}"],
     "jobs wait": ["{done}"],
     "limits list": [""],
     "tasks paused": [""],

@@ -24,6 +24,7 @@ from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_tex
 from mqlite.engine.steps import (
     GET_TIME,
     IN_APP_TRANSACTION,
+    FinalStatement,
     Insert,
     Operation,
     OperationSteps,
@@ -197,7 +198,7 @@ def read(job_id: str, after: int) -> OperationSteps[EventRead]:
     check_name(job_id, "id")
     # The state and the newest id come first. Otherwise the job could end, or get a new child, after
     # the statements below, and the reader would skip events.
-    rows = yield Statement(SELECT_JOB, (job_id,))
+    rows = yield _alone(SELECT_JOB, job_id)
     if not rows:
         raise job_tracking.job_not_found_error(job_id)
     [(seq, parent_id, forget_at, newest_id)] = rows
@@ -205,11 +206,11 @@ def read(job_id: str, after: int) -> OperationSteps[EventRead]:
     sizes = []
     if newest_id > after and parent_id:
         seqs = [seq, *(yield from _descendants(job_id))]
-        sizes = yield Statement(SELECT_SIZES_OF_JOBS, (json.dumps(seqs), after, newest_id))
+        sizes = yield _alone(SELECT_SIZES_OF_JOBS, json.dumps(seqs), after, newest_id)
     elif newest_id > after:
-        sizes = yield Statement(SELECT_SIZES_OF_ROOT, (seq, after, newest_id))
+        sizes = yield _alone(SELECT_SIZES_OF_ROOT, seq, after, newest_id)
     ids = [id_ for id_, _ in sizes[: count_on_page([size for _, size in sizes])]]
-    rows = (yield Statement(SELECT_EVENTS, (json.dumps(ids),))) if ids else []
+    rows = (yield _alone(SELECT_EVENTS, json.dumps(ids))) if ids else []
     events = [
         JobEvent(
             number=id_,
@@ -224,6 +225,11 @@ def read(job_id: str, after: int) -> OperationSteps[EventRead]:
     ]
     page = EventPage(events=events, has_more=len(ids) < len(sizes), finished=forget_at > 0)
     return EventRead(page, root_seq, max(after, newest_id) if parent_id else after)
+
+
+def _alone(sql: Sql, *params: object) -> FinalStatement:
+    """A read needs no transaction around its statements, which would double their number."""
+    return FinalStatement(Statement(sql, params))
 
 
 def _descendants(job_id: str) -> OperationSteps[list[int]]:

@@ -32,7 +32,7 @@ from mqlite.types.job_events import (
 )
 from mqlite.types.jobs import new_call_id
 
-_BATCH_S: Final = 0.04
+_BATCH_S: Final = 0.05
 _IDLE_S: Final = 1.0
 """How long the thread waits for another event before it ends."""
 _POLL_S: Final = 0.005
