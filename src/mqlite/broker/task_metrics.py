@@ -4,14 +4,21 @@ every broker reports the same values."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple, get_args
 
 from mqlite.broker.exposition import counter, gauge, histogram
 from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
-from mqlite.engine.activity import limit_overrides, task_counts, task_history, task_pauses, workers
+from mqlite.engine.activity import (
+    limit_overrides,
+    property_pauses,
+    task_counts,
+    task_history,
+    task_pauses,
+    workers,
+)
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.admin.blocked_groups import BlockedCounts, count_blocked
 from mqlite.engine.schedules import run_counts
@@ -62,6 +69,7 @@ class TaskReadings(NamedTuple):
     overrides: limit_overrides.OverrideCounts
     events_per_second: Mapping[tuple[str, str], float] | None = {}
     blocked_by_queue: Mapping[str, BlockedCounts] = {}
+    paused_properties: Sequence[tuple[str, str]] = ()
 
 
 def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
@@ -73,6 +81,7 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     queues: list[catalog.Queue] = yield catalog.all_queues()
     paused = {queue.name: queue.paused or queue.topic_paused for queue in queues}
     paused_tasks = yield task_pauses.list_paused()
+    paused_properties = yield property_pauses.list_pairs()
     overrides = yield limit_overrides.count_overrides()
     has_blocking = any(queue.config.block_on_dead_letter for queue in queues)
     blocked_by_queue = (yield count_blocked()) if has_blocking else {}
@@ -86,6 +95,7 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
         overrides,
         core.observer.events_per_second,
         blocked_by_queue,
+        paused_properties,
     )
 
 
@@ -147,6 +157,14 @@ def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
         "1 for each paused task.",
         ("task",),
         [((task.name,), 1) for task in readings.paused_tasks],
+    )
+    # The values are users' data, which a monitor may not read.
+    paused_values = Counter(name for name, _ in readings.paused_properties)
+    yield gauge(
+        "mqlite_paused_properties",
+        "Paused values of a property.",
+        ("property",),
+        [((name,), count) for name, count in sorted(paused_values.items())],
     )
     yield gauge(
         "mqlite_limit_overrides",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable, Mapping
 from datetime import datetime
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -24,6 +24,9 @@ from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, Job
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.times import Duration, When
+
+if TYPE_CHECKING:
+    from uuid import UUID
 
 
 class PauseTask(Request[str]):
@@ -150,14 +153,36 @@ def list_paused_tasks() -> Request[list[PausedTask]]:
     return ListPausedTasks()
 
 
-def pause_property(name: str, value: str) -> RequestGenerator[None]:
-    """Hold the present and future jobs that have this property, until `resume_property`."""
-    yield PauseProperty(name=name, value=value)
+def pause_property(name: str, value: str | int | UUID) -> RequestGenerator[None]:
+    """Hold the present and future jobs that have this property, such as a tenant's, in all queues,
+    until `resume_property`.
+
+    The rules are those of `pause_task`, and a job with several pauses waits for all of them. The
+    call logs a hint if no job has the property, and warns of running workers that would ignore it.
+
+    Raises InvalidArgument for a trace header, a property of mqlite's own, or a value of more than
+    1,024 characters.
+    """
+    name, value = _validate_property(name, value)
+    warning = yield PauseProperty(name=name, value=value)
+    log_hint((yield from get_hint("property", name, value)))
+    if warning:
+        warn_at_user_code(warning)
 
 
-def resume_property(name: str, value: str) -> RequestGenerator[None]:
-    """Let the jobs of a paused property run."""
+def resume_property(name: str, value: str | int | UUID) -> RequestGenerator[None]:
+    """Let the jobs of a paused property run, unless another pause holds them. Only logs a hint if
+    the property is not paused."""
+    name, value = _validate_property(name, value)
+    hint = yield from get_hint("paused_property", name, value)
     yield ResumeProperty(name=name, value=value)
+    log_hint(hint)
+
+
+def _validate_property(name: str, value: str | int | UUID) -> tuple[str, str]:
+    """Converts an id to text as an enqueue does, so that both compute the same digest."""
+    text = checks.validate_text(checks.id_to_text(value), "value")
+    return checks.validate_text(name, "name"), text
 
 
 def list_paused_properties() -> Request[list[PausedProperty]]:

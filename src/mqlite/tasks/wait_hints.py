@@ -74,6 +74,8 @@ class WaitHints:
         """Returns why no worker can run the job, and the fix, or an empty string."""
         if _was_unknown(job) and (yield from _is_still_unknown(job)):
             return job.error
+        if job.paused == "property":
+            return "one of its properties is paused, and must be resumed; see `mqlite tasks paused`"
         if job.paused in ("task", "queue"):
             return f"its {job.paused} is paused, and must be resumed"
         now_ms: int = yield READ_CLOCK

@@ -1,4 +1,4 @@
-"""Paused tasks, facts about tasks, and limits with their overrides."""
+"""Paused tasks and properties, facts about tasks, and limits with their overrides."""
 
 from __future__ import annotations
 

@@ -1,27 +1,41 @@
-"""Commands that pause tasks, override limits and update jobs."""
+"""Commands that pause tasks and properties, override limits and update jobs."""
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
+from mqlite.api.operations import BaseMQ
 from mqlite.cli import streams
 from mqlite.cli.activity.tasks import get_declared_tasks
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import format_fields, format_value
+from mqlite.cli.parsing.message_options import parse_properties
 from mqlite.cli.parsing.parameter_types import DURATION, Integer
-from mqlite.cli.parsing.parameters import flag, option, positional
+from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
 from mqlite.cli.times import format_time
+from mqlite.errors import PermissionDenied, Unsupported
 from mqlite.requests.checks import parse_json, to_positive_ms
 from mqlite.requests.controls import names_of
-from mqlite.types.controls import LimitInfo, LimitOverride, PausedTask
+from mqlite.types.controls import LimitInfo, LimitOverride, PausedProperty, PausedTask
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 from mqlite.types.limits import MAX_PRIORITY
 
+_task_or_property: Final = combine_parameters(
+    positional("name", "[<task>]", required=False),
+    option("--prop", multiple=True, metavar="k=v", help="the jobs with this property instead"),
+)
 
-@session_command("tasks pause", help="Hold a task's present and future jobs. Running jobs finish.")
-@positional("name", "<task>")
-def pause(session: CommandSession, name: str) -> None:
+
+@session_command(
+    "tasks pause",
+    help="Hold the present and future jobs of a task or property. Running jobs finish.",
+)
+@_task_or_property
+def pause(session: CommandSession, name: str | None, prop: tuple[str, ...]) -> None:
+    if name is None or prop:
+        _pause_property(session, *_parse_property(name, prop))
+        return
     task = get_declared_tasks().get(name, name)
     with session.connect_existing() as mq:
         mq.pause_task(task)
@@ -31,23 +45,72 @@ def pause(session: CommandSession, name: str) -> None:
         streams.print_note(f"its aliases are paused too: {', '.join(map(format_value, aliases))}")
 
 
-@session_command("tasks resume", help="Let a paused task's jobs run.")
-@positional("name", "<task>")
-def resume(session: CommandSession, name: str) -> None:
+def _pause_property(session: CommandSession, name: str, value: str) -> None:
+    with session.connect_existing() as mq:
+        mq.pause_property(name, value)
+        paused = mq.list_paused_properties()
+    held = sum(each.held for each in paused if (each.name, each.value) == (name, value))
+    session.out.print_confirmation(action="tasks-pause", property=name, value=value, held=held)
+
+
+@session_command("tasks resume", help="Let the jobs of a paused task or property run.")
+@_task_or_property
+def resume(session: CommandSession, name: str | None, prop: tuple[str, ...]) -> None:
+    if name is None or prop:
+        key, value = _parse_property(name, prop)
+        with session.connect_existing() as mq:
+            mq.resume_property(key, value)
+        session.out.print_confirmation(action="tasks-resume", property=key, value=value)
+        return
     with session.connect_existing() as mq:
         mq.resume_task(get_declared_tasks().get(name, name))
     session.out.print_confirmation(action="tasks-resume", task=name)
 
 
-@session_command("tasks paused", help="List the paused tasks.")
-def list_paused(session: CommandSession) -> None:
+def _parse_property(task: str | None, prop: tuple[str, ...]) -> tuple[str, str]:
+    """Refuses a combination, which a filter would read as "and", but a pause cannot express."""
+    if task is not None or not prop:
+        raise streams.CommandError("give either a <task> or --prop k=v")
+    properties = parse_properties(prop)
+    if len(prop) > 1 or "," in prop[0]:
+        raise streams.CommandError("--prop takes one k=v here; run the command for each property")
+    return properties.popitem()
+
+
+@session_command("tasks paused", help="List the paused tasks and properties.")
+@flag("--props", help="list only the properties, which JSON output otherwise leaves out")
+def list_paused(session: CommandSession, props: bool) -> None:
+    paused: list[PausedTask | PausedProperty] = []
     with session.connect_existing() as mq:
-        session.out.print_rows(mq.list_paused_tasks(), _format_task, empty_text="(no paused tasks)")
+        if props:
+            paused += mq.list_paused_properties()
+        else:
+            paused += mq.list_paused_tasks()
+            paused += _list_properties_next_to_tasks(mq, is_json=session.out.is_json)
+    empty_text = "(no paused properties)" if props else "(no paused tasks)"
+    session.out.print_rows(paused, _format_pause, empty_text=empty_text)
 
 
-def _format_task(task: PausedTask) -> str:
-    fields = {"since": format_time(task.changed_at_ms), "by": task.changed_by}
-    return f"{format_value(task.name)} held={task.held}{format_fields(fields)}"
+def _list_properties_next_to_tasks(mq: BaseMQ, *, is_json: bool) -> list[PausedProperty]:
+    try:
+        paused = mq.list_paused_properties()
+    except Unsupported:  # An older broker knows no paused properties.
+        return []
+    except PermissionDenied:
+        streams.print_note("this key may not list paused properties")
+        return []
+    if paused and is_json:  # Scripts take each element of the array for a task.
+        streams.print_note("properties are paused too; list them with --props")
+        return []
+    return paused
+
+
+def _format_pause(paused: PausedTask | PausedProperty) -> str:
+    label = format_value(paused.name)
+    if isinstance(paused, PausedProperty):
+        label = f"property {format_value(f'{paused.name}={paused.value}')}"
+    fields = {"since": format_time(paused.changed_at_ms), "by": paused.changed_by}
+    return f"{label} held={paused.held}{format_fields(fields)}"
 
 
 @session_command(

@@ -12,6 +12,7 @@ if not TYPE_CHECKING:
         "job_inspection",
         "limit_overrides",
         "name_hints",
+        "pausing",
         "property_pauses",
         "task_pauses",
         "finished_counts",

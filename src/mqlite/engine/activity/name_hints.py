@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from mqlite.engine.activity import limit_overrides, task_history
+from mqlite.engine.activity import limit_overrides, property_pauses, task_history
 from mqlite.engine.catalog import resolve_queue
 from mqlite.engine.jobs import job_selection, job_tracking
 from mqlite.engine.jobs.job_windows import WindowRange
@@ -120,13 +120,27 @@ def _check_property(name: str, value: str) -> OperationSteps[_Finding]:
     if not pair or (yield _FIRST_JOB.select("property", *job_properties.digests(pair))):
         return None
     # These texts have only the properties that jobs show.
-    recent = [
-        job_properties.decode(text) for (text,) in {*(yield Statement(SELECT_RECENT_PROPERTIES))}
-    ]
+    texts = {*(yield Statement(SELECT_RECENT_PROPERTIES))}
+    recent = [pair for (text,) in texts for pair in job_properties.decode(text).items()]
     problem = f"no job has the property {name!r} with the value {value[:MAX_NAME_BYTES]!r}"
-    if values := {each[name] for each in recent if name in each}:
+    return _find_mistyped_part(problem, name, value, recent)
+
+
+def _check_paused_property(name: str, value: str) -> OperationSteps[_Finding]:
+    paused = yield from property_pauses.list_pairs().create_steps()
+    if (name, value) in paused:
+        return None
+    problem = f"the property {name!r} with the value {value[:MAX_NAME_BYTES]!r} was not paused"
+    return _find_mistyped_part(problem, name, value, paused)
+
+
+def _find_mistyped_part(
+    problem: str, name: str, value: str, existing: list[tuple[str, str]]
+) -> _Finding:
+    """Suspects a property's value if its name exists, and otherwise its name."""
+    if values := {other_value for other, other_value in existing if other == name}:
         return problem, value, values
-    return problem, name, {other for each in recent for other in each}
+    return problem, name, {other for other, _ in existing}
 
 
 def _check_job(job_id: str, _: str) -> OperationSteps[_Finding]:
@@ -173,6 +187,7 @@ _CHECKS: Final[dict[str, Callable[[str, str], OperationSteps[_Finding]]]] = {
     "limit": _check_limit,
     "override": partial(_check_listed, "override", "the limit key {!r} had no override"),
     "property": _check_property,
+    "paused_property": _check_paused_property,
     "job": _check_job,
     "redrive": _check_redrive,
 }

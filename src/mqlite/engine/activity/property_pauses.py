@@ -1,1 +1,129 @@
 """Pauses and resumes the jobs that have a property."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine import content
+from mqlite.engine.activity import pausing
+from mqlite.engine.admin import queues
+from mqlite.engine.jobs.job_windows import WindowRange
+from mqlite.engine.messages.views.browse import PeekCriteria
+from mqlite.engine.names import check_name
+from mqlite.engine.state.control_sql import Pause
+from mqlite.engine.state.jobs import held_jobs, job_properties
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    TransactionPlan,
+    operation,
+)
+from mqlite.errors import InvalidArgument
+from mqlite.types.controls import PausedProperty
+
+_MAX_VALUE_CHARS: Final = 1024
+"""Each listing of the pauses repeats the value."""
+_STILL_HAS_PROPERTY: Final = "mqlite_job_properties WHERE digest = pause.digest"
+"""A debounce can replace the properties of a held job."""
+
+INSERT_PAUSE: Final = Sql.write("""
+    INSERT INTO mqlite_paused_properties (digest, property, changed_at, changed_by) VALUES (?, ?, ?, ?)
+    ON CONFLICT (digest) DO NOTHING
+""")
+SELECT_PAUSES: Final = Sql.no_lock(f"""
+    SELECT property, changed_at, changed_by, {pausing.count_held_sql("property", _STILL_HAS_PROPERTY)}
+      FROM mqlite_paused_properties AS pause WHERE digest > ''
+""")
+SELECT_PROPERTIES: Final = Sql.no_lock(
+    "SELECT property FROM mqlite_paused_properties WHERE digest > ''"
+)
+
+
+def pause(name: str, value: str, operator: str) -> TransactionPlan[str]:
+    """Pauses a property. Returns a warning that names the workers that would ignore it, or ""."""
+    new_pause = _pause_for(name, value)
+    yield from _index_old_jobs()
+    older_workers = yield _pause_property(new_pause.key, {name: value}, operator)
+    yield from pausing.hold_due_jobs(new_pause, PeekCriteria(properties={name: value}))
+    if not older_workers:
+        return ""
+    return (
+        "workers of an older version ignore a paused property, so they may still run its jobs"
+        f" until you upgrade them: {older_workers}"
+    )
+
+
+def _pause_for(name: str, value: str) -> Pause:
+    """Raises InvalidArgument for a property that cannot be paused."""
+    check_name(name)
+    if len(value) > _MAX_VALUE_CHARS:
+        raise InvalidArgument(
+            f"value must be at most {_MAX_VALUE_CHARS} characters, got {len(value)}"
+        )
+    if not job_properties.indexed({name: value}):
+        raise InvalidArgument(
+            f"the property {name!r} cannot be paused, because it is a trace header or belongs to mqlite"
+        )
+    [digest] = job_properties.digests({name: value})
+    return Pause("property", digest)
+
+
+def _index_old_jobs() -> TransactionPlan[None]:
+    """Gives the unindexed jobs their digests, by which alone a claim recognizes a paused property."""
+    position = 0
+    while True:
+        seqs, position = yield _find_unindexed(position)
+        if seqs:
+            yield _add_rows(seqs)
+        if not position:
+            return
+
+
+@operation(read_only=True)
+def _find_unindexed(after_seq: int) -> OperationSteps[tuple[list[int], int]]:
+    span = WindowRange(after_seq, held_jobs.CHUNK_ROWS, newest_first=False)
+    row_lists = yield tuple(
+        span.select("unindexed", phase) for phase in job_properties.PHASES_WITH_MESSAGE
+    )
+    window = span.window_of(seq for rows in row_lists for (seq,) in rows)
+    return window.seqs, window.end
+
+
+@operation()
+def _add_rows(seqs: Sequence[int]) -> OperationSteps[None]:
+    yield from job_properties.add_missing_rows(seqs)
+
+
+@operation(is_settlement=True)
+def _pause_property(digest: str, pair: dict[str, str], operator: str) -> OperationSteps[str]:
+    """Stores the pause, and returns the names of the workers that do not know such pauses."""
+    yield MARK_SAFE_TO_RETRY
+    row = digest, content.encode_properties(pair), (yield GET_TIME), operator
+    yield ExecuteMany(INSERT_PAUSE, [row])
+    return (yield from queues.name_older_workers())
+
+
+def resume(name: str, value: str) -> TransactionPlan[None]:
+    yield from pausing.resume(_pause_for(name, value))
+
+
+@operation(read_only=True)
+def list_paused() -> OperationSteps[list[PausedProperty]]:
+    paused = [
+        PausedProperty(name=name, value=value, held=held, changed_at_ms=at, changed_by=operator)
+        for pair, at, operator, held in (yield Statement(SELECT_PAUSES))
+        for name, value in content.decode_properties(pair).items()
+    ]
+    return sorted(paused, key=lambda each: (each.name, each.value))
+
+
+@operation(read_only=True)
+def list_pairs() -> OperationSteps[list[tuple[str, str]]]:
+    """Returns the name and value of each paused property, without counting its jobs."""
+    rows = yield Statement(SELECT_PROPERTIES)
+    return [pair for (stored,) in rows for pair in content.decode_properties(stored).items()]

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from mqlite.engine.activity import limit_overrides, task_history, task_pauses, workers
+from mqlite.engine.activity import limit_overrides, pausing, task_history, workers
 from mqlite.engine.admin import replays
 from mqlite.engine.effects import (
     LEASE_EXPIRY_DUE,
@@ -126,7 +126,7 @@ def _delete_receipts_and_receive_attempts() -> TransactionPlan[None]:
     yield from janitor.delete_expired_receipts()
     yield from _run_until_done(janitor.forget_attempts, janitor.CHUNK_ROWS)
     # These have no deadline, and clients decode the names of passes, so they share a frequent one.
-    yield from task_pauses.release_leftovers()
+    yield from pausing.release_leftovers()
     yield from replays.finish_all()
 
 

@@ -25,7 +25,7 @@ from mqlite.engine.sizes import (
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state import fifo, lease_tokens
+from mqlite.engine.state import control_sql, fifo, lease_tokens
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
@@ -43,8 +43,7 @@ SELECT_DEFERRED: Final = Sql.for_update(f"""
     SELECT seq, {MESSAGE_SIZE_SQL}, line, head FROM mqlite_messages
      WHERE {in_list("seq")} AND queue_id = ? AND state = 'deferred'
        AND coalesce({job_phases.JOB_PHASE_SQL}, 'open') = 'open'
-       AND (SELECT h.task FROM mqlite_held_jobs AS h
-             WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
+       AND NOT {control_sql.is_held("mqlite_messages")}
 """)
 """Locks the rows of deferred messages, and selects their sizes and places in FIFO groups.
 

@@ -135,10 +135,11 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
 
     yield from _check_waits(names_by_kind[follow_ups.CHECK_WAITS])
 
-    if tasks := names_by_kind[follow_ups.RELEASE_IF_RESUMED]:
-        for task in sorted(tasks & {*(yield from held_jobs.find_resumed_tasks().create_steps())}):
-            if (yield from held_jobs.release_held(task, 0).create_steps()):
-                yield from follow_ups.record_retry(follow_ups.RELEASE_IF_RESUMED, [task])
+    if pause_keys := names_by_kind[follow_ups.RELEASE_IF_RESUMED]:
+        resumed = yield from held_jobs.find_resumed().create_steps()
+        for pause in (each for each in resumed if each.key in pause_keys):
+            if (yield from held_jobs.release_held(pause, 0).create_steps()):
+                yield from follow_ups.record_retry(follow_ups.RELEASE_IF_RESUMED, [pause.key])
 
     # Let receivers take the first message of each FIFO group, and the jobs that limits now allow.
     for queue_id, groups in groups_by_queue.items():

@@ -41,8 +41,8 @@ happened. If the job is canceled, cancel its child jobs."""
 JOIN_SHARES: Final = "shares"
 """For a JSON list of jobs' sequence numbers: add them to their shares. Earlier versions drop it."""
 RELEASE_IF_RESUMED: Final = "held"
-"""For a task: release its held jobs if it is no longer paused. Earlier versions drop this kind, and
-leave the jobs to their periodic check."""
+"""For a task, or a property's digest: release its held jobs if it is no longer paused. If an earlier
+version drops the follow-up, the periodic check releases them."""
 REVIEW_CANCEL_CALLS: Final = "canceled"
 """For a job that was canceled or has stopped: review the cancel calls that may wait for it. Earlier
 versions drop this kind too."""

@@ -9,24 +9,27 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import control_sql
-from mqlite.engine.statements import Sql, in_list, no_text_index
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
 # An unfinished job moves between "open", "blocked" and "limited".
 
-_IS_PAUSED: Final = control_sql.task_is_paused(no_text_index("mqlite_jobs.subject"))
+_TASK_IS_PAUSED: Final = control_sql.task_is_paused(no_text_index("mqlite_jobs.subject"))
 """With the plain column, SQLite scans the paused tasks in a RETURNING clause."""
+_PAUSED_DIGEST: Final = control_sql.paused_digest(no_index("mqlite_jobs.seq"))
 _HAS_SHARES: Final = control_sql.has_shares(no_text_index("mqlite_jobs.limit_key"))
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' AND NOT ({_IS_PAUSED}) THEN 'limited' ELSE 'open' END
-     WHERE {in_list("seq")} RETURNING seq, phase, limit_key, CASE WHEN {_IS_PAUSED} THEN subject END,
+                        WHEN limit_key <> '' AND NOT ({_TASK_IS_PAUSED})
+                         AND {_PAUSED_DIGEST} IS NULL THEN 'limited' ELSE 'open' END
+     WHERE {in_list("seq")} RETURNING seq, phase, limit_key, CASE WHEN {_TASK_IS_PAUSED} THEN subject END,
+           {_PAUSED_DIGEST},
            CASE WHEN phase = 'limited' THEN {_HAS_SHARES} END
 """)
 """Sets the phases of a list of jobs. `waiting_for` counts the jobs that must still end before a job
-can run. `limit_key` names the job's limit, and is empty if it has none. The fourth column names the
-job's task if that is paused; such a job does not compete for a slot."""
+can run. `limit_key` names the job's limit, and is empty if it has none. A paused job does not
+compete for a slot. Returns the fields of `job_phases._DueJob`."""
 SET_PHASE: Final = Sql.write(f"UPDATE mqlite_jobs SET phase = ?, missed = ? WHERE {in_list('seq')}")
 """Sets the `phase` of jobs: "limited" while they wait for a slot, and "open" once they have a slot.
 `missed` is 1 if a worker tried to claim the job while the job had no slot. The job's next slot is

@@ -90,9 +90,10 @@ job has no unique key, no concurrency or rate limit, and no job to wait for.
 Jobs that depend on each other share a number in the column `workflow`. This job depends on no other
 job, so it uses its own sequence number, `seq`.
 """
+_PROPERTY_ENTRIES: Final = f"json_each_text(${len(_PLACEHOLDERS) + 1}::text::json)"
 _PROPERTIES_CTE: Final = f""", job_properties AS (
             INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
-            SELECT seq, key, job_id, value FROM message, json_each_text(${len(_PLACEHOLDERS) + 1}::text::json))"""
+            SELECT seq, key, job_id, value FROM message, {_PROPERTY_ENTRIES})"""
 
 
 @cache
@@ -115,7 +116,7 @@ def build_sql(
 
     The statement returns the message's sequence number. It writes nothing and returns no row if the
     catalog version has changed, or if the job's id is already taken. With `unless_paused`, that also
-    holds if the job's task is paused.
+    holds if the job's task or one of its properties is paused.
     """
     # The first INSERT selects from this clause, which has one row if the send may go ahead.
     from_checks = f"""
@@ -124,6 +125,8 @@ def build_sql(
     """
     if unless_paused:
         from_checks += f"AND NOT ({control_sql.task_is_paused(_PLACEHOLDERS['job_subject'])})"
+        if with_properties:
+            from_checks += f" AND NOT {control_sql.any_property_is_paused(_PROPERTY_ENTRIES)}"
     value_by_column = _PLACEHOLDERS | {
         "group_id": f"nullif({_PLACEHOLDERS['group_id']}, '')",
         "payload_id": "NULL",

@@ -188,6 +188,7 @@ const COMMANDS = {
   DrainWorker: ({ id }) => ["workers drain", [id]],
   PauseTask: ({ name }) => ["tasks pause", [name]],
   ResumeTask: ({ name }) => ["tasks resume", [name]],
+  ResumeProperty: ({ name, value = "" }) => ["tasks resume", [], { prop: pairs({ [name]: value }) }],
   SetLimit: ({ key, concurrency, rate, per_ms, paused, pause_ms }) =>
     ["limits set", [key], { concurrency, rate, per: durationFlag(per_ms), pause: paused, resume: paused === false, "pause-for": durationFlag(pause_ms) }],
   ResetLimit: ({ key }) => ["limits reset", [key]],

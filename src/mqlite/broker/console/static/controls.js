@@ -1,6 +1,6 @@
-// Pausing tasks, overriding limits and updating jobs, for all pages that offer it.
+// Pausing tasks, resuming properties, overriding limits and updating jobs, for all pages that offer it.
 
-import { call, request } from "./api.js";
+import { call, can, request } from "./api.js";
 import { parseExactly } from "./checkpoints.js";
 import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
@@ -15,6 +15,8 @@ function noneIfUnknown(problem) {
 }
 
 export const loadPausedTasks = (page) => page.call("AdminService/ListPausedTasks").then(({ tasks }) => tasks, noneIfUnknown);
+/** A property's value is a user's data, so a monitor may not list it. */
+export const loadPausedProperties = async (page) => (can("manage") ? page.call("QueueService/ListPausedProperties").then(({ properties }) => properties, noneIfUnknown) : []);
 export const loadOverrides = (page) => page.call("QueueService/ListLimits", { only_overridden: true }).then(({ limits }) => limits, noneIfUnknown);
 
 export const changeButton = (text, target, onclick) => h("button.changes", { type: "button", key: text, "aria-label": `${text} ${target}`, onclick }, text);
@@ -39,6 +41,9 @@ export const pauseTask = (name) =>
 
 export const resumeTask = (name) =>
   act({ title: "Resume this task", text: `The held jobs of ${name} run again.`, button: "Resume", request: request("AdminService/ResumeTask", { name }), done: "Resumed" });
+
+export const resumeProperty = (name, value) =>
+  act({ title: "Resume this property", text: `The held jobs with ${name}=${value} run again.`, button: "Resume", request: request("AdminService/ResumeProperty", { name, value }), done: "Resumed" });
 
 export const resetLimit = (key) =>
   act({ title: "Reset this limit", text: `The override and pause of ${key} end, and each job's own limit applies.`, button: "Reset", request: request("AdminService/ResetLimit", { key }), done: "Override removed" });

@@ -43,7 +43,7 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
         (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= ? AND {no_index("queue_id")} = q.id
           ORDER BY visible_at LIMIT 1),
         (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND {no_index("j.queue_id")} = q.id
-            AND {control_sql.paused_until("j.limit_key")} <= ? AND NOT ({control_sql.task_is_paused("j.subject")}) LIMIT 1),
+            AND {control_sql.paused_until("j.limit_key")} <= ? AND {control_sql.pause_of("j")} IS NULL LIMIT 1),
         (SELECT id FROM mqlite_schedules
           WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= ? AND {no_text_index("target")} = q.name LIMIT 1),
         (SELECT 1 FROM mqlite_cancel_calls WHERE status IN ('stopping', 'ready') AND queue_name = q.name LIMIT 1),
@@ -95,7 +95,7 @@ def has_work(names: Sequence[str], max_pause_ms: int = 0) -> OperationSteps[bool
     check_range("max_pause_ms", max_pause_ms, 0, MAX_INT64)
     check_queue_names(names)
     # Maintenance soon releases these jobs. They are read first, so that a release cannot hide them.
-    if (yield from held_jobs.find_resumed_tasks().create_steps()):
+    if (yield from held_jobs.find_resumed().create_steps()):
         return True
     if (yield Statement(SELECT_RUNNING_REPLAY, (json.dumps(names),))):
         return True

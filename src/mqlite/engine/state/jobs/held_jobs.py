@@ -1,7 +1,7 @@
 """Moves jobs out of the way of claims while a control applies to them, and back.
 
-A paused task's job is *held*: its phase is "open", its message is deferred, and it has no slot.
-A row of `mqlite_held_jobs` distinguishes it from a job that its handler has deferred.
+A job whose task or property is paused is *held*: its phase is "open", its message is deferred, and
+it has no slot. A row for each of its pauses distinguishes it from a job that its handler has deferred.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.state import control_sql
+from mqlite.engine.state.control_sql import PAUSE_TABLES, Pause, PauseKind
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.limits import job_limits, shares
 from mqlite.engine.statements import Sql, in_list
@@ -29,17 +30,39 @@ SELECT_STATES: Final = Sql.no_lock(f"""
       FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE {in_list("j.seq")}
 """)
 SELECT_NEXT_FOR_SLOTS: Final = Sql.no_lock(f"""
-    SELECT seq, {control_sql.task_is_paused("j.subject")} FROM mqlite_jobs AS j
+    SELECT seq, {control_sql.pause_of("j")} FROM mqlite_jobs AS j
      WHERE limit_key = ?1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT ?2
 """)
-SELECT_HELD: Final = Sql.no_lock(
-    "SELECT held_seq FROM mqlite_held_jobs WHERE task = ? AND held_seq > ? ORDER BY held_seq LIMIT ?"
+SELECT_HELD_AMONG: Final = Sql.no_lock(
+    f"SELECT seq FROM mqlite_jobs AS j WHERE {in_list('seq')} AND {control_sql.is_held('j')}"
 )
-SELECT_NEXT_HELD_TASK: Final = Sql.no_lock(f"""
-    SELECT task, {control_sql.task_is_paused("h.task")} FROM mqlite_held_jobs AS h
-     WHERE task > ? ORDER BY task LIMIT 1
-""")
-DELETE_HELD: Final = Sql.write("DELETE FROM mqlite_held_jobs WHERE task = ? AND held_seq = ?")
+SELECT_HELD: Final = {
+    kind: Sql.no_lock(
+        f"SELECT held_seq FROM {tables.held} WHERE {tables.key} = ? AND held_seq > ? ORDER BY held_seq LIMIT ?"
+    )
+    for kind, tables in PAUSE_TABLES.items()
+}
+DELETE_HELD: Final = {
+    kind: Sql.write(f"DELETE FROM {tables.held} WHERE {tables.key} = ? AND held_seq = ?")
+    for kind, tables in PAUSE_TABLES.items()
+}
+
+
+def _select_resumed_sql(kind: PauseKind) -> str:
+    """Looks up the first key with held jobs after `?1`, and after each later pause. So the cost does
+    not grow with the held jobs, and the lowest resumed key after `?1` is always found."""
+    tables = PAUSE_TABLES[kind]
+    key = tables.key
+    return f"""
+    SELECT '{kind}', next_key FROM (
+        SELECT (SELECT h.{key} FROM {tables.held} AS h WHERE h.{key} > starts.after_key ORDER BY h.{key} LIMIT 1) AS next_key
+          FROM (SELECT CAST(?1 AS TEXT) AS after_key
+                UNION ALL SELECT {key} FROM {tables.pauses} WHERE {key} > ?1) AS starts) AS holders
+     WHERE next_key IS NOT NULL AND NOT ({tables.is_paused("holders.next_key")})
+    """
+
+
+SELECT_RESUMED: Final = Sql.no_lock("UNION ALL".join(map(_select_resumed_sql, PAUSE_TABLES)))
 
 
 class _JobState(NamedTuple):
@@ -53,7 +76,7 @@ def apply_controls(seqs: Sequence[int]) -> OperationSteps[bool]:
     """Decides again whether these queued or limited jobs may run. Returns whether there were any.
     A job that another transaction has locked is left to the claim that meets it."""
     jobs = yield from _lock_ready(seqs)
-    # Otherwise a freed slot could pass through a paused task's backlog one claim at a time.
+    # Otherwise a freed slot could pass through a paused backlog one claim at a time.
     if keys := {job.limit_key for job in jobs if job.phase == "open"} - {""}:
         depth = CHUNK_ROWS // len(keys) + 1
         row_lists = yield tuple(Statement(SELECT_NEXT_FOR_SLOTS, (key, depth)) for key in keys)
@@ -64,28 +87,43 @@ def apply_controls(seqs: Sequence[int]) -> OperationSteps[bool]:
     return bool(jobs)
 
 
+def add_pause(pause: Pause, seqs: Sequence[int]) -> OperationSteps[None]:
+    """Records that the pause also holds those of these deferred jobs that another one holds."""
+    if held := (yield from _select_held(seqs)):
+        yield ExecuteMany(job_phases.RECORD_HELD[pause.kind], [(pause.key, seq) for seq in held])
+
+
 @operation()
-def release_held(task: str, after_seq: int) -> OperationSteps[int]:
-    """Releases a task's next held jobs. Returns where to continue, or 0 at the end."""
-    seqs = [seq for (seq,) in (yield Statement(SELECT_HELD, (task, after_seq, CHUNK_ROWS)))]
+def release_held(pause: Pause, after_seq: int) -> OperationSteps[int]:
+    """Releases a pause's next jobs, unless another pause applies to them. Returns where to continue,
+    or 0 at the end."""
+    select = Statement(SELECT_HELD[pause.kind], (pause.key, after_seq, CHUNK_ROWS))
+    seqs = [seq for (seq,) in (yield select)]
     jobs, skipped = yield from _lock(seqs)
-    if rows := [(task, seq) for seq in seqs if seq not in skipped]:
-        yield ExecuteMany(DELETE_HELD, rows)
-    yield from _make_due(
-        [job for job in jobs if (job.phase, job.message_state) == ("open", "deferred")]
-    )
+    deferred = {
+        job.seq: job for job in jobs if (job.phase, job.message_state) == ("open", "deferred")
+    }
+    held = yield from _select_held([*deferred])
+    if rows := [(pause.key, seq) for seq in seqs if seq not in skipped]:
+        yield ExecuteMany(DELETE_HELD[pause.kind], rows)
+    yield from _make_due([deferred[seq] for seq in held])
     return seqs[-1] if len(seqs) == CHUNK_ROWS else 0
 
 
 @operation(read_only=True)
-def find_resumed_tasks() -> OperationSteps[list[str]]:
-    """Returns the tasks that are no longer paused, but still have held jobs."""
-    resumed, task = [], ""
-    while rows := (yield Statement(SELECT_NEXT_HELD_TASK, (task,))):
-        [(task, is_paused)] = rows
-        if not is_paused:
-            resumed.append(task)
-    return resumed
+def find_resumed() -> OperationSteps[list[Pause]]:
+    """Returns the pauses that have ended, but still have held jobs."""
+    resumed: set[Pause] = set()
+    position = ""
+    while rows := (yield Statement(SELECT_RESUMED, (position,))):
+        resumed.update(Pause(*row) for row in rows)
+        position = min(key for _, key in rows)
+    return sorted(resumed)
+
+
+def _select_held(seqs: Sequence[int]) -> OperationSteps[list[int]]:
+    rows = (yield Statement(SELECT_HELD_AMONG, (json.dumps(seqs),))) if seqs else []
+    return sorted(seq for (seq,) in rows)
 
 
 def _lock(seqs: Sequence[int]) -> OperationSteps[tuple[list[_JobState], set[int]]]:

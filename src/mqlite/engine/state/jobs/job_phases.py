@@ -26,7 +26,7 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
@@ -44,9 +44,16 @@ ACTIVATE: Final = Sql.write(f"""
     RETURNING queue_id, head
 """)
 """Makes deferred messages active."""
-RECORD_HELD: Final = Sql.write(
-    "INSERT INTO mqlite_held_jobs (task, held_seq) VALUES (?, ?) ON CONFLICT (task, held_seq) DO NOTHING"
-)
+RECORD_HELD: Final = {
+    kind: Sql.write(
+        f"INSERT INTO {tables.held} ({tables.key}, held_seq) VALUES (?, ?) ON CONFLICT ({tables.key}, held_seq) DO NOTHING"
+    )
+    for kind, tables in control_sql.PAUSE_TABLES.items()
+}
+SELECT_PAUSED_DIGESTS: Final = Sql.no_lock(f"""
+    SELECT own.digest, own.seq FROM mqlite_job_properties AS own
+     WHERE {in_list("own.seq")} AND {control_sql.PAUSE_TABLES["property"].is_paused("own.digest")}
+""")
 RESET_AFTER_FAILURE: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET progress = 0, note = '', error = ? WHERE {in_list("seq")} RETURNING seq, limit_key
@@ -83,6 +90,20 @@ that it spent blocked. The statement resets each message's age, its position in 
 Parameters: the current time (three times), and the sequence numbers."""
 
 
+class _DueJob(NamedTuple):
+    seq: int
+    phase: str
+    limit_key: str
+    paused_task: str | None
+    paused_digest: str | None
+    """Identifies one of the job's paused properties."""
+    has_shares: bool | None
+
+    @property
+    def may_run(self) -> bool:
+        return self.phase == "open" and not (self.paused_task or self.paused_digest)
+
+
 def set_phases_of_due_jobs(
     seqs: Sequence[int], freed_keys: Collection[str] = ()
 ) -> OperationSteps[list[int]]:
@@ -93,21 +114,32 @@ def set_phases_of_due_jobs(
     """
     if not seqs:
         return []
-    jobs = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
-    rows = [row[:4] for row in jobs]
-    if (shared := [seq for seq, *_, has_shares in jobs if has_shares]) and (
-        yield IN_APP_TRANSACTION
-    ):
+    rows = yield Statement(job_transitions.SET_PHASE_WHEN_DUE, (json.dumps(seqs),))
+    jobs = [_DueJob(*row) for row in rows]
+    if (shared := [job.seq for job in jobs if job.has_shares]) and (yield IN_APP_TRANSACTION):
         yield from follow_ups.record(follow_ups.JOIN_SHARES, [json.dumps(shared)])
-    if held := [(paused, seq) for seq, phase, _, paused in rows if paused and phase == "open"]:
-        yield ExecuteMany(RECORD_HELD, held)
-        if (yield IN_APP_TRANSACTION):  # A resume before the commit cannot see these jobs.
-            yield from follow_ups.record(follow_ups.RELEASE_IF_RESUMED, (task for task, _ in held))
-    if seqs_to_defer := [seq for seq, phase, _, paused in rows if paused or phase != "open"]:
+    if stopped := [job for job in jobs if not job.may_run]:
+        yield from _record_held([job for job in stopped if job.phase == "open"])
+        seqs_to_defer = [job.seq for job in stopped]
         yield ExecuteMany(slot_changes.DEFER, [(json.dumps(seqs_to_defer),)])
-        limit_keys = [*freed_keys, *(key for _, phase, key, _ in rows if phase == "limited")]
+        limit_keys = [*freed_keys, *(job.limit_key for job in stopped if job.phase == "limited")]
         yield from admission.assign_slots(limit_keys, newly_due_seqs={*seqs_to_defer})
-    return [seq for seq, phase, _, paused in rows if phase == "open" and not paused]
+    return [job.seq for job in jobs if job.may_run]
+
+
+def _record_held(jobs: Sequence[_DueJob]) -> OperationSteps[None]:
+    """Records each job under all its pauses, so that each of them counts the job."""
+    if by_task := [(job.paused_task, job.seq) for job in jobs if job.paused_task]:
+        yield ExecuteMany(RECORD_HELD["task"], by_task)
+    if by_property := [(job.paused_digest, job.seq) for job in jobs if job.paused_digest]:
+        # The query may miss a pause that has just ended. Its row is still needed, or nothing would
+        # release the job.
+        rows = yield Statement(SELECT_PAUSED_DIGESTS, (json.dumps([s for _, s in by_property]),))
+        by_property = sorted({*by_property, *map(tuple, rows)})
+        yield ExecuteMany(RECORD_HELD["property"], by_property)
+    if jobs and (yield IN_APP_TRANSACTION):  # A resume before the commit cannot see these jobs.
+        keys = (key for key, _ in by_task + by_property)
+        yield from follow_ups.record(follow_ups.RELEASE_IF_RESUMED, keys)
 
 
 def reset_for_retry(is_due_now_by_seq: Mapping[int, bool], error: str) -> OperationSteps[None]:

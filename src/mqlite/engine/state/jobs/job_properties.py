@@ -5,7 +5,8 @@ One of a job's rows also has all its properties as JSON, unless the job keeps no
 
 A job that mqlite 0.3 enqueued has no such rows, nor has one from an outbox before the migration. To
 distinguish them from jobs without properties at no cost, every other job has a negative `call_id`.
-Such a job is *unindexed*: its properties are read from its message, and copied to rows when it ends.
+Such a job is *unindexed*: its properties are read from its message, and copied to rows when it ends
+or when any property is paused.
 """
 
 from __future__ import annotations
@@ -54,7 +55,10 @@ MOVE: Final = Sql.write("UPDATE mqlite_job_properties SET seq = ? WHERE seq = ?"
 SELECT_OF_MESSAGE: Final = Sql.no_lock(
     f"SELECT {OF_MESSAGE_SQL}, {SHOWN_SQL}, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = ?"
 )
-SELECT_ENDED: Final = Sql.no_lock(f"""
+LOCK_WITHOUT_ROWS: Final = Sql.for_update(
+    f"SELECT seq FROM mqlite_messages AS j WHERE {in_list('seq')} AND NOT ({_HAS_ROWS}) ORDER BY seq"
+)
+SELECT_TO_COPY: Final = Sql.no_lock(f"""
     SELECT j.seq, j.job_id, j.keep_arguments, j.parent_id, {OF_MESSAGE_SQL}
       FROM mqlite_jobs AS j WHERE {in_list("j.seq")}
 """)
@@ -143,22 +147,38 @@ def _without(properties: Mapping[str, str], others: Mapping[str, str]) -> dict[s
 
 
 def copy_from_messages(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Gives rows to unindexed jobs that are ending. A child can then also be found by the
-    properties of its ancestors."""
+    """Gives rows to unindexed jobs that are ending."""
+    if rows := (yield from _rows_from_messages(seqs, needs_ancestors=True)):
+        yield from delete({row[0] for row in rows})  # An earlier copy may predate a debounce.
+        yield ExecuteMany(INSERT, rows)
+
+
+def add_missing_rows(seqs: Sequence[int]) -> OperationSteps[None]:
+    """Gives rows to those of these unindexed jobs that have a message and no rows yet."""
+    # The lock keeps a concurrent debounce or deletion from leaving stale rows.
+    locked = [seq for (seq,) in (yield Statement(LOCK_WITHOUT_ROWS, (json.dumps(seqs),)))]
+    if locked and (rows := (yield from _rows_from_messages(locked, needs_ancestors=False))):
+        yield ExecuteMany(INSERT, rows)
+
+
+def _rows_from_messages(
+    seqs: Sequence[int], *, needs_ancestors: bool
+) -> OperationSteps[list[tuple[int, str, str, str]]]:
+    """A child also gets rows for the properties of its ancestors. If those are gone, it gets none
+    with `needs_ancestors`, and otherwise only its own."""
     rows: list[tuple[int, str, str, str]] = []
     inherited: dict[str, dict[str, str] | None] = {}
-    jobs = yield Statement(SELECT_ENDED, (json.dumps(seqs),))
+    jobs = yield Statement(SELECT_TO_COPY, (json.dumps(seqs),))
     for seq, job_id, keep_arguments, parent_id, stored in jobs:
         if parent_id not in inherited:
             inherited[parent_id] = yield from _read_with_ancestors(parent_id)
-        if stored is not None and (of_ancestors := inherited[parent_id]) is not None:
+        of_ancestors = inherited[parent_id]
+        if stored is not None and (of_ancestors is not None or not needs_ancestors):
             own = decode(stored)
-            texts = dict.fromkeys(digests(of_ancestors | own), "")
+            texts = dict.fromkeys(digests((of_ancestors or {}) | own), "")
             texts |= _text_by_digest(own, keep_arguments)
             rows += [(seq, digest, job_id, text) for digest, text in texts.items()]
-    if rows:
-        yield from delete({row[0] for row in rows})  # An earlier copy may predate a debounce.
-        yield ExecuteMany(INSERT, rows)
+    return rows
 
 
 def _read_with_ancestors(job_id: str) -> OperationSteps[dict[str, str] | None]:

@@ -113,7 +113,7 @@ def insert_through_trigger(
 
     The parameters are `InsertSingleMessage.row`, the FIFO group or 0, and the catalog version.
     `job_values` and the job's properties follow, if there are any. With `unless_paused`, the INSERT
-    writes nothing if the job's task is paused.
+    writes nothing if the job's task or one of its properties is paused.
     """
     view = f"mqlite_append_{has_payload:d}{has_job:d}{has_job_properties:d}{unless_paused:d}"
     job_columns = [*_JOB_COLUMNS] if has_job else []
@@ -127,6 +127,9 @@ def insert_through_trigger(
     condition = f"NEW.catalog = {CATALOG_VERSION_SQL}"
     if unless_paused:
         condition += f" AND NOT ({control_sql.task_is_paused('NEW.job_subject')})"
+        if has_job_properties:
+            entries = "json_each(NEW.job_properties)"
+            condition += f" AND NOT {control_sql.any_property_is_paused(entries)}"
     create_view = f"""CREATE TEMP VIEW IF NOT EXISTS {view} ({", ".join(view_columns)})
         AS SELECT {", ".join(["NULL"] * len(view_columns))}"""
     create_trigger = f"""CREATE TEMP TRIGGER IF NOT EXISTS {view}_trigger INSTEAD OF INSERT ON {view}

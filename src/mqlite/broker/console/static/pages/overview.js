@@ -1,7 +1,7 @@
 // The start page: overall health, totals, and the queues that need attention.
 
 import { can } from "../api.js";
-import { describeOverride, loadOverrides, loadPausedTasks } from "../controls.js";
+import { describeOverride, loadOverrides, loadPausedProperties, loadPausedTasks } from "../controls.js";
 import { h } from "../dom.js";
 import { brief, count, counted, duration, now, time } from "../format.js";
 import { href } from "../page.js";
@@ -22,8 +22,8 @@ export const overview = {
   name: "Overview",
   path: "",
   async load(page, counting) {
-    const [deadWorkers, paused, overrides] = await Promise.all([loadDeadWorkers(page), loadPausedTasks(page), can("manage") ? loadOverrides(page) : [], loadHistory(page), observe(page), explain(page, counting)]);
-    return { deadWorkers, paused, overrides };
+    const [deadWorkers, paused, properties, overrides] = await Promise.all([loadDeadWorkers(page), loadPausedTasks(page), loadPausedProperties(page), can("manage") ? loadOverrides(page) : [], loadHistory(page), observe(page), explain(page, counting)]);
+    return { deadWorkers, paused, properties, overrides };
   },
   view(page) {
     const { queues } = page.stats;
@@ -63,7 +63,7 @@ function leases(queues) {
   return ends > now() ? ["next lease ends ", time(ends)] : "a lease has expired";
 }
 
-/** Renders the workers, queues, tasks and limits that need attention, with the reasons. Returns null if there are none. */
+/** Renders the workers, queues, tasks, properties and limits that need attention, with the reasons. Returns null if there are none. */
 function attention(page) {
   const { groups = [] } = page.part("errors");
   const found = page.stats.queues.flatMap((queue) => problems(queue, causes(queue.queue, groups)));
@@ -99,8 +99,11 @@ const workerProblems = (workers) =>
     weight: 2 * URGENT,
   }));
 
-const controls = ({ paused, overrides }) => [
-  ...paused.map(({ name, held, changed_by }) => ({ name, link: href("tasks"), tone: "warn", what: "task paused", why: `${count(held)} held, by ${changed_by}`, weight: held })),
+const pause = (what, name, { held, changed_by }) => ({ name, link: href("tasks"), tone: "warn", what, why: `${count(held)} held, by ${changed_by}`, weight: held });
+
+const controls = ({ paused, properties, overrides }) => [
+  ...paused.map((each) => pause("task paused", each.name, each)),
+  ...properties.map((each) => pause("property paused", `${each.name}=${each.value}`, each)),
   ...overrides.map(({ key, waiting, override }) => ({
     name: key,
     link: href("limits", { show: "overridden" }),

@@ -1,7 +1,7 @@
 // Tasks: their jobs by state, and the throughput, failure rate and times of their recent attempts.
 
 import { can } from "../api.js";
-import { changeButton, loadPausedTasks, pauseTask, resumeTask } from "../controls.js";
+import { changeButton, loadPausedProperties, loadPausedTasks, pauseTask, resumeProperty, resumeTask } from "../controls.js";
 import { h } from "../dom.js";
 import { brief, count, duration, readDuration, time } from "../format.js";
 import { href } from "../page.js";
@@ -17,16 +17,16 @@ export const tasks = {
   name: "Tasks",
   path: "tasks",
   async load(page) {
-    const [stats, paused] = await Promise.all([page.call("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }), loadPausedTasks(page)]);
-    return { ...stats, paused };
+    const [stats, paused, properties] = await Promise.all([page.call("AdminService/ListTaskStats", { window_ms: readDuration(chosen(page)) }), loadPausedTasks(page), loadPausedProperties(page)]);
+    return { ...stats, paused, properties };
   },
   view(page) {
     const { tasks, paused } = page.data;
     const shared = { rows: tasks, key: ({ queue, task }) => `${queue}\n${task}`, sort: "task" };
-    if (!tasks.length) return [heading("Tasks"), pausedCard(paused), card(null, empty("No tasks", "Jobs and messages are counted here by their subject."))];
+    if (!tasks.length) return [heading("Tasks"), pausedCards(page.data), card(null, empty("No tasks", "Jobs and messages are counted here by their subject."))];
     return [
       heading("Tasks", switcher("Window", chosen(page), WINDOWS.map((window) => [window, page.href({ window })]))),
-      pausedCard(paused),
+      pausedCards(page.data),
       card(
         `Attempts in the last ${chosen(page)}`,
         table(page, { ...shared, columns: can("manage") ? [...ATTEMPTS, pauseColumn(paused)] : ATTEMPTS, filter: "Find a task", label: "Attempts by task" }),
@@ -37,10 +37,13 @@ export const tasks = {
   },
 };
 
-function pausedCard(paused) {
-  const line = ({ name, held, changed_at_ms, changed_by }) =>
-    h("div.tools", { key: name }, h("b", name), h("span.quiet", `${count(held)} held, paused `, time(changed_at_ms), ` by ${changed_by}`), can("manage") && changeButton("Resume", name, () => resumeTask(name)));
-  return paused.length > 0 && card("Paused tasks", paused.map(line));
+function pausedCards({ paused, properties }) {
+  const line = (label, { held, changed_at_ms, changed_by }, resume) =>
+    h("div.tools", { key: label }, h("b", label), h("span.quiet", `${count(held)} held, paused `, time(changed_at_ms), ` by ${changed_by}`), can("manage") && changeButton("Resume", label, resume));
+  return [
+    paused.length > 0 && card("Paused tasks", paused.map((each) => line(each.name, each, () => resumeTask(each.name)))),
+    properties.length > 0 && card("Paused properties", properties.map((each) => line(`${each.name}=${each.value}`, each, () => resumeProperty(each.name, each.value)))),
+  ];
 }
 
 const pauseColumn = (paused) => ({

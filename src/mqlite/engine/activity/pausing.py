@@ -1,0 +1,93 @@
+"""Moves the jobs of a paused or resumed task or property. They move in short transactions, so that
+other work goes on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.jobs import job_search, job_selection
+from mqlite.engine.messages.views.browse import PeekCriteria
+from mqlite.engine.state.control_sql import PAUSE_TABLES, Pause, PauseKind
+from mqlite.engine.state.jobs import held_jobs
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import ExecuteMany, OperationSteps, TransactionPlan, operation
+from mqlite.types.integers import MAX_INT64
+
+DELETE_PAUSE: Final = {
+    kind: Sql.write(f"DELETE FROM {tables.pauses} WHERE {tables.key} = ?")
+    for kind, tables in PAUSE_TABLES.items()
+}
+
+
+def count_held_sql(kind: PauseKind, *sources: str) -> str:
+    """Returns SQL for the number of jobs that the row `pause` holds. Each of `sources` is a table
+    and a condition that a job must also meet.
+
+    Intersecting indexes reads far fewer pages than a lookup for each held job. Without `queues`,
+    PostgreSQL may read the table of queues again for each of them.
+    """
+    tables = PAUSE_TABLES[kind]
+    held = f"FROM {tables.held} WHERE {tables.key} = pause.{tables.key}"
+    deferred = "mqlite_messages WHERE state = 'deferred' AND queue_id IN (SELECT id FROM queues)"
+    intersections = "".join(
+        f"""
+        INTERSECT
+        SELECT seq FROM {source}
+           AND seq >= (SELECT min(held_seq) {held})
+           AND seq <= (SELECT max(held_seq) {held})"""
+        for source in (deferred, *sources)
+    )
+    return f"""(SELECT count(*) FROM (
+        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues)
+        SELECT held_seq {held}{intersections}) AS held)"""
+
+
+def hold_due_jobs(pause: Pause, criteria: PeekCriteria) -> TransactionPlan[None]:
+    """Holds the due jobs of a stored pause, which `criteria` selects."""
+    # The newest jobs go first, so that freed slots do not pass to jobs that are about to be held.
+    position = MAX_INT64
+    while position:
+        jobs, position = yield _find_due(criteria, position)
+        if jobs:
+            yield _hold(pause, jobs)
+
+
+@operation(read_only=True)
+def _find_due(
+    criteria: PeekCriteria, before_seq: int
+) -> OperationSteps[tuple[list[job_selection.Candidate], int]]:
+    selection = job_selection.JobSelection(
+        states=frozenset({"queued", "limited", "deferred"}), criteria=criteria
+    )
+    scan = job_search.JobScan(selection, None, before_seq, newest_first=True)
+    jobs = yield from scan.next_page(held_jobs.CHUNK_ROWS)
+    return jobs, scan.position
+
+
+@operation()
+def _hold(pause: Pause, jobs: Sequence[job_selection.Candidate]) -> OperationSteps[None]:
+    yield from held_jobs.apply_controls([job.seq for job in jobs if job.state != "deferred"])
+    yield from held_jobs.add_pause(pause, [job.seq for job in jobs if job.state == "deferred"])
+
+
+def resume(pause: Pause) -> TransactionPlan[None]:
+    yield from _release_after(pause, (yield _resume(pause)))
+
+
+@operation()
+def _resume(pause: Pause) -> OperationSteps[int]:
+    yield ExecuteMany(DELETE_PAUSE[pause.kind], [(pause.key,)])
+    return (yield from held_jobs.release_held(pause, 0).create_steps())
+
+
+def _release_after(pause: Pause, position: int) -> TransactionPlan[None]:
+    while position:
+        position = yield held_jobs.release_held(pause, position)
+
+
+def release_leftovers() -> TransactionPlan[None]:
+    """Releases the jobs that a resume has missed: it was interrupted, or they were part of a
+    transaction that was still open."""
+    for pause in (yield held_jobs.find_resumed()):
+        yield from _release_after(pause, (yield held_jobs.release_held(pause, 0)))
