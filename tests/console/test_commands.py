@@ -79,6 +79,7 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
         },
     ),
     ("AdminService/PauseSchedule", {"queue": "events", "name": "nightly"}),
+    ("AdminService/ResumeProperty", {"name": "-tenant", "value": "it's = $HOME"}),
     ("QueueService/CancelJob", {"id": "-a job", "reason": "it's late"}),
     ("AdminService/BulkStep", {"action": "cancel", "task": "--orders", "states": ["active"]}),
     (
@@ -93,6 +94,7 @@ def prepare(mq: Embedded) -> None:
     """What the console cannot make."""
     mq.create_queue("q", dead_letter_on_expire=False, keep_leases=True)
     mq.enqueue("q", id="-a job")
+    mq.pause_property("-tenant", "it's = $HOME")
 
 
 def what_is_there(mq: Embedded) -> list[Any]:
@@ -105,7 +107,8 @@ def what_is_there(mq: Embedded) -> list[Any]:
     ]
     paused = [each.paused for each in mq.list_schedules()]
     jobs = [(each.state, each.error) for each in mq.list_jobs()]
-    return [queues, messages, mq.list_subscriptions(), schedules, paused, jobs]
+    properties = mq.list_paused_properties()
+    return [queues, messages, mq.list_subscriptions(), schedules, paused, jobs, properties]
 
 
 def comparable(message: MessageData) -> dict[str, Any]:

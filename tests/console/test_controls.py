@@ -55,3 +55,22 @@ def test_jobs_are_updated(tab, mq):
     tab.see("1 updated")
     [message] = mq.receive("q")
     assert (message.text, message.priority) == ('{"kwargs":{"a":9007199254740993}}', -5)
+
+
+def test_a_paused_property_is_shown_and_resumed(tab, mq):
+    mq.create_queue("q")
+    job = mq.enqueue("q", subject="page", properties={"tenant": "<b>acme"})
+    mq.pause_property("tenant", "<b>acme")
+    tab.go("#/jobs")
+    tab.see("its property is paused")
+    tab.go("#/")
+    tab.see("property paused")
+    tab.see("1 held")
+    tab.check_looks()
+    tab.click("tenant=<b>acme")
+    tab.see("Paused properties")
+    tab.check_looks()
+    tab.click("Resume tenant=<b>acme")
+    tab.answer("Resume")
+    tab.see("Resumed")
+    assert (mq.get_job(job).state, mq.list_paused_properties()) == ("queued", [])

@@ -28,6 +28,7 @@ class BulkJobModel(ScheduledJobModel):
             self.receive: 45,
             self.redrive: 0.5,
             self.pause_task: 6 if self.paused_tasks else 1,
+            self.pause_property: 6 if self.paused_properties else 1,
         }
 
     def bulk_update(self, queue):

@@ -1,4 +1,4 @@
-"""The job model, with paused tasks, overridden limits and updates."""
+"""The job model, with paused tasks and properties, overridden limits and updates."""
 
 import json
 import warnings
@@ -10,6 +10,8 @@ import mqlite
 
 from .waiting_jobs import WaitingJobModel
 
+PROPERTIES = ({}, {"tenant": "x"}, {"tenant": "y"}, {"tenant": "y", "region": "x"})
+
 
 class ControlledJobModel(WaitingJobModel):
     """A held job is `ready` here, and may not start. No handler defers its job."""
@@ -19,9 +21,26 @@ class ControlledJobModel(WaitingJobModel):
     def __init__(self, database, seed):
         super().__init__(database, seed)
         self.paused_tasks, self.overrides, self.paused_until = set(), {}, {}
+        self.paused_properties, self.inherited = set(), {}
 
     def actions(self):
-        return super().actions() | {self.pause_task: 6, self.set_limit: 8, self.update: 8}
+        return super().actions() | {
+            self.pause_task: 6,
+            self.pause_property: 8 if self.paused_properties else 3,
+            self.set_limit: 8,
+            self.update: 8,
+        }
+
+    def pause_property(self, queue):
+        pairs = [("tenant", "x"), ("tenant", "y"), ("region", "x")]
+        # A resume is more likely than a second pause, or few jobs would ever run.
+        pair = self.random.choice(pairs + 2 * sorted(self.paused_properties))
+        print("  ", pair)
+        self.paused_properties ^= {pair}
+        is_paused = pair in self.paused_properties
+        (self.mq.pause_property if is_paused else self.mq.resume_property)(*pair)
+        listed = [(each.name, each.value) for each in self.mq.list_paused_properties()]
+        assert listed == sorted(self.paused_properties)
 
     def pause_task(self, queue):
         task = self.random.choice("st")
@@ -78,12 +97,34 @@ class ControlledJobModel(WaitingJobModel):
     def _some_job(self, *args, **options):
         job = super()._some_job(*args, **options)
         body = json.dumps({"kwargs": {"a": job.id}}).encode()
-        return replace(
-            job, message=replace(job.message, subject=self.random.choice("stu"), body=body)
-        )
+        subject, properties = self.random.choice("stu"), self.random.choice(PROPERTIES)
+        print("  ", subject, properties)
+        message = replace(job.message, subject=subject, body=body, properties={**properties})
+        return replace(job, message=message)
+
+    def _gather(self, parent, wait, *, is_new):
+        self.inherited = parent.given.message.properties
+        was_accepted = super()._gather(parent, wait, is_new=is_new)
+        self.inherited = {}
+        return was_accepted
+
+    def _enqueue(self, given, after, earlier):
+        takes_properties = earlier is None or (given.debounce_ms and given.id not in self.jobs)
+        super()._enqueue(given, after, earlier)
+        if takes_properties:
+            job = earlier or self.jobs[given.id]
+            properties = self.inherited | given.message.properties
+            job.given = replace(
+                job.given, message=replace(job.given.message, properties=properties)
+            )
 
     def _may_start(self, job):
-        return job.given.message.subject not in self.paused_tasks and super()._may_start(job)
+        message = job.given.message
+        return (
+            message.subject not in self.paused_tasks
+            and self.paused_properties.isdisjoint(message.properties.items())
+            and super()._may_start(job)
+        )
 
     def _may_release(self, job):
         """A released job keeps its slot even if a reset has lowered the limit meanwhile."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import suppress
 
 import pytest
 
 from mqlite import chain, job, limit
-from mqlite.engine.activity import bulk_changes, task_pauses
+from mqlite.engine.activity import bulk_changes, property_pauses, task_pauses
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_enqueueing import enqueue
 from mqlite.engine.messages import receive, settle_batch
@@ -88,3 +89,25 @@ def test_held_jobs_do_not_slow_down_a_claim() -> None:
         return made.cost(lambda _: None, lambda _: receive.claim("q0", 10))
 
     assert cost(5000) <= 1.05 * cost(0)
+
+
+def test_a_paused_backlog_moves_in_bounded_transactions_and_slows_down_no_claim() -> None:
+    def costs(size: int) -> tuple[int, int, int]:
+        backlog = (job("q0", properties={"tenant": "a"}) for _ in range(size))
+        made = database(*backlog, job("q0"))
+
+        def highest_cost(plan) -> int:
+            highest, result = 0, None
+            with suppress(StopIteration):
+                while True:
+                    step = plan.send(result)
+                    highest = max(highest, made.cost(lambda _, step=step: step, lambda step: step))
+                    result = made.run(step)
+            return highest
+
+        pause = highest_cost(property_pauses.pause("tenant", "a", ""))
+        claim = made.cost(lambda _: None, lambda _: receive.claim("q0", 10))
+        return pause, claim, highest_cost(property_pauses.resume("tenant", "a"))
+
+    for many, few in zip(costs(10_000), costs(2000), strict=True):
+        assert many <= 1.1 * few

@@ -8,7 +8,7 @@ from typing import Final
 
 from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.messages.views.browse import PeekCriteria
-from mqlite.engine.state.control_sql import PAUSE_TABLES, Pause, PauseKind
+from mqlite.engine.state.control_sql import PAUSE_TABLES, Pause
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, TransactionPlan, operation
@@ -18,29 +18,6 @@ DELETE_PAUSE: Final = {
     kind: Sql.write(f"DELETE FROM {tables.pauses} WHERE {tables.key} = ?")
     for kind, tables in PAUSE_TABLES.items()
 }
-
-
-def count_held_sql(kind: PauseKind, *sources: str) -> str:
-    """Returns SQL for the number of jobs that the row `pause` holds. Each of `sources` is a table
-    and a condition that a job must also meet.
-
-    Intersecting indexes reads far fewer pages than a lookup for each held job. Without `queues`,
-    PostgreSQL may read the table of queues again for each of them.
-    """
-    tables = PAUSE_TABLES[kind]
-    held = f"FROM {tables.held} WHERE {tables.key} = pause.{tables.key}"
-    deferred = "mqlite_messages WHERE state = 'deferred' AND queue_id IN (SELECT id FROM queues)"
-    intersections = "".join(
-        f"""
-        INTERSECT
-        SELECT seq FROM {source}
-           AND seq >= (SELECT min(held_seq) {held})
-           AND seq <= (SELECT max(held_seq) {held})"""
-        for source in (deferred, *sources)
-    )
-    return f"""(SELECT count(*) FROM (
-        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues)
-        SELECT held_seq {held}{intersections}) AS held)"""
 
 
 def hold_due_jobs(pause: Pause, criteria: PeekCriteria) -> TransactionPlan[None]:

@@ -28,17 +28,22 @@ from mqlite.types.controls import PausedProperty
 
 _MAX_VALUE_CHARS: Final = 1024
 """Each listing of the pauses repeats the value."""
-_STILL_HAS_PROPERTY: Final = "mqlite_job_properties WHERE digest = pause.digest"
-"""A debounce can replace the properties of a held job."""
 
 INSERT_PAUSE: Final = Sql.write("""
     INSERT INTO mqlite_paused_properties (digest, property, changed_at, changed_by) VALUES (?, ?, ?, ?)
     ON CONFLICT (digest) DO NOTHING
 """)
-SELECT_PAUSES: Final = Sql.no_lock(f"""
-    SELECT property, changed_at, changed_by, {pausing.count_held_sql("property", _STILL_HAS_PROPERTY)}
+SELECT_PAUSES: Final = Sql.no_lock("""
+    SELECT property, changed_at, changed_by, (
+        SELECT count(*) FROM mqlite_held_by_property AS h
+         WHERE h.digest = pause.digest
+           AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = h.held_seq) = 'deferred'
+           AND (SELECT own.seq FROM mqlite_job_properties AS own
+                 WHERE own.seq = h.held_seq AND own.digest = h.digest) IS NOT NULL)
       FROM mqlite_paused_properties AS pause WHERE digest > ''
 """)
+"""Looks up each held job, because many tenants may be paused, and intersecting indexes as for tasks
+would read all deferred messages for each of them. A debounce may have replaced a job's properties."""
 SELECT_PROPERTIES: Final = Sql.no_lock(
     "SELECT property FROM mqlite_paused_properties WHERE digest > ''"
 )

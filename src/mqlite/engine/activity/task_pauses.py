@@ -23,10 +23,19 @@ from mqlite.types.controls import PausedTask
 INSERT_PAUSE: Final = Sql.write(
     "INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES (?, ?, ?) ON CONFLICT (task) DO NOTHING"
 )
-SELECT_PAUSES: Final = Sql.no_lock(f"""
-    SELECT task, changed_at, changed_by, {pausing.count_held_sql("task")}
+SELECT_PAUSES: Final = Sql.no_lock("""
+    SELECT task, changed_at, changed_by, (SELECT count(*) FROM (
+        WITH queues AS MATERIALIZED (SELECT id FROM mqlite_queues)
+        SELECT held_seq FROM mqlite_held_jobs WHERE task = pause.task
+        INTERSECT
+        SELECT seq FROM mqlite_messages
+         WHERE state = 'deferred' AND queue_id IN (SELECT id FROM queues)
+           AND seq >= (SELECT min(held_seq) FROM mqlite_held_jobs WHERE task = pause.task)
+           AND seq <= (SELECT max(held_seq) FROM mqlite_held_jobs WHERE task = pause.task)) AS held)
       FROM mqlite_paused_tasks AS pause WHERE task > '' ORDER BY task
 """)
+"""Intersecting two indexes reads far fewer pages than a lookup for each held job. Without `queues`,
+PostgreSQL may read the table of queues again for each of them."""
 
 
 def pause(task: str, operator: str) -> TransactionPlan[str]:
