@@ -32,7 +32,9 @@ def test_a_pause_holds_present_and_future_jobs_in_order(world, mq, monkeypatch):
     running = one(mq, "q")
     mq.pause_property("tenant", "acme")
     assert held(mq) == {"acme": 3}
-    new = [*add(mq, "e", subject="t", properties=ACME), *add(mq, "fg", properties=ACME)]
+    new = [*add(mq, "e", subject="t", properties=ACME), *add(mq, "f", properties=ACME)]
+    new += add(mq, "gi", properties=ACME)
+    mq.cancel_job("i")
     assert {(job.state, job.paused) for job in new} == {("deferred", "property")}
     add(mq, "h", properties=ACME, delay=1)
     add(mq, "x", subject="t", properties=OTHER | {"owner": "acme"})

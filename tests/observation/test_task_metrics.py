@@ -19,6 +19,7 @@ FAMILIES = {
     "mqlite_workers": {"state"},
     "mqlite_task_snoozes_total": {"queue", "task"},
     "mqlite_task_paused": {"task"},
+    "mqlite_paused_properties": {"property"},
     "mqlite_limit_overrides": {"kind"},
     "mqlite_queue_backlog": {"queue"},
     "mqlite_queue_paused": {"queue"},
@@ -77,9 +78,14 @@ def test_held_jobs_are_no_backlog(reopen):
         mq.enqueue("q", **options)
     mq.pause_task("t")
     mq.set_limit("api", paused=True)
+    mq.enqueue("q", properties={"tenant": "acme"})
+    for tenant in "acme", "globex":
+        mq.pause_property("tenant", tenant)
     found = scrape(mq)
     assert found["mqlite_queue_backlog", "q"] == 1
     assert found["mqlite_task_paused", "t"] == found["mqlite_limit_overrides", "paused"] == 1
+    assert found["mqlite_paused_properties", "tenant"] == 2
+    assert "acme" not in str(found)
 
 
 def test_what_waits_for_a_dead_letter_is_no_backlog(reopen):

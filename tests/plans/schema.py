@@ -41,6 +41,8 @@ ONE_ROW_FOR_EACH = {
     "mqlite_replays": "running or recent replay, with its position",
     "mqlite_paused_tasks": "paused task",
     "mqlite_held_jobs": "job that a paused task holds",
+    "mqlite_paused_properties": "paused value of a property",
+    "mqlite_held_by_property": "job that a paused property holds",
     "mqlite_slots": "attempt that counts against a limit",
     "mqlite_limit_overrides": "limit key that is overridden or paused",
     "mqlite_job_limits": "job whose limit has a `share` or counts starts",

@@ -81,6 +81,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.set_limit("shared", rate=1, per="1m")
         mq.cancel_job(mq.receive("tenants")[0].job_id)
         mq.pause_task("held")
+        mq.pause_property("tenant", "é")
         mq.set_limit("overridden", concurrency=2)
         paused = mq.enqueue("failing", subject="held", properties={"tenant": "é"})
         mq.update_job(paused, priority=1)

@@ -215,7 +215,7 @@ def _start_blocking(queue_id: int, name: str) -> OperationSteps[str | None]:
 
 
 def name_older_workers() -> OperationSteps[str]:
-    """Names the running workers that know neither `block_on_dead_letter` nor a topic's `retain`."""
+    """Names the running workers that know no `block_on_dead_letter`, `retain` or paused property."""
     now: int = yield GET_TIME
     rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
     workers = [msgspec.json.decode(report, type=WorkerReport) for (report,) in rows]

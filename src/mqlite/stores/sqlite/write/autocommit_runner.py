@@ -121,7 +121,7 @@ class AutocommitRunner(SqliteRunner):
         job. An INSERT can write to only one table, so a temporary trigger writes the rows. SQLite
         runs the trigger as part of the INSERT, which keeps the write atomic.
         """
-        checks_pause = step.job_subject != "" and not self.may_lack_tables
+        checks_pause = bool(step.job_subject or step.job_properties) and not self.may_lack_tables
         kind = step.has_separate_payload, step.job_id != "", step.job_properties != "", checks_pause
         if (insert := self._trigger_inserts.get(kind)) is None:
             definitions, insert = autocommit_send.insert_through_trigger(*kind)
@@ -146,7 +146,7 @@ class AutocommitRunner(SqliteRunner):
             raise CannotAutocommit from None
         if self._connection.total_changes == changes_before:
             if checks_pause and self._sqlite_name_cache.verify(self.execute):
-                raise CannotAutocommit  # The task is paused, so the job must be held.
+                raise CannotAutocommit  # A pause applies, so the job must be held.
             raise StaleNameCache
         [(seq, is_first_in_group)] = self.execute(autocommit_send.SELECT_TRIGGER_RESULT).fetchall()
         if not is_first_in_group:
