@@ -19,6 +19,7 @@ import msgspec
 import mqlite
 from mqlite.cli import streams
 from mqlite.cli.activity.steps import SavedSteps, get_awaited_signal_name
+from mqlite.cli.activity.tasks import get_declared_tasks
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.deadletters import print_still_canceled_note
@@ -36,7 +37,7 @@ from mqlite.cli.times import format_time, parse_future_time
 from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ
 from mqlite.requests.base import run_requests
-from mqlite.requests.checks import parse_json_or_text
+from mqlite.requests.checks import parse_json, parse_json_or_text
 from mqlite.requests.name_checks import get_filter_hints, log_hint
 from mqlite.types.jobs import (
     JOB_STATES,
@@ -310,10 +311,14 @@ def _list_workflow(mq: MQ, job: Job) -> list[Job]:
     return sorted(members, key=lambda each: (each.step, each.seq_number))
 
 
+def _format_ids(ids: list[str]) -> str:
+    lines = ids[:_MAX_JOBS_SHOWN]
+    if omitted_count := len(ids) - len(lines):
+        lines.append(f"and {omitted_count} more")
+    return "\n".join(lines)
+
+
 def _detail_fields(job: Job) -> dict[str, str]:
-    after = job.after[:_MAX_JOBS_SHOWN]
-    if omitted_count := len(job.after) - len(after):
-        after.append(f"and {omitted_count} more")
     return {
         "id": job.id,
         "state": job.state,
@@ -329,9 +334,11 @@ def _detail_fields(job: Job) -> dict[str, str]:
             f"{format_value(name)}={format_value(value)}" for name, value in job.properties.items()
         ),
         "parent": job.parent_id,
+        "rerun-of": job.rerun_of,
+        "reruns": _format_ids(job.reruns[::-1]),
         "enqueued": format_time(job.enqueued_at_ms),
         "finished": format_time(job.finished_at_ms) if job.finished else "",
-        "after": "\n".join(after),
+        "after": _format_ids(job.after),
         **_status_fields(job),
         "result": "" if job.result is None else msgspec.json.encode(job.result).decode(),
         "error": job.error,
@@ -411,6 +418,26 @@ def retry(session: CommandSession, job_id: str) -> None:
         job = mq.retry_job(job_id)
     _print_outcome(session, "jobs-retry", job)
     print_still_canceled_note(job.still_canceled, "'mqlite jobs show' lists their workflow")
+
+
+@session_command(
+    "jobs rerun",
+    help="Enqueue a new job from a finished one, which stays as it is, and print the new id.",
+)
+@_job_id_argument
+@option(
+    "--from-step", metavar="name", help="keep what was stored before this step (default: nothing)"
+)
+@option("--kwargs", metavar="json", help="an object with the arguments to replace or add")
+@option(
+    "--id", help="the new job's id; if that rerun exists, nothing is enqueued (default: a UUID)"
+)
+def rerun(session: CommandSession, job_id: str, kwargs: str | None, **options: Any) -> None:
+    arguments = None if kwargs is None else parse_json(kwargs, "--kwargs")
+    get_declared_tasks()  # Importing them makes their parameters known.
+    with session.connect_existing() as mq:
+        job = mq.rerun_job(job_id, kwargs=arguments, **options)
+    _print_outcome(session, "jobs-rerun", job)
 
 
 @session_command(

@@ -1,25 +1,32 @@
-"""Shares what only a task's code knows, its aliases and secret parameters, with operators' calls.
+"""Shares what only a task's code knows, its aliases and parameters, with operators' calls.
 
 A process knows the tasks that it has declared. For other processes, workers store the facts as values.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
-from mqlite.errors import MqliteError
-from mqlite.requests import values
+from mqlite.errors import InvalidArgument, MqliteError
+from mqlite.requests import checks, values
 from mqlite.requests.base import RequestGenerator
+from mqlite.serialization.encoders import to_json
+from mqlite.serialization.secret_values import has_secret
 from mqlite.types.controls import TaskFacts
 from mqlite.types.values import MAX_KEYS
+
+if TYPE_CHECKING:
+    from inspect import Signature
 
 DECLARED: Final[dict[str, Callable[[], TaskFacts]]] = {}
 """This process's tasks by name and alias. Annotations may not resolve yet when a task is declared,
 so the facts are computed on use."""
+SIGNATURES: Final[dict[str, Signature]] = {}
+"""The signatures of this process's app tasks, by name. Workers do not store them."""
 
 
 def store(names: Iterable[str]) -> RequestGenerator[None]:
@@ -43,3 +50,37 @@ def get_other_names(name: str) -> RequestGenerator[tuple[str, ...]]:
     with suppress(MqliteError):  # The names serve only for hints.
         return TaskFacts.decode((yield values.GetValues(keys=[TaskFacts.key_of(name)]))).other_names
     return ()
+
+
+def list_parameters(name: str) -> list[str] | None:
+    """Returns a task's parameters in the form of `RerunJob.parameters`, or None if this process
+    does not know them."""
+    names = (name, *DECLARED[name]().other_names) if name in DECLARED else ()
+    signature = next((SIGNATURES[each] for each in names if each in SIGNATURES), None)
+    if signature is None:
+        return None
+    bare = [
+        each.replace(annotation=each.empty, default=each.empty)
+        for each in signature.parameters.values()
+    ]
+    text = str(signature.replace(parameters=bare, return_annotation=signature.empty))
+    return text[1:-1].split(", ") if bare else []
+
+
+def find_secret_parameters(name: str, among: Collection[str]) -> list[str]:
+    """Returns those of the names that this process knows as the task's secret parameters."""
+    secret = DECLARED[name]().secret_parameters if name in DECLARED else ()
+    return [each for each in secret if each in among]
+
+
+def encode_kwargs(kwargs: Mapping[str, Any] | None) -> tuple[dict[str, msgspec.Raw], list[str]]:
+    """Encodes an operator's corrections of a call. Also returns the names of the secret values."""
+    if kwargs is not None and not isinstance(kwargs, Mapping):
+        raise InvalidArgument(f"kwargs must be a dict, got {type(kwargs).__name__}")
+    encoded = {
+        checks.validate_text(name, "a key of kwargs"): msgspec.Raw(
+            to_json(value, f"argument {name!r}", reveal_secrets=has_secret(value))
+        )
+        for name, value in (kwargs or {}).items()
+    }
+    return encoded, [name for name, value in (kwargs or {}).items() if has_secret(value)]

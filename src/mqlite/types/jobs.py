@@ -52,6 +52,14 @@ PARENT_PROPERTY: Final = "mqlite.parent"
 CLEANUP_PROPERTY: Final = "mqlite.cleanup"
 """The property that marks the message of an `on_cancel` job, so that a filter can leave it out."""
 
+POSITIONAL_COUNT_PROPERTY: Final = "mqlite.positional"
+"""The message property that says how many arguments of a decorated task were passed by position.
+
+The calls `add(1, 2)` and `add(1, b=2)` have the same body. But a decorator's `wrapper(*args,
+**kwargs)` may treat them differently. With this count, the worker can pass the arguments exactly as
+the caller did.
+"""
+
 UPDATED_PROPERTY: Final = "mqlite.updated"
 """The property that names the updated arguments, with spaces between them, if the body also has
 positional ones. Only the worker knows which position a name has."""
@@ -216,6 +224,10 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     its options, or if a queue has refused its `on_cancel` job. Listings omit it."""
     kept_children: int = 0
     """How many children `update_job` has left with their old arguments."""
+    rerun_of: str = ""
+    """The id of the job from which `rerun_job` made this one. Listings omit it and `reruns`."""
+    reruns: list[str] = []
+    """The ids of the last 100 jobs that `rerun_job` made from this one, oldest first."""
 
     @property
     def finished(self) -> bool:
@@ -232,7 +244,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
             if not name.startswith(
                 ("arguments", "properties", "paused", "canceled_by", "updated_by", "kept_")
             )
-            and name != "warning"
+            and name not in ("warning", "rerun_of", "reruns")
         )
         return all(getattr(self, name) == getattr(other, name) for name in compared)
 

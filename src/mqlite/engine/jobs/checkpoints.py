@@ -71,25 +71,31 @@ lease in a setting of the transaction, and a trigger checks the lease again at t
 with the role of a replica runs no triggers, so it needs the lock after all.
 """
 _SAVE_TEMPLATE: Final = """
-    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) {}
+    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id, call_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value
+           value = excluded.value, call_id = excluded.id
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
 """Inserts or updates a checkpoint; `{}` supplies the row. A stored step is never overwritten, and
-then no row is returned."""
-SAVE: Final = Sql.write(_SAVE_TEMPLATE.format("VALUES (?, ?, ?, ?, ?, ?, ?)"))
-UPDATE_EXISTING: Final = Sql.write("""
+then no row is returned.
+
+A rerun must know whether a value was overwritten after a step, which times in milliseconds cannot
+show. So `call_id`, which otherwise only a signal uses, is 1 after the insert. After an update it is
+the id that a new row would have had."""
+SAVE: Final = Sql.write(_SAVE_TEMPLATE.format("VALUES (?, ?, ?, ?, ?, ?, ?, 1)"))
+UPDATE_EXISTING: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints
-       SET state = ?3, saved_at = ?4, fatal = ?5, value = CASE kind WHEN 'signal' THEN value ELSE ?6 END
+       SET state = ?3, saved_at = ?4, value = CASE kind WHEN 'signal' THEN value ELSE ?6 END,
+           fatal = CASE WHEN kind = 'gather' AND call_id = {waits.KEPT_GATHER} THEN 0 ELSE ?5 END
      WHERE job_id = ?7 AND name = ?2 AND kind = ?1 RETURNING id
 """)
 """Updates a signal or a gather, with the parameters of `SAVE`. Creating one needs the permission to
-send. A signal keeps its value, because only a sender may set that."""
+send. A signal keeps its value, because only a sender may set that. A gather that a rerun has kept
+never becomes fatal, because a retry would then retry the original's children."""
 _ROW_IF_LEASED: Final = f"""
-    SELECT ?, ?, ?, ?, ?, ?, job_id FROM mqlite_messages
+    SELECT ?, ?, ?, ?, ?, ?, job_id, 1 FROM mqlite_messages
      WHERE {settle.HOLDS_LIVE_LEASE} AND expires_at = 0 AND job_id <> ''
 """
 SAVE_IF_LEASED: Final = Sql.write(

@@ -60,7 +60,9 @@ _OPERATOR_COLUMNS: Final = f"""
     CASE WHEN j.phase = 'canceled' AND {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
          THEN {job_notes.latest_sql("canceled_by")} END,
     {job_notes.latest_sql("updated_by")},
-    {job_notes.latest_sql("warning")}"""
+    {job_notes.latest_sql("warning")},
+    {job_notes.latest_sql("rerun_of")},
+    {job_notes.latest_sql("rerun", "id")}"""
 SELECT_JOB: Final = Sql.no_lock(
     f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS}, {_OPERATOR_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
@@ -148,6 +150,8 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             canceler,
             updater,
             warning,
+            rerun_of,
+            has_reruns,
         )
     ] = rows
     job = job_from_row(tuple(job_columns))
@@ -160,6 +164,10 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     job.canceled_by = msgspec.json.decode(canceler) if canceler else ""
     job.updated_by = msgspec.json.decode(updater) if updater else ""
     job.warning = msgspec.json.decode(warning) if warning else ""
+    job.rerun_of = msgspec.json.decode(rerun_of) if rerun_of else ""
+    if has_reruns:
+        notes = yield Statement(job_notes.SELECT_RERUNS, (job.seq_number,))
+        job.reruns = [msgspec.json.decode(id_) for (id_,) in notes]
     job_arguments.set_arguments(job, arguments)
     job.properties = job_properties.decode(properties)
     if result is not None:

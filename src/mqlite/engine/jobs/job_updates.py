@@ -150,13 +150,36 @@ def _replace_arguments(
     [(data, stored_properties, content_type, payload_id)] = yield Statement(
         SELECT_CONTENT, (job.seq_number,)
     )
+    message = OutMessage(body=bytes(data), properties=content.decode_properties(stored_properties))
+    unknown = yield from correct_arguments(job, message, kwargs, unset, secret)
+    send.check_messages([message], max_bytes, "")
+    [stored] = yield from content.store_contents([message])
+    yield ExecuteMany(SET_JOB_ID, [("", job.seq_number)])
+    yield ExecuteMany(
+        debouncing.REPLACE_CONTENT, [(content_type, len(message.body), *stored, job.seq_number)]
+    )
+    yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
+    yield from content.delete_unreferenced_payloads([payload_id])
+    yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
+    return unknown
+
+
+def correct_arguments(
+    job: Job,
+    message: OutMessage,
+    kwargs: Mapping[str, msgspec.Raw],
+    unset: set[str],
+    secret: set[str],
+) -> OperationSteps[set[str]]:
+    """Changes the body and properties of `message`, which is a call of the job's task. Returns the
+    names in `unset` that the call does not have. Raises InvalidArgument."""
     not_a_call = InvalidArgument(
         f"job {job.id!r} has no kwargs, because its body is not a task's call"
     )
     try:
         # The other values stay as they are encoded, so that no number is rounded.
         body: dict[str, Any] = msgspec.json.decode(
-            to_utf8_without_bom(bytes(data)) or b"{}", type=dict[str, msgspec.Raw]
+            to_utf8_without_bom(message.body) or b"{}", type=dict[str, msgspec.Raw]
         )
         named = msgspec.json.decode(body.get("kwargs", b"{}"), type=dict[str, msgspec.Raw])
         positional = msgspec.json.decode(body.get("args", b"[]"), type=list[msgspec.Raw])
@@ -169,24 +192,15 @@ def _replace_arguments(
     }
     facts = yield from stored_values.get_values([TaskFacts.key_of(job.subject)], {}).create_steps()
     secret = secret.union(TaskFacts.decode(facts).secret_parameters)
-    body["kwargs"] = restore_marks(bytes(data), body["kwargs"], secret)
-    properties = content.decode_properties(stored_properties)
+    body["kwargs"] = restore_marks(message.body, body["kwargs"], secret)
+    properties = message.properties
     if positional and (
         added := [name for name in kwargs if name not in named and name.isidentifier()]
     ):
         properties[UPDATED_PROPERTY] = " ".join(
             sorted({*added, *properties.get(UPDATED_PROPERTY, "").split()})
         )
-    message = OutMessage(body=msgspec.json.encode(body), properties=properties)
-    send.check_messages([message], max_bytes, "")
-    [stored] = yield from content.store_contents([message])
-    yield ExecuteMany(SET_JOB_ID, [("", job.seq_number)])
-    yield ExecuteMany(
-        debouncing.REPLACE_CONTENT, [(content_type, len(message.body), *stored, job.seq_number)]
-    )
-    yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
-    yield from content.delete_unreferenced_payloads([payload_id])
-    yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
+    message.body = msgspec.json.encode(body)
     return unset - named.keys()
 
 

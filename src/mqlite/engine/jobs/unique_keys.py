@@ -65,6 +65,11 @@ def key_without_job_id(key_text: str) -> str:
     return key_text.partition(ID_SEPARATOR)[0]
 
 
+def key_without_suffix(key_text: str) -> str:
+    """Returns the key as the application gave it."""
+    return key_without_job_id(key_text).partition(DIGEST_SEPARATOR)[0]
+
+
 def key_with_predecessor_digest(job: OutJob, predecessor_ids: Sequence[str]) -> str:
     """Returns the key to store for a job that has predecessors.
 

@@ -11,11 +11,15 @@ import msgspec
 from mqlite.engine.state.failure_history import MAX_FAILURES_PER_MESSAGE
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps
+from mqlite.types.jobs import Job
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
-NoteKind = Literal["logs", "stack", "stack_request", "canceled", "warning", OperatorNoteKind]
+LinkKind = Literal["rerun", "rerun_of"]
+NoteKind = Literal[
+    "logs", "stack", "stack_request", "canceled", "warning", OperatorNoteKind, LinkKind
+]
 
-_NOTES_KEPT: Final = {"logs": MAX_FAILURES_PER_MESSAGE, "canceled": 4}
+_NOTES_KEPT: Final = {"logs": MAX_FAILURES_PER_MESSAGE, "canceled": 4, "rerun": 100}
 """How many notes of a kind each job keeps; 1 by default. A canceled run is reported in up to four
 parts: its last heartbeat, its start, its stack and its final logs."""
 
@@ -32,6 +36,13 @@ KEEP_NEWEST: Final = Sql.write(f"""
         SELECT id FROM mqlite_job_notes WHERE seq = ?1 AND kind = ?2 ORDER BY id DESC LIMIT 1 OFFSET ?3)
 """)
 DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_notes WHERE {in_list('seq')}")
+SELECT_RERUNS: Final = Sql.no_lock(
+    "SELECT data FROM mqlite_job_notes WHERE seq = ? AND kind = 'rerun' ORDER BY id"
+)
+MOVE_LINKS: Final = Sql.write(
+    "UPDATE mqlite_job_notes SET seq = ? WHERE seq = ? AND kind IN ('rerun', 'rerun_of')"
+)
+"""The other notes describe a history that a redrive to another queue leaves behind."""
 
 
 def latest_sql(kind: NoteKind, column: str = "data") -> str:
@@ -44,9 +55,25 @@ def add(kind: NoteKind, values_by_seq: Sequence[tuple[int, object]]) -> Operatio
     """Adds a note to each job, unless the disk's last space is needed to drain the queue."""
     notes = [(seq, msgspec.json.encode(value)) for seq, value in values_by_seq]
     if notes and (yield HasDiskSpace(sum(len(data) for _, data in notes))):
-        now: int = yield GET_TIME
-        yield ExecuteMany(INSERT, [(seq, kind, now, data) for seq, data in notes])
-        yield ExecuteMany(KEEP_NEWEST, [(seq, kind, _NOTES_KEPT.get(kind, 1)) for seq, _ in notes])
+        yield from _insert([(seq, kind, data) for seq, data in notes])
+
+
+def link_rerun(original: Job, rerun: Job) -> OperationSteps[None]:
+    """Makes the two jobs name each other. A repeated request needs that to recognize its rerun."""
+    yield from _insert(
+        [
+            (original.seq_number, "rerun", msgspec.json.encode(rerun.id)),
+            (rerun.seq_number, "rerun_of", msgspec.json.encode(original.id)),
+        ]
+    )
+
+
+def _insert(notes: Sequence[tuple[int, NoteKind, bytes]]) -> OperationSteps[None]:
+    now: int = yield GET_TIME
+    yield ExecuteMany(INSERT, [(seq, kind, now, data) for seq, kind, data in notes])
+    yield ExecuteMany(
+        KEEP_NEWEST, [(seq, kind, _NOTES_KEPT.get(kind, 1)) for seq, kind, _ in notes]
+    )
 
 
 def delete(seqs: Iterable[int]) -> OperationSteps[None]:

@@ -27,6 +27,9 @@ from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
 
+KEPT_GATHER: Final = 1
+"""The `call_id` of a gather that a rerun has kept. The rerun only reads that gather's children."""
+
 # The alias `c` is a row of `mqlite_checkpoints`.
 _IS_UNFINISHED: Final = f"{no_index('forget_at')} = 0"
 
@@ -118,6 +121,8 @@ SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
      CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
      WHERE {in_list("parent.job_id")} AND {no_text_index("parent.phase")} = 'canceled' AND link.place < 0
        AND child.{_IS_UNFINISHED} AND child.parent_id <> '' AND {_OTHER_UNFINISHED_PARENT} IS NULL
+       AND (SELECT c.id FROM mqlite_checkpoints AS c
+             WHERE c.id = ({MAX_JOBS_PER_ENQUEUE - 1} - link.place) / {MAX_JOBS_PER_ENQUEUE} AND c.call_id = {KEPT_GATHER}) IS NULL
 """)
 """Selects the unfinished children of each given job that is canceled.
 
@@ -127,6 +132,8 @@ parent is canceled. So the query leaves out:
 
 - a child that the application enqueued itself (its `parent_id` is empty);
 - a child that has another unfinished parent.
+
+It also leaves out the children of a gather that a rerun has kept.
 """
 DELETE_ORPHANED_CHECKPOINTS: Final = Sql.write(f"""
     DELETE FROM mqlite_checkpoints WHERE {in_list("job_id")} AND (
