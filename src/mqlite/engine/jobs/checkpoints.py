@@ -74,7 +74,7 @@ _SAVE_TEMPLATE: Final = """
     INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id, call_id) {}
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value, call_id = excluded.id
+           value = excluded.value, call_id = coalesce(excluded.id, 0)
      WHERE excluded.kind <> 'step'
     RETURNING id
 """
@@ -83,7 +83,7 @@ then no row is returned.
 
 A rerun must know whether a value was overwritten after a step, which times in milliseconds cannot
 show. So `call_id`, which otherwise only a signal uses, is 1 after the insert. After an update it is
-the id that a new row would have had."""
+the id that a new row would have had, or 0 on Turso, which does not provide that."""
 SAVE: Final = Sql.write(_SAVE_TEMPLATE.format("VALUES (?, ?, ?, ?, ?, ?, ?, 1)"))
 UPDATE_EXISTING: Final = Sql.write(f"""
     UPDATE mqlite_checkpoints

@@ -64,7 +64,7 @@ class _Record(msgspec.Struct):
     saved_at: int
     children: int
     written_at: int
-    """The position of its last write, or 0 if mqlite 0.5 has stored it."""
+    """The position of its last write, or 0 if that is unknown, as with mqlite 0.5."""
     size: int
     timeouts: bytes | None
 
@@ -100,7 +100,7 @@ def choose(job_id: str, finished_at: int, from_step: str) -> OperationSteps[Kept
     cut_at = min(each.saved_at for each in records if each.position >= cut)
 
     def was_overwritten(record: _Record) -> bool:
-        # mqlite 0.5 stores only the time, which cannot order the writes of one millisecond.
+        # Within one millisecond the time proves nothing, and a later value would skip the step.
         is_tie = record.saved_at == cut_at and not record.written_at
         return record.written_at > cut or record.saved_at > cut_at or is_tie
 
