@@ -315,6 +315,20 @@ def test_a_step_of_a_chain_needs_its_predecessors_and_runs_alone(world, mq):
         mq.rerun_job("b")
 
 
+def test_an_unneeded_failure_job_is_a_result_but_no_input(mq):
+    mq.enqueue("q", id="old")
+    children = chain(job("kids"), on_failure=job("kids", id="undo"))
+    ask(mq, Gather, one(mq, "q"), name="all", jobs=children)
+    mq.enqueue("kids", id="next", after="undo")
+    finish(mq, queue="kids")
+    message = one(mq, "q")
+    save(mq, message, "step", "ship")
+    message.complete()
+    assert names(mq, mq.rerun_job("old", from_step="ship")) == ["all"]
+    with pytest.raises(InvalidArgument, match="after job 'undo', which has not completed"):
+        mq.rerun_job("next")
+
+
 def test_the_rerun_of_a_schedules_run_is_no_run(world, mq):
     mq.create_schedule("s", cron="@every 1h", job=job("q", "tick"))
     world.later(HOUR)

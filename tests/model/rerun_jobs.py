@@ -6,6 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 import mqlite
+from contract.test_steps import ask
+from mqlite.requests.resumable import SaveCheckpoint
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 from .controlled_jobs import ControlledJobModel
 from .jobs import FINISHED
@@ -16,13 +19,21 @@ class RerunJobModel(ControlledJobModel):
 
     def __init__(self, database, seed):
         super().__init__(database, seed)
-        self.journals, self.reruns, self.kept_steps = {}, {}, 0
+        self.journals, self.reruns = {}, {}
 
     def actions(self):
-        return super().actions() | {
-            self.rerun: 1 if self._is_crowded() else 14,
-            self.checkpoint: 20,
-        }
+        more = {self.rerun: 20, self.store_steps: 20, self.cancel: 25 if self._is_crowded() else 3}
+        return super().actions() | more | {self.pause_task: 6 if self.paused_tasks else 1}
+
+    def store_steps(self, queue):
+        for job in self._in("", "running"):
+            for _ in range(3):
+                kind, name = self.random.choice(("step", "checkpoint")), self.random.choice("abc")
+                value = next(self.numbers)
+                if ask(self.mq, SaveCheckpoint, job.message, kind=kind, name=name, value=value):
+                    job.values[kind, name] = value
+                    self.journals[job].append(((kind, name), value))
+                self._started(job)
 
     def step(self):
         super().step()
@@ -52,7 +63,7 @@ class RerunJobModel(ControlledJobModel):
         with_steps = [job for job in finished if len(self.journals[job]) > 1]
         if not (jobs := self.random.choice((with_steps, with_steps, finished, self._in(queue)))):
             return
-        job, from_step = self.random.choice(jobs), self.random.choice((None, "a", "b"))
+        job, from_step = self.random.choice(jobs), self.random.choice((None, *"abc"))
         new_id = f"rerun {next(self.numbers)}"
         print("  ", job.given.id, from_step, new_id)
         kept = self._stored_before(job, from_step) if from_step else []
@@ -75,7 +86,6 @@ class RerunJobModel(ControlledJobModel):
             (new.waits if key in job.waits else new.values)[key] = value
         new.has_steps = any(kind != "signal" for (kind, _), _ in kept)
         self.journals[new] = kept
-        self.kept_steps += len(kept)
         self.reruns.setdefault(job, []).append(new_id)
         assert (real.rerun_of, self.mq.get_job(job.given.id).reruns) == (
             job.given.id,
@@ -122,10 +132,13 @@ class RerunJobModel(ControlledJobModel):
         return (
             job.state in FINISHED
             and all(self.jobs.get(each.given.id) is each for each in job.after + children)
-            and all(each.state == "completed" for each in children)
+            and all(each.state == "completed" or self._was_not_needed(each) for each in children)
             and (
                 "failed" in states and states <= {*FINISHED}
                 if job.given.if_failed
                 else states <= {"completed"}
             )
         )
+
+    def _was_not_needed(self, job):
+        return self.mq.get_job(job.given.id).error == HANDLER_NOT_NEEDED_ERROR

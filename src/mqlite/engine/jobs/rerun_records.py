@@ -38,8 +38,7 @@ SELECT_VALUES: Final = Sql.no_lock(
     f"SELECT id, value FROM mqlite_checkpoints WHERE {in_list('id')}"
 )
 PROTECT_LINKED: Final = Sql.for_key_share(f"""
-    SELECT job_id, CASE WHEN error = '{HANDLER_NOT_NEEDED_ERROR}' THEN 'completed' ELSE phase END
-      FROM mqlite_jobs
+    SELECT job_id, phase, error = '{HANDLER_NOT_NEEDED_ERROR}' FROM mqlite_jobs
      WHERE {in_list("job_id")} AND enqueued_at <= ? AND followed + awaited > 0 AND retain_ms >= 0
 """)
 """Selects the outcomes of a finished job's children or predecessors, and keeps them from being
@@ -186,16 +185,20 @@ def _find_cut(
     )
 
 
-def protect_linked(ids: Sequence[str], finished_at: int) -> OperationSteps[dict[str, str]]:
-    """Returns the phases of those children or predecessors of a finished job that still exist."""
-    return dict((yield Statement(PROTECT_LINKED, (json.dumps(ids), finished_at))))
+def protect_linked(
+    ids: Sequence[str], finished_at: int, *, unneeded_as: str = "canceled"
+) -> OperationSteps[dict[str, str]]:
+    """Returns the phases of those children or predecessors of a finished job that still exist.
+    `unneeded_as` is the phase to report for an `on_failure` job that was not needed."""
+    rows = yield Statement(PROTECT_LINKED, (json.dumps(ids), finished_at))
+    return {id_: unneeded_as if is_unneeded else phase for id_, phase, is_unneeded in rows}
 
 
 def _protect_children(job_id: str, finished_at: int, gather: _Record) -> OperationSteps[list[str]]:
     first_place = waits.first_child_place(gather.id)
     rows = yield Statement(SELECT_CHILD_IDS, (job_id, first_place, first_place + gather.children))
     ids = [id_ for (id_,) in rows]
-    phases = yield from protect_linked(ids, finished_at)
+    phases = yield from protect_linked(ids, finished_at, unneeded_as="completed")
     for id_ in ids:
         # A failed gather raises its stored error, whatever has become of its children since.
         if id_ not in phases or (phases[id_] != "completed" and gather.state != "failed"):
