@@ -260,7 +260,7 @@ CREATE TABLE mqlite_job_properties (
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX mqlite_job_properties_digest ON mqlite_job_properties (digest, seq);
 
--- One row for each log or stack of a run, warning, or operator who changed a job.
+-- One row for each log or stack of a run, warning, link to a rerun, or operator who changed a job.
 CREATE TABLE mqlite_job_notes (
     id       INTEGER PRIMARY KEY AUTOINCREMENT,
     seq      INTEGER NOT NULL,
@@ -270,6 +270,24 @@ CREATE TABLE mqlite_job_notes (
     data     BLOB NOT NULL
 ) STRICT;
 CREATE INDEX mqlite_job_notes_job ON mqlite_job_notes (seq, kind, id);
+
+-- One row for each event that a job has emitted.
+CREATE TABLE mqlite_task_events (
+    id         INTEGER PRIMARY KEY AUTOINCREMENT,
+    seq        INTEGER NOT NULL REFERENCES mqlite_jobs (seq) ON DELETE CASCADE ON UPDATE CASCADE,
+    root_seq   INTEGER REFERENCES mqlite_jobs (seq) ON DELETE SET NULL ON UPDATE CASCADE,
+    ordinal    INTEGER NOT NULL,
+    run        INTEGER NOT NULL,
+    run_id     INTEGER NOT NULL,
+    run_offset INTEGER NOT NULL,
+    attempt    INTEGER NOT NULL,
+    emitted_at INTEGER NOT NULL,
+    event_id   TEXT NOT NULL,
+    data       BLOB NOT NULL
+) STRICT;
+CREATE INDEX mqlite_task_events_job ON mqlite_task_events (seq, ordinal);
+CREATE INDEX mqlite_task_events_named ON mqlite_task_events (event_id, seq) WHERE event_id <> '';
+CREATE INDEX mqlite_task_events_root ON mqlite_task_events (root_seq, id);
 
 -- One row for each link from a job to a predecessor or, at a negative `place`, to a child.
 CREATE TABLE mqlite_dependencies (
@@ -372,6 +390,21 @@ CREATE TABLE mqlite_held_jobs (
     task     TEXT NOT NULL,
     held_seq INTEGER NOT NULL,
     PRIMARY KEY (task, held_seq)
+) STRICT, WITHOUT ROWID;
+
+-- One row for each paused value of a property.
+CREATE TABLE mqlite_paused_properties (
+    digest     TEXT NOT NULL PRIMARY KEY,
+    property   TEXT NOT NULL,
+    changed_at INTEGER NOT NULL,
+    changed_by TEXT NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- One row for each job that a paused property holds.
+CREATE TABLE mqlite_held_by_property (
+    digest   TEXT NOT NULL,
+    held_seq INTEGER NOT NULL,
+    PRIMARY KEY (digest, held_seq)
 ) STRICT, WITHOUT ROWID;
 
 -- One row for each attempt that counts against a limit.

@@ -132,6 +132,14 @@ ENDPOINTS = [
     "/mqlite.v1.QueueService/HasSuccessors",
     "/mqlite.v1.AdminService/Replay",
     "/mqlite.v1.AdminService/ContinueReplay",
+    *(
+        f"/mqlite.v1.AdminService/{name}"
+        for name in ["RerunJob", "PauseProperty", "ResumeProperty"]
+    ),
+    *(
+        f"/mqlite.v1.QueueService/{name}"
+        for name in ["ListPausedProperties", "SaveEvents", "ReadEvents"]
+    ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -51,7 +51,7 @@ NEEDED: Final = {
         "ReportProgress",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
         *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
-        *("CheckSubscription", "HasSuccessors"),
+        *("CheckSubscription", "HasSuccessors", "ListPausedProperties", "SaveEvents"),
     ),
     "send or listen": (
         "GetJob",
@@ -60,6 +60,7 @@ NEEDED: Final = {
         "DeleteValues",
         "AppendItem",
         "ListItems",
+        "ReadEvents",
     ),
 }
 

@@ -276,6 +276,18 @@ class Cases(SimpleTestCase):
         done = self.worked(result)
         assert (done.return_value, done.args, done.kwargs) == (1, [0], {})
 
+    def test_a_rerun_replaces_a_positional_argument(self) -> None:
+        result = self.worked(note.enqueue("old", to="a"))
+        corrected = self.mq.rerun_job(result.id, kwargs={"to": "b"})
+        assert self.worked(note.get_result(corrected.id)).kwargs == {"to": "b"}
+        result = self.worked(fail.enqueue(9))
+        rerun = result
+        for kwargs in ({"times": 0}, None):
+            job = self.mq.rerun_job(rerun.id, kwargs=kwargs)
+            rerun = self.worked(fail.get_result(job.id))
+            assert (rerun.status, rerun.args, rerun.kwargs) == ("SUCCESSFUL", [0], {})
+        assert fail.get_result(result.id).args == [9]
+
     def test_a_task_with_steps_waits_for_children_and_a_signal(self) -> None:
         result = order_flow.enqueue("buyers")
         waiting = self.worked(result)

@@ -97,7 +97,7 @@ class RerunJobModel(ControlledJobModel):
     def _rerun_of(self, job, new_id):
         given = job.given
         # A redrive leaves the key behind, except a debounce key in its own queue.
-        has_key = job.debounced or (job.state != "completed" and not job.redriven)
+        has_key = job.debounced or not job.redriven
         group_id = given.message.group_id if job.dead_letter else ""
         return mqlite.OutJob(
             id=new_id,

@@ -243,7 +243,10 @@ SELECT topic FROM mqlite_subscriptions WHERE queue_id = $1;
 -- checkpoint_listing.SELECT_CHILDREN (no_lock, uses_jobs_table)
     SELECT j.seq, j.result, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' THEN CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- checkpoint_listing.SELECT_CHILD_SIZES (no_lock, uses_jobs_table)
@@ -316,29 +319,30 @@ SELECT job_id, expires_at, 0 FROM mqlite_messages WHERE
  FOR KEY SHARE;
 
 -- checkpoints.SAVE (write, may_wait_for_row_lock)
-    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id) VALUES ($1, $2, $3, $4, $5, $6, $7)
+    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id, call_id) VALUES ($1, $2, $3, $4, $5, $6, $7, 1)
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value
+           value = excluded.value, call_id = coalesce(excluded.id, 0)
      WHERE excluded.kind <> 'step'
     RETURNING id;
 
 -- checkpoints.SAVE_IF_LEASED (write)
-    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id)
-    SELECT $1, $2, $3, $4, $5, $6, job_id FROM mqlite_messages
+    INSERT INTO mqlite_checkpoints (kind, name, state, saved_at, fatal, value, job_id, call_id)
+    SELECT $1, $2, $3, $4, $5, $6, job_id, 1 FROM mqlite_messages
      WHERE
     seq = $7 AND queue_id = $8 AND state || '' = 'locked' AND lock_token = $9 AND (locked_until > $10 OR substr(lock_token, 24, 1) = 'w')
  AND expires_at = 0 AND job_id <> ''
  AND set_config('lock_timeout', '50', true) = '50ms' FOR KEY SHARE SKIP LOCKED
     ON CONFLICT (job_id, name, kind) DO UPDATE
        SET state = excluded.state, saved_at = excluded.saved_at, fatal = excluded.fatal,
-           value = excluded.value
+           value = excluded.value, call_id = coalesce(excluded.id, 0)
      WHERE excluded.kind <> 'step'
     RETURNING id;
 
 -- checkpoints.UPDATE_EXISTING (write, may_wait_for_row_lock)
     UPDATE mqlite_checkpoints
-       SET state = $3, saved_at = $4, fatal = $5, value = CASE kind WHEN 'signal' THEN value ELSE $6 END
+       SET state = $3, saved_at = $4, value = CASE kind WHEN 'signal' THEN value ELSE $6 END,
+           fatal = CASE WHEN kind = 'gather' AND call_id = 1 THEN 0 ELSE $5 END
      WHERE job_id = $7 AND name = $2 AND kind = $1 RETURNING id;
 
 -- child_jobs.LOCK_CYCLE_SEARCH (advisory, may_wait_for_row_lock, locks engine)
@@ -410,7 +414,7 @@ UPDATE mqlite_finished SET queue_id = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
        AND child.error = 'its parent was canceled';
 
 -- chunks.SELECT_IF_TOO_LARGE (no_lock, uses_jobs_table)
-SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432;
+SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_task_events WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($8::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(data)), 0) FROM mqlite_task_events WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($9::text::jsonb)::bigint))) > 33554432;
 
 -- claim_sql.ANY_READY (no_lock)
 SELECT 1 FROM mqlite_messages AS this WHERE
@@ -437,7 +441,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
  END
  AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
           FROM mqlite_messages AS this WHERE
@@ -486,7 +494,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
  END
  AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
           FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
@@ -535,7 +547,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END AS needs_handler
           FROM mqlite_messages AS this WHERE
@@ -576,7 +592,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby, CASE WHEN failure_count = 0 AND subject IN (SELECT jsonb_array_elements_text($4::text::jsonb)) THEN 0 ELSE 1 END AS needs_handler
           FROM unnest($9::bigint[], $10::bigint[], $11::bigint[], $12::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
@@ -623,7 +643,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
           FROM mqlite_messages AS this WHERE
@@ -664,7 +688,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  AS size, priority, sort_at, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby
           FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
@@ -731,7 +759,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
      WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = mqlite_messages.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (
@@ -761,7 +793,11 @@ SELECT 1 FROM mqlite_messages AS this WHERE
        SET state = 'locked', locked_until = $1, lock_token = $2, delivery_count = delivery_count + 1
      WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch)) AND CASE WHEN mqlite_messages.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_messages.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = mqlite_messages.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = mqlite_messages.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END = 0
     AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (
@@ -796,7 +832,11 @@ SELECT coalesce(sum(size), 0) FROM (
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  AS size, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM mqlite_messages AS this
                  WHERE
@@ -822,7 +862,11 @@ SELECT coalesce(sum(size), 0) FROM (
         (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
  AS size, CASE WHEN this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END AS standby FROM unnest($5::bigint[], $6::bigint[], $7::bigint[], $8::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
             SELECT * FROM mqlite_messages AS this
@@ -841,7 +885,11 @@ SELECT coalesce(sum(size), 0) FROM (
 -- claim_sql.SELECT_FRONT_WITH_BYPASSES (no_lock)
     SELECT seq, this.job_id <> '' AND coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
-    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL OR (
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
         SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
          WHERE slot.seq = this.seq AND slot.seq IS NOT NULL AND slot.kept_until >= 0) IS NOT NULL)
       FROM mqlite_messages AS this WHERE
@@ -867,6 +915,7 @@ SELECT coalesce(sum(size), 0) FROM (
         LIMIT 1001) AS bounded LIMIT (SELECT $3::bigint)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
 
 -- claim_sql.SELECT_OBSTACLES, from floors
@@ -884,6 +933,7 @@ SELECT coalesce(sum(size), 0) FROM (
         LIMIT 1001) AS bounded LIMIT (SELECT $3::bigint)) AS candidates),
            (SELECT id FROM mqlite_follow_ups WHERE due_at <= $4 ORDER BY due_at LIMIT 1), coalesce(
     (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
     (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL;
 
 -- cleanup_records.DELETE_UNUSED (write, may_wait_for_row_lock)
@@ -987,8 +1037,9 @@ UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'deferred'
        AND coalesce((
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0), 'open') = 'open'
-       AND (SELECT h.task FROM mqlite_held_jobs AS h
-             WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NULL
+       AND NOT ((SELECT h.held_seq FROM mqlite_held_jobs AS h WHERE h.task = mqlite_messages.subject AND h.held_seq = mqlite_messages.seq) IS NOT NULL OR (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = mqlite_messages.seq
+           AND (SELECT h.held_seq FROM mqlite_held_by_property AS h WHERE h.digest = own.digest AND h.held_seq = own.seq) IS NOT NULL LIMIT 1) IS NOT NULL)
  FOR UPDATE;
 
 -- deferred_receives.SELECT_IN_BUSY_GROUP (no_lock)
@@ -1767,22 +1818,45 @@ INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, $2, $3,
 -- follow_ups.TRY_PASS_LOCK (no_lock)
 SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0);
 
--- held_jobs.DELETE_HELD (write, may_wait_for_row_lock)
+-- held_jobs.DELETE_HELD[property] (write, may_wait_for_row_lock)
+DELETE FROM mqlite_held_by_property WHERE digest = $1 AND held_seq = $2;
+
+-- held_jobs.DELETE_HELD[task] (write, may_wait_for_row_lock)
 DELETE FROM mqlite_held_jobs WHERE task = $1 AND held_seq = $2;
 
 -- held_jobs.LOCK_MESSAGES (skip_locked)
 SELECT seq FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) FOR UPDATE SKIP LOCKED;
 
--- held_jobs.SELECT_HELD (no_lock)
+-- held_jobs.SELECT_HELD[property] (no_lock)
+SELECT held_seq FROM mqlite_held_by_property WHERE digest = $1 AND held_seq > $2 ORDER BY held_seq LIMIT nullif($3::bigint, -1);
+
+-- held_jobs.SELECT_HELD[task] (no_lock)
 SELECT held_seq FROM mqlite_held_jobs WHERE task = $1 AND held_seq > $2 ORDER BY held_seq LIMIT nullif($3::bigint, -1);
 
+-- held_jobs.SELECT_HELD_AMONG (no_lock, uses_jobs_table)
+SELECT seq FROM mqlite_jobs AS j WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND ((SELECT h.held_seq FROM mqlite_held_jobs AS h WHERE h.task = j.subject AND h.held_seq = j.seq) IS NOT NULL OR (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT h.held_seq FROM mqlite_held_by_property AS h WHERE h.digest = own.digest AND h.held_seq = own.seq) IS NOT NULL LIMIT 1) IS NOT NULL);
+
 -- held_jobs.SELECT_NEXT_FOR_SLOTS (no_lock, uses_jobs_table)
-    SELECT seq, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL FROM mqlite_jobs AS j
+    SELECT seq, CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END FROM mqlite_jobs AS j
      WHERE limit_key = $1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT nullif($2::bigint, -1);
 
--- held_jobs.SELECT_NEXT_HELD_TASK (no_lock)
-    SELECT task, (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = h.task) IS NOT NULL FROM mqlite_held_jobs AS h
-     WHERE task > $1 ORDER BY task LIMIT 1;
+-- held_jobs.SELECT_RESUMED (no_lock)
+    SELECT 'task', next_key FROM (
+        SELECT (SELECT h.task FROM mqlite_held_jobs AS h WHERE h.task > starts.after_key ORDER BY h.task LIMIT 1) AS next_key
+          FROM (SELECT CAST($1 AS TEXT) AS after_key
+                UNION ALL SELECT task FROM mqlite_paused_tasks WHERE task > $1) AS starts) AS holders
+     WHERE next_key IS NOT NULL AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = holders.next_key) IS NOT NULL)
+    UNION ALL
+    SELECT 'property', next_key FROM (
+        SELECT (SELECT h.digest FROM mqlite_held_by_property AS h WHERE h.digest > starts.after_key ORDER BY h.digest LIMIT 1) AS next_key
+          FROM (SELECT CAST($1 AS TEXT) AS after_key
+                UNION ALL SELECT digest FROM mqlite_paused_properties WHERE digest > $1) AS starts) AS holders
+     WHERE next_key IS NOT NULL AND NOT ((SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = holders.next_key) IS NOT NULL);
 
 -- held_jobs.SELECT_STATES (no_lock, uses_jobs_table)
     SELECT j.seq, j.limit_key, j.phase, m.state
@@ -2005,7 +2079,7 @@ SELECT * FROM (SELECT seq, line, payload_id, failure_count, dead_lettered_at, jo
 -- job_arguments.SELECT_ARGUMENTS (no_lock, uses_jobs_table)
 SELECT j.seq,
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, (
-    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+    SELECT coalesce(substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097), b.body)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
 , CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
     CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
@@ -2077,6 +2151,49 @@ UPDATE mqlite_jobs SET error = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elem
 
 -- job_enqueueing.SELECT_CALL_IDS (no_lock, uses_jobs_table)
 SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- job_events.INSERT (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_task_events
+        (seq, root_seq, ordinal, run, run_id, run_offset, attempt, emitted_at, event_id, data) VALUES
+ ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10);
+
+-- job_events.LOCK_ROOT_AND_SELECT_LAST (advisory, may_wait_for_row_lock, locks engine)
+    SELECT ordinal, run, run_id, run_offset FROM mqlite_task_events
+     WHERE CAST($1 AS TEXT) <> '' AND seq = $2 ORDER BY ordinal DESC LIMIT 1;
+
+-- job_events.SELECT_CHILDREN (no_lock, uses_jobs_table)
+    SELECT child.seq, child.job_id FROM mqlite_dependencies AS d
+     JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     WHERE d.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND d.place < 0 AND child.parent_id = d.job_id;
+
+-- job_events.SELECT_EVENTS (no_lock, uses_jobs_table)
+    SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at
+      FROM mqlite_task_events AS e JOIN mqlite_jobs AS j ON j.seq = e.seq
+     WHERE e.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY e.id;
+
+-- job_events.SELECT_JOB (no_lock, uses_jobs_table)
+    SELECT seq, parent_id, forget_at,
+           coalesce((SELECT id FROM mqlite_task_events WHERE id > 0 ORDER BY id DESC LIMIT 1), 0)
+      FROM mqlite_jobs WHERE job_id = $1;
+
+-- job_events.SELECT_PARENT (no_lock, uses_jobs_table)
+    SELECT parent.seq, parent.job_id, parent.parent_id FROM mqlite_jobs AS child
+     JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
+     WHERE child.seq = $1 AND (SELECT d.place FROM mqlite_dependencies AS d WHERE d.after_id = child.job_id
+    AND d.job_id || '' = child.parent_id AND d.place + 0 < 0 LIMIT 1) IS NOT NULL;
+
+-- job_events.SELECT_SIZES_OF_JOBS (no_lock, uses_jobs_table)
+    SELECT e.id, length(e.data) FROM mqlite_task_events AS e WHERE e.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND e.id + 0 > $2 AND e.id + 0 <= $3 AND (
+        SELECT j.retain_ms FROM mqlite_jobs AS j WHERE j.seq = e.seq) <> -1
+     ORDER BY e.id + 0 LIMIT 1001;
+
+-- job_events.SELECT_SIZES_OF_ROOT (no_lock, uses_jobs_table)
+    SELECT e.id, length(e.data) FROM mqlite_task_events AS e WHERE e.root_seq = $1 AND e.id > $2 AND e.id <= $3 AND (
+        SELECT j.retain_ms FROM mqlite_jobs AS j WHERE j.seq = e.seq) <> -1
+     ORDER BY e.root_seq, e.id LIMIT 1001;
+
+-- job_events.SELECT_USED_IDS (no_lock)
+    SELECT event_id FROM mqlite_task_events WHERE event_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND event_id <> '' AND seq = $2;
 
 -- job_graph.SELECT_AWAITED (no_lock, uses_jobs_table)
     SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS j
@@ -2177,6 +2294,12 @@ DELETE FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_
     DELETE FROM mqlite_job_notes WHERE seq = $1 AND kind = $2 AND id + 0 <= (
         SELECT id FROM mqlite_job_notes WHERE seq = $1 AND kind = $2 ORDER BY id DESC LIMIT 1 OFFSET $3);
 
+-- job_notes.MOVE_LINKS (write, may_wait_for_row_lock)
+UPDATE mqlite_job_notes SET seq = $1 WHERE seq = $2 AND kind IN ('rerun', 'rerun_of');
+
+-- job_notes.SELECT_RERUNS (no_lock)
+SELECT data FROM mqlite_job_notes WHERE seq = $1 AND kind = 'rerun' ORDER BY id;
+
 -- job_phases.ACTIVATE (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET state = 'active' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' = 'deferred'
     RETURNING queue_id, head;
@@ -2191,7 +2314,10 @@ DELETE FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_
 -- job_phases.CLEAR_PROGRESS_OF_ONE (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET progress = 0, note = '' WHERE seq = $1 RETURNING seq, limit_key;
 
--- job_phases.RECORD_HELD (write, may_wait_for_row_lock)
+-- job_phases.RECORD_HELD[property] (write, may_wait_for_row_lock)
+INSERT INTO mqlite_held_by_property (digest, held_seq) VALUES ($1, $2) ON CONFLICT (digest, held_seq) DO NOTHING;
+
+-- job_phases.RECORD_HELD[task] (write, may_wait_for_row_lock)
 INSERT INTO mqlite_held_jobs (task, held_seq) VALUES ($1, $2) ON CONFLICT (task, held_seq) DO NOTHING;
 
 -- job_phases.REOPEN_RUNS (write, may_wait_for_row_lock)
@@ -2206,6 +2332,10 @@ INSERT INTO mqlite_held_jobs (task, held_seq) VALUES ($1, $2) ON CONFLICT (task,
        SET enqueued_at = $1, sort_at = greatest(sort_at, $2),
            expires_at = CASE WHEN ttl_ms > 0 THEN greatest(visible_at, $3) + ttl_ms ELSE 0 END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) RETURNING expires_at;
+
+-- job_phases.SELECT_PAUSED_DIGESTS (no_lock)
+    SELECT own.digest, own.seq FROM mqlite_job_properties AS own
+     WHERE own.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL;
 
 -- job_predecessors.FLAG_AS_PREDECESSORS (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET followed = 1 WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)))
@@ -2225,6 +2355,9 @@ DELETE FROM mqlite_job_properties WHERE seq = ANY (ARRAY(SELECT jsonb_array_elem
 -- job_properties.INSERT (write, may_wait_for_row_lock)
 INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING;
 
+-- job_properties.LOCK_WITHOUT_ROWS (for_update, may_wait_for_row_lock)
+SELECT seq FROM mqlite_messages AS j WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND NOT ((SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = j.seq LIMIT 1) IS NOT NULL) ORDER BY seq FOR UPDATE;
+
 -- job_properties.MARK_UNINDEXED (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (
         SELECT own.seq FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq LIMIT 1) IS NULL;
@@ -2232,14 +2365,14 @@ INSERT INTO mqlite_job_properties (seq, digest, job_id, properties) VALUES ($1, 
 -- job_properties.MOVE (write, may_wait_for_row_lock)
 UPDATE mqlite_job_properties SET seq = $1 WHERE seq = $2;
 
--- job_properties.SELECT_ENDED (no_lock, uses_jobs_table)
-    SELECT j.seq, j.job_id, j.keep_arguments, j.parent_id, (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq)
-      FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
-
 -- job_properties.SELECT_OF_MESSAGE (no_lock, uses_jobs_table)
 SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq), CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
     CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
     (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = $1;
+
+-- job_properties.SELECT_TO_COPY (no_lock, uses_jobs_table)
+    SELECT j.seq, j.job_id, j.keep_arguments, j.parent_id, (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq)
+      FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_properties.SELECT_WITH_OWNERS (no_lock, uses_jobs_table)
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
@@ -2247,6 +2380,23 @@ SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.prope
 
 -- job_properties.SET_SHOWN (write, may_wait_for_row_lock)
 UPDATE mqlite_job_properties SET properties = $1 WHERE seq = $2 AND properties <> '';
+
+-- job_reruns.PROTECT_ORIGINAL (keep, may_wait_for_row_lock, uses_jobs_table)
+    SELECT priority, retain_ms, expire_running, keep_arguments, if_failed, former_key, debounce_key,
+           concurrency, rate, per_ms, arguments
+      FROM mqlite_jobs WHERE job_id = $1 AND retain_ms <> -1
+ FOR KEY SHARE;
+
+-- job_reruns.SELECT_DIGESTS (no_lock)
+SELECT digest FROM mqlite_job_properties WHERE seq = $1;
+
+-- job_reruns.SELECT_LIMIT_OPTIONS (no_lock)
+SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = $1;
+
+-- job_reruns.SELECT_MESSAGE (no_lock)
+    SELECT CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_messages WHERE seq = $1
+    UNION ALL
+    SELECT CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_finished WHERE seq = $1;
 
 -- job_results.SELECT_FREED_BYTES (no_lock)
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
@@ -2322,7 +2472,10 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
     (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END), 0)
 , j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state || '' = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' THEN CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_selection.SELECT_CREATED_CHILDREN (no_lock, uses_jobs_table)
@@ -2405,13 +2558,16 @@ UPDATE mqlite_jobs SET former_key = '' WHERE seq = $1 AND phase || '' = 'cancele
 -- job_tracking.SELECT_JOB (no_lock, uses_jobs_table)
 SELECT j.error, j.result,
     CASE WHEN j.keep_arguments = 1 THEN coalesce(j.arguments, (
-    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+    SELECT coalesce(substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097), b.body)
       FROM mqlite_messages AS b WHERE b.seq = j.seq)) END
 , CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
     CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
     (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END, j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END,
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' THEN CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END END,
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
     CASE WHEN j.forget_at = 0 AND j.limit_key <> '' THEN coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) END,
     CASE WHEN j.phase = 'canceled' AND (SELECT note.saved_at FROM mqlite_job_notes AS note
@@ -2421,12 +2577,19 @@ SELECT j.error, j.result,
     (SELECT note.data FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'updated_by' ORDER BY note.id DESC LIMIT 1),
     (SELECT note.data FROM mqlite_job_notes AS note
-        WHERE note.seq = j.seq AND note.kind = 'warning' ORDER BY note.id DESC LIMIT 1) FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
+        WHERE note.seq = j.seq AND note.kind = 'warning' ORDER BY note.id DESC LIMIT 1),
+    (SELECT note.data FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'rerun_of' ORDER BY note.id DESC LIMIT 1),
+    (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'rerun' ORDER BY note.id DESC LIMIT 1) FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = $1;
 
 -- job_tracking.SELECT_JOBS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.queue_name, j.seq, CASE WHEN j.retain_ms = -1 THEN j.phase WHEN j.phase <> 'open' THEN j.phase
         ELSE CASE m.state WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, j.subject, CASE WHEN j.forget_at = 0 THEN m.delivery_count ELSE j.attempts END, CASE WHEN j.phase = 'completed' THEN 1.0 ELSE j.progress END, j.note, CASE WHEN getdatabaseencoding() = 'SQL_ASCII' AND length(j.error) > 1000
-    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' AND (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task' END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+    THEN regexp_replace(substr(j.error, 1, 1000), E'[\\xc0-\\xff][\\x80-\\xbf]*$', '') ELSE substr(j.error, 1, 1000) END, j.enqueued_at, CASE WHEN j.forget_at = 0 AND m.state = 'scheduled' THEN m.visible_at ELSE 0 END, j.finished_at, j.limit_key, j.waiting_for, j.step, j.parent_id, CASE WHEN j.forget_at = 0 AND m.state <> 'locked' THEN CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END END FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
 -- job_tracking.SELECT_PREDECESSORS (no_lock)
 SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= 0 ORDER BY place;
@@ -2440,10 +2603,10 @@ UPDATE mqlite_jobs SET progress = $1, note = $2 WHERE seq = $3 AND forget_at = 0
            attempts = coalesce((SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), attempts),
            lease_until = CASE WHEN $5 = 1
                               THEN coalesce((SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), 0) ELSE 0 END,
-           former_key = CASE WHEN $6 = 1 THEN unique_key ELSE '' END,
+           former_key = CASE WHEN $6 = 1 OR keep_arguments = 1 THEN unique_key ELSE '' END,
            arguments = CASE WHEN keep_arguments = $7
                             THEN coalesce((
-    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+    SELECT coalesce(substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097), b.body)
       FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq), arguments) END,
            result = coalesce(convert_to(((SELECT $8::text::jsonb) ->> seq::text), 'UTF8'), result), last_attempt = ((SELECT $9::text::jsonb) ->> seq::text)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint)) AND forget_at = 0
@@ -2479,8 +2642,14 @@ UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jso
 -- job_transitions.SET_PHASE_WHEN_DUE (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'
-                        WHEN limit_key <> '' AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL) THEN 'limited' ELSE 'open' END
+                        WHEN limit_key <> '' AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL)
+                         AND CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq + 0
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NULL THEN 'limited' ELSE 'open' END
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) RETURNING seq, phase, limit_key, CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = mqlite_jobs.subject || '') IS NOT NULL THEN subject END,
+           CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq + 0
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END,
            CASE WHEN phase = 'limited' THEN coalesce(
         (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = mqlite_jobs.limit_key || '' ORDER BY t.queue_id LIMIT 1),
         (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = mqlite_jobs.limit_key || '' AND o.share <> '' LIMIT 1)) IS NOT NULL END;
@@ -2493,7 +2662,7 @@ UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jso
 
 -- job_updates.COPY_ARGUMENTS (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET arguments = (
-    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+    SELECT coalesce(substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097), b.body)
       FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq)
      WHERE seq = $1 AND arguments IS NOT NULL;
 
@@ -3017,6 +3186,12 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
     ELSE 1 = 0 END THEN 1 ELSE 0 END
       FROM mqlite_checkpoints AS c WHERE c.job_id = $1 AND c.name = $2 AND c.kind = $3;
 
+-- pausing.DELETE_PAUSE[property] (write, may_wait_for_row_lock)
+DELETE FROM mqlite_paused_properties WHERE digest = $1;
+
+-- pausing.DELETE_PAUSE[task] (write, may_wait_for_row_lock)
+DELETE FROM mqlite_paused_tasks WHERE task = $1;
+
 -- plain_jobs.COMPLETE (write, uses_jobs_table)
     WITH ended AS (
         UPDATE mqlite_jobs SET phase = 'completed', error = '', finished_at = $3, forget_at = $3 + retain_ms,
@@ -3024,10 +3199,10 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
            attempts = coalesce((SELECT m.delivery_count FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), attempts),
            lease_until = CASE WHEN 0 = 1
                               THEN coalesce((SELECT m.locked_until FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq), 0) ELSE 0 END,
-           former_key = CASE WHEN 0 = 1 THEN unique_key ELSE '' END,
+           former_key = CASE WHEN 0 = 1 OR keep_arguments = 1 THEN unique_key ELSE '' END,
            arguments = CASE WHEN keep_arguments = $4
                             THEN coalesce((
-    SELECT substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097)
+    SELECT coalesce(substr(CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, 1, 4097), b.body)
       FROM mqlite_messages AS b WHERE b.seq = mqlite_jobs.seq), arguments) END,
            result = coalesce(substr($5::bytea, ((SELECT $1::text::jsonb) -> seq::text ->> 2)::int, ((SELECT $1::text::jsonb) -> seq::text ->> 3)::int), result), last_attempt = ((SELECT $1::text::jsonb) -> seq::text ->> 1)
          WHERE seq = ANY (ARRAY(
@@ -3064,6 +3239,22 @@ SELECT seq, limit_key FROM mqlite_jobs WHERE seq = $1 AND per_ms > 0;
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
         SELECT seq, digest, $3 + 1800000 FROM gone ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at)
     SELECT seq, job_id, NULL FROM ended;
+
+-- property_pauses.INSERT_PAUSE (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_paused_properties (digest, property, changed_at, changed_by) VALUES ($1, $2, $3, $4)
+    ON CONFLICT (digest) DO NOTHING;
+
+-- property_pauses.SELECT_PAUSES (no_lock)
+    SELECT property, changed_at, changed_by, (
+        SELECT count(*) FROM mqlite_held_by_property AS h
+         WHERE h.digest = pause.digest
+           AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = h.held_seq) = 'deferred'
+           AND (SELECT own.seq FROM mqlite_job_properties AS own
+                 WHERE own.seq = h.held_seq AND own.digest = h.digest) IS NOT NULL)
+      FROM mqlite_paused_properties AS pause WHERE digest > '';
+
+-- property_pauses.SELECT_PROPERTIES (no_lock)
+SELECT property FROM mqlite_paused_properties WHERE digest > '';
 
 -- publish_payloads.COUNT_CONFLICT (write, may_wait_for_row_lock)
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = $1;
@@ -3195,7 +3386,10 @@ DELETE FROM mqlite_blocking_queues WHERE queue_id = $1;
         (SELECT seq FROM mqlite_messages WHERE state = 'scheduled' AND visible_at <= $2 AND queue_id + 0 = q.id
           ORDER BY visible_at LIMIT 1),
         (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND j.queue_id + 0 = q.id
-            AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) <= $3 AND NOT ((SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL) LIMIT 1),
+            AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) <= $3 AND CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NULL LIMIT 1),
         (SELECT id FROM mqlite_schedules
           WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= $4 AND target || '' = q.name LIMIT 1),
         (SELECT 1 FROM mqlite_cancel_calls WHERE status IN ('stopping', 'ready') AND queue_name = q.name LIMIT 1),
@@ -3392,6 +3586,30 @@ SELECT name FROM mqlite_topics WHERE id = $1;
 
 -- replays.UPDATE (write, may_wait_for_row_lock)
 UPDATE mqlite_replays SET queue_id = $1, state = $2, subscribes = $3, expr = $4, started_at = $5, ended_at = $6, stays_paused = $7, seq_offset = $8, topic_id = $9, since = $10, until = $11, history_from = $12, oldest = $13, after_id = $14, last_id = $15, total = $16, examined = $17, matched = $18, filter_errors = $19 WHERE replay_id = $20;
+
+-- rerun_records.COPY_RECORD (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, due_at, children, value)
+    SELECT $1, kind, name, $2, saved_at, due_at, children, coalesce($3, value)
+      FROM mqlite_checkpoints WHERE id = $4;
+
+-- rerun_records.PROTECT_LINKED (keep, may_wait_for_row_lock, uses_jobs_table)
+    SELECT job_id, phase, error = 'not needed: no job before it has failed' FROM mqlite_jobs
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND enqueued_at <= $2 AND followed + awaited > 0 AND retain_ms >= 0
+ FOR KEY SHARE;
+
+-- rerun_records.SELECT_CHILD_IDS (no_lock)
+SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= $2 AND place < $3 ORDER BY place;
+
+-- rerun_records.SELECT_RECORDS (no_lock)
+    SELECT id, kind, name, state, saved_at, children, call_id, coalesce(length(value), 0),
+           CASE WHEN kind = 'wait' THEN value END
+      FROM mqlite_checkpoints WHERE job_id = $1;
+
+-- rerun_records.SELECT_VALUES (no_lock)
+SELECT id, value FROM mqlite_checkpoints WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- rerun_records.SET_CALL_ID (write, may_wait_for_row_lock)
+UPDATE mqlite_checkpoints SET call_id = $1 WHERE id = $2;
 
 -- restoring.INSERT_FINISHED (write, may_wait_for_row_lock)
     INSERT INTO mqlite_finished (
@@ -4041,6 +4259,15 @@ UPDATE mqlite_slots SET per_ms = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_ele
         SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- stored_events.DELETE (write, may_wait_for_row_lock, uses_jobs_table)
+    DELETE FROM mqlite_task_events WHERE seq IN (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))));
+
+-- stored_events.MOVE[root_seq] (write, may_wait_for_row_lock)
+UPDATE mqlite_task_events SET root_seq = $1 WHERE root_seq = $2;
+
+-- stored_events.MOVE[seq] (write, may_wait_for_row_lock)
+UPDATE mqlite_task_events SET seq = $1 WHERE seq = $2;
+
 -- stored_values.DELETE_EXPIRED (write, may_wait_for_row_lock)
 DELETE FROM mqlite_values WHERE key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
@@ -4190,9 +4417,6 @@ SELECT name, totals FROM mqlite_tasks ORDER BY first_at, name;
 
 -- task_history.SELECT_TOTALS_BY_ID (no_lock)
 SELECT task_id, totals FROM mqlite_tasks WHERE task_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
-
--- task_pauses.DELETE_PAUSE (write, may_wait_for_row_lock)
-DELETE FROM mqlite_paused_tasks WHERE task = $1;
 
 -- task_pauses.INSERT_PAUSE (write, may_wait_for_row_lock)
 INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES ($1, $2, $3) ON CONFLICT (task) DO NOTHING;
@@ -4477,7 +4701,9 @@ SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered
        AND child.forget_at + 0 = 0 AND child.parent_id <> '' AND (
         SELECT other_parent.seq FROM mqlite_dependencies AS other_link
          JOIN mqlite_jobs AS other_parent ON other_parent.job_id = other_link.job_id
-         WHERE other_link.after_id = child.job_id AND other_link.place + 0 < 0 AND other_parent.forget_at + 0 = 0 LIMIT 1) IS NULL;
+         WHERE other_link.after_id = child.job_id AND other_link.place + 0 < 0 AND other_parent.forget_at + 0 = 0 LIMIT 1) IS NULL
+       AND (SELECT c.id FROM mqlite_checkpoints AS c
+             WHERE c.id = (9999 - link.place) / 10000 AND c.call_id = 1) IS NULL;
 
 -- waits.SELECT_PARENTS (no_lock)
     SELECT job_id FROM mqlite_dependencies

@@ -41,6 +41,7 @@ DIGESTS = {
     "0028_key_queues.sql": "a63e350bb6f0deccf72bc0a052d621168a769924d63e33c3b8cfcc7430f306d6",
     "0029_blocking.sql": "e108e4e41c5c8999163dcbd52448dc9d0da33e01ef91f84abb55ff2b96b0ad8b",
     "0030_topic_history.sql": "4daef72d31b4ef45fdc582d76b5ffb9f132b8ba7074a18aca4f7e6226c386b96",
+    "0031_job_events.sql": "539757024bed0f1d3e6bcbc72d95074ff16c9a57c2a937df051f31f5152c3d22",
     "0032_paused_properties.sql": "ce472bd55bbb9efbd7663a67ab6925fa407b5e3e5916b16d239edf871ca2f05d",
 }
 

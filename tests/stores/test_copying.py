@@ -16,6 +16,7 @@ import psycopg
 import pytest
 
 import mqlite
+from contract.test_job_events import emit
 from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
@@ -69,7 +70,8 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_queue("jobs")
         limit = mqlite.limit("key", concurrency=1, rate=5)
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("jobs", limit=limit) for _ in range(3))))
-        mq.receive("jobs")[0].complete(result={"done": 1})
+        emit(mq, first := mq.receive("jobs")[0], "é", ids=["é"])
+        first.complete(result={"done": 1})
         mq.create_queue("failing")
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("failing", "x" * 5000) for _ in range(2))))
         mq.receive("failing")[0].reject()

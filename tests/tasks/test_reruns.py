@@ -262,3 +262,54 @@ def test_an_async_caller_reruns_with_an_id(app, calls):
     assert [asyncio.run(job.arerun(id="again")).duplicate for _ in range(2)] == [False, True]
     testing.work(app)
     assert calls == [job.id, "again"]
+
+
+def test_a_step_runs_again_without_the_checkpoints_that_it_wrote(app):
+    rows = []
+
+    @app.task
+    def export() -> str:
+        task = current_task()
+
+        def write_rows():
+            for row in range(task.restore("row", 0), 3):
+                rows.append(row)
+                task.checkpoint("row", row + 1)
+
+        task.checkpoint("format", task.restore("format") or f"after {len(rows)} rows")
+        task.step("rows", write_rows)
+        return task.restore("format")
+
+    job = export.enqueue()
+    assert job.result() == job.rerun(from_step="rows").result() == "after 0 rows"
+    assert rows == [0, 1, 2] * 2
+
+
+def test_a_completed_jobs_unique_key_still_excludes_its_duplicates(app):
+    task = app.task(lambda user: None, name="sync", unique="{user}")
+    first = task.enqueue(7)
+    first.result()
+    holder = task.enqueue(7)
+    with pytest.raises(mqlite.InvalidArgument, match="holds its unique key"):
+        first.rerun()
+    holder.result()
+    assert first.rerun().id == task.enqueue(7).id
+
+
+@pytest.mark.parametrize("keep_arguments", [True, False])
+@pytest.mark.filterwarnings("ignore:.*has not kept its properties")
+def test_a_rerun_is_held_with_its_tenant_and_has_events_of_its_own(app, keep_arguments):
+    @app.task(keep_arguments=keep_arguments)
+    def greet():
+        current_task().emit(current_task().id, id="once")
+
+    first = greet.using(properties={"tenant": "acme"}).enqueue()
+    first.result()
+    app.mq.pause_property("tenant", "acme")
+    again = first.rerun()
+    assert (again.status().state, again.status().paused) == ("deferred", "property")
+    app.mq.resume_property("tenant", "acme")
+    assert [[event.value for event in job.events()] for job in (again, first)] == [
+        [again.id],
+        [first.id],
+    ]

@@ -314,6 +314,7 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
         kwargs=r.kwargs,
         secret={*r.secret},
         parameters=r.parameters,
+        call_id=r.call_id,
         max_bytes=database.max_message_bytes,
     ),
     deadletters.Redrive: plans.redrive,

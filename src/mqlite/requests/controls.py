@@ -11,14 +11,11 @@ import msgspec
 from msgspec.structs import replace
 
 from mqlite.durations import to_epoch_ms, to_ms
-from mqlite.errors import InvalidArgument
 from mqlite.requests import checks, task_facts
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import GetJob, JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.serialization.encoders import to_json
-from mqlite.serialization.secret_values import has_secret
 from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedProperty, PausedTask
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, Job
@@ -257,15 +254,8 @@ def update_job(
     Raises InvalidArgument for a running job, for the arguments of a job with a unique key, and for
     `at` if the job has failed or is in a wait. Raises NotFound, MessageTooLarge.
     """
-    if kwargs is not None and not isinstance(kwargs, Mapping):
-        raise InvalidArgument(f"kwargs must be a dict, got {type(kwargs).__name__}")
     request = UpdateJob(id=resolve_job_id(job, "job"))
-    for name, value in (kwargs or {}).items():
-        request.kwargs[checks.validate_text(name, "a key of kwargs")] = msgspec.Raw(
-            to_json(value, f"argument {name!r}", reveal_secrets=has_secret(value))
-        )
-        if has_secret(value):
-            request.secret.append(name)
+    request.kwargs, request.secret = task_facts.encode_kwargs(kwargs)
     request.unset = [
         checks.validate_text(name, "unset") for name in checks.validate_collection(unset, "unset")
     ]
@@ -293,7 +283,6 @@ def _send_update(request: UpdateJob) -> RequestGenerator[Job]:
     """Adds the secret parameters that this process knows of, since no worker may have stored them."""
     if request.kwargs and task_facts.DECLARED:
         job = yield GetJob(id=request.id)
-        if get_facts := task_facts.DECLARED.get(job.subject):
-            secret = [*request.secret, *request.kwargs.keys() & get_facts().secret_parameters]
-            request = replace(request, secret=secret)
+        secret = task_facts.find_secret_parameters(job.subject, request.kwargs)
+        request = replace(request, secret=request.secret + secret)
     return cast(Job, (yield request))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Final
 
 import msgspec
@@ -20,10 +20,9 @@ from mqlite.requests.base import (
     run_requests,
     run_requests_async,
 )
-from mqlite.requests.jobs import GetJob, JobRef, resolve_job_id
+from mqlite.requests.jobs import JobRef, resolve_job_id
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.job_events import MAX_EVENT_BYTES, EventPage, JobEvent, NewEvent
-from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.types.times import Duration
 
@@ -74,6 +73,10 @@ class EventReader:
         self._after = _to_number(after)
         self._deadline_ms: int | None = None
 
+    @property
+    def has_begun(self) -> bool:
+        return self._deadline_ms is not None
+
     def read(
         self, clock: Clock, max_wait_ms: int = MAX_WAIT_MS
     ) -> RequestGenerator[list[JobEvent]]:
@@ -94,17 +97,6 @@ class EventReader:
         if page.events:
             self._after = page.events[-1].number
         return page.events
-
-    def read_with_hint(
-        self, clock: Clock, after_ms: int, warn: Callable[[Job], RequestGenerator[object]]
-    ) -> RequestGenerator[list[JobEvent]]:
-        """Like `read`. If the first read finds nothing within `after_ms`, `warn` gets the job."""
-        if self._deadline_ms is not None:
-            return (yield from self.read(clock))
-        events = yield from self.read(clock, after_ms)
-        if not (events or self.is_done):
-            yield from warn((yield GetJob(id=self.job_id)))
-        return events
 
     def iterate(self, mq: RequestRunner) -> Iterator[JobEvent]:
         while not self.is_done:

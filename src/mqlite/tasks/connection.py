@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator
-from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import mqlite
@@ -41,7 +40,7 @@ from mqlite.tasks.location import (
 )
 from mqlite.tasks.queue_setup import create_missing_queues
 from mqlite.tasks.steps.transactions import is_async_connection, is_mqlite_handle
-from mqlite.tasks.wait_hints import _WARN_AFTER_MS, WaitHints
+from mqlite.tasks.wait_hints import WaitHints
 from mqlite.types.job_events import JobEvent
 from mqlite.types.jobs import Job, OutJob
 from mqlite.types.times import Duration
@@ -185,17 +184,13 @@ class AppConnection:
 
     def events(self, reader: EventReader) -> Iterator[JobEvent]:
         while not reader.is_done:
-            yield from self.run(self._read_events(self.mq, reader))
+            yield from self.run(self._wait_hints.read_events(self.mq, reader))
 
     async def events_async(self, reader: EventReader) -> AsyncIterator[JobEvent]:
         while not reader.is_done:
             handle = await self.async_handle()
-            for event in await self.run_async(self._read_events(handle, reader)):
+            for event in await self.run_async(self._wait_hints.read_events(handle, reader)):
                 yield event
-
-    def _read_events(self, mq: Any, reader: EventReader) -> RequestGenerator[list[JobEvent]]:
-        warn = partial(self._wait_hints.warn, mq, waited_ms=_WARN_AFTER_MS)
-        return reader.read_with_hint(mq.clock, _WARN_AFTER_MS, warn)
 
     def warn_of_obstacle(self, job: Job) -> RequestGenerator[bool]:
         return self._wait_hints.warn(self.mq, job)

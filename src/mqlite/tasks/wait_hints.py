@@ -1,4 +1,4 @@
-"""Warns a caller of `result()` if no worker can run its job."""
+"""Warns a caller of `result()` or `events()` if no worker can run its job."""
 
 from __future__ import annotations
 
@@ -13,10 +13,12 @@ from mqlite.errors import MqliteError
 from mqlite.receiver.reports import log
 from mqlite.requests import activity, jobs
 from mqlite.requests.base import READ_CLOCK, ForHint, RequestGenerator
+from mqlite.requests.events import EventReader
 from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.tasks.unattended import list_live_workers
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerInfo, served_queues
+from mqlite.types.job_events import JobEvent
 from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.types.times import Duration
@@ -56,6 +58,15 @@ class WaitHints:
                 if not has_warned and (obstacle := (yield from self._obstacle(mq, job))):
                     error.add_note(obstacle)
                 raise error
+
+    def read_events(self, mq: Any, reader: EventReader) -> RequestGenerator[list[JobEvent]]:
+        """Returns the reader's next events, and warns if an obstacle delays the first ones."""
+        if reader.has_begun:
+            return (yield from reader.read(mq.clock))
+        events = yield from reader.read(mq.clock, _WARN_AFTER_MS)
+        if not (events or reader.is_done):
+            yield from self.warn(mq, (yield jobs.GetJob(id=reader.job_id)), _WARN_AFTER_MS)
+        return events
 
     def warn(self, mq: Any, job: Job, waited_ms: int = 0) -> RequestGenerator[bool]:
         """Logs a new obstacle of a job that has waited long enough. Returns whether it did."""

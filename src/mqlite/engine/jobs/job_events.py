@@ -70,7 +70,8 @@ INSERT: Final = Sql.write("""
         (seq, root_seq, ordinal, run, run_id, run_offset, attempt, emitted_at, event_id, data) VALUES
 """)
 SELECT_JOB: Final = Sql.no_lock("""
-    SELECT seq, parent_id, forget_at, coalesce((SELECT max(id) FROM mqlite_task_events), 0)
+    SELECT seq, parent_id, forget_at,
+           coalesce((SELECT id FROM mqlite_task_events WHERE id > 0 ORDER BY id DESC LIMIT 1), 0)
       FROM mqlite_jobs WHERE job_id = ?
 """)
 _SELECT_SIZES: Final = f"""

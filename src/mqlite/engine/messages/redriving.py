@@ -17,7 +17,7 @@ from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
 from mqlite.engine.state import failure_history, fifo, first_due, removal, superseded
-from mqlite.engine.state.jobs import job_notes, job_phases, job_properties
+from mqlite.engine.state.jobs import job_notes, job_phases, job_properties, stored_events
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list
@@ -155,9 +155,12 @@ def move_to_queue(
     new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
     if moves := [(new_seq_by_job_id[ref.job_id], ref.seq) for ref in refs if ref.job_id]:
         yield ExecuteMany(job_properties.MOVE, moves)
+        yield ExecuteMany(job_notes.MOVE_LINKS, moves)
         yield from job_notes.delete(old_seq for _, old_seq in moves)
         yield ExecuteMany(limit_options.MOVE, moves)
     yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)
+    if moves:
+        yield from stored_events.move(moves)
     yield from failure_history.delete_history_if_failed(refs)  # the copies start without a history
     yield from superseded.cancel_superseded_jobs(successor_by_superseded_id)
     return successor_by_superseded_id.keys()

@@ -54,6 +54,8 @@ _LIMIT_CHECKS: Final = [
     _too_many_rows_sql(_JOBS_WITH_DEPENDENTS),
     _too_many_rows_sql(_JOBS_WITH_CHECKPOINTS),
     _too_many_bytes_sql("length(c.value)", _JOBS_WITH_CHECKPOINTS),
+    _too_many_rows_sql("mqlite_task_events"),
+    _too_many_bytes_sql("length(data)", "mqlite_task_events"),
 ]
 """Each condition has one parameter: the chunk's sequence numbers as a JSON list."""
 SELECT_IF_TOO_LARGE: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_LIMIT_CHECKS)}")

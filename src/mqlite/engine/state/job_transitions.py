@@ -52,7 +52,7 @@ PARK_JOB: Final = Sql.write(
 # A job ends.
 
 JOB_ARGUMENTS_SQL: Final = f"""(
-    SELECT substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1})
+    SELECT coalesce(substr({content.BODY_SQL}, 1, {MAX_ARGUMENT_BYTES + 1}), b.body)
       FROM mqlite_messages AS b WHERE b.seq = {{}}.seq)"""
 """SQL that reads the start of a job's arguments from its message. It reads one byte more than a
 listing shows, so that the listing can detect truncation. Use `.format` to fill in the name or
@@ -95,15 +95,15 @@ def end_job_set_clause(
 
     - `lease_until`, if a running job is canceled: when the worker's lease would have ended. Until
       then, the worker can find out that it must stop the job.
-    - `former_key`, if the job did not complete: its `unique_key`, which kept duplicates from being
-      enqueued. Ending the job frees the key, but a retry needs it back.
+    - `former_key`: its `unique_key`. Ending the job frees the key, but a retry or rerun needs it. A
+      key can contain arguments, so a completed job keeps it only together with those.
     """
     return f"""phase = {phase}, error = {error}, finished_at = {now}, forget_at = {now} + retain_ms,
            unique_key = '', {_BYPASS_PARENT_TRIGGER}, waiting_for = 0,
            attempts = coalesce({_message_column_sql("delivery_count")}, attempts),
            lease_until = CASE WHEN {canceled} = 1
                               THEN coalesce({_message_column_sql("locked_until")}, 0) ELSE 0 END,
-           former_key = CASE WHEN {not_completed} = 1 THEN unique_key ELSE '' END,
+           former_key = CASE WHEN {not_completed} = 1 OR keep_arguments = 1 THEN unique_key ELSE '' END,
            arguments = CASE WHEN keep_arguments = {keep_arguments}
                             THEN coalesce({JOB_ARGUMENTS_SQL.format("mqlite_jobs")}, arguments) END,
            result = coalesce({result}, result), last_attempt = {attempt_summary}"""

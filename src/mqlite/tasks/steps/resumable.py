@@ -342,6 +342,8 @@ class JobRun:
         request = yield from self.build_value_request("checkpoint", name, value)
         self.checkpoints.note_written(name, value, request.value)
         self.step_errors.note_progress()
+        if step := self.enclosing_step_name():
+            self.step_errors.mark("began", step)
         yield from self.save_errors(transaction)
         yield from self.save_events(transaction)
         return request

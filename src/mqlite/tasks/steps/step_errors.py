@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
-from typing import Any, Literal
+from typing import Any, Final, Literal, get_args
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -23,13 +23,22 @@ from mqlite.runtime.locks import new_rlock
 from mqlite.tasks.steps.concurrency import current_caller
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StoredError
 
+MarkKind = Literal["failed", "began", "received"]
+"""A *mark* steers no run. It shows `rerun_job` the place of something that leaves no other record:
+a step that has failed its run, the start of a step that writes checkpoints, or the receipt of a
+signal that had already arrived."""
+_MAX_INDEX_OF_MARK: Final = MAX_STEPS // 10
+"""Marks share their indexes with errors, and must leave most of them free."""
+
 
 class ErrorData(msgspec.Struct, omit_defaults=True):
     """What the database holds of a step's error."""
 
     step: str
     function: str = ""
-    kind: Literal["raised", "canceled", "unstorable", "rerun", "cleared", "warning"] = "raised"
+    kind: Literal["raised", "canceled", "unstorable", "rerun", "cleared", "warning", MarkKind] = (
+        "raised"
+    )
     """With "unstorable", the function has returned a result that could not be stored. With "rerun",
     the task needs the original exception, so every run calls the function. "cleared" marks where
     an error was before a retry. A "warning" is no error, but holds the job's warnings."""
@@ -105,6 +114,7 @@ class StepErrorLog:
         self._repeated: dict[str, StepError] = {}
         """The first error of each step that runs again."""
         self._stored_warning: StepError | None = None
+        self._marks: set[tuple[str, str]] = set()
         self._sent: set[int] = set()
         self._changes: dict[int, ErrorData | None] = {}
 
@@ -136,8 +146,18 @@ class StepErrorLog:
                 self._changes[error.index] = data  # A redrive deletes the job's notes.
             elif data.kind in ("rerun", "cleared"):
                 self._note_repeated(error)
+            elif data.kind in get_args(MarkKind):
+                self._marks.add((data.kind, data.step))
             else:
                 self._to_replay[data.step].append(error)
+
+    def mark(self, kind: MarkKind, name: str) -> None:
+        """Adds a mark, unless an earlier run did. It is stored like an error."""
+        with self._lock:
+            if (kind, name) not in self._marks and self._next_index < _MAX_INDEX_OF_MARK:
+                self._marks.add((kind, name))
+                self._changes[self._next_index] = ErrorData(name, kind=kind)
+                self._next_index += 1
 
     def _note_repeated(self, error: StepError) -> None:
         self._repeated.setdefault(error.data.step, error)
@@ -322,6 +342,8 @@ class StepErrorLog:
             if error.data.kind == "unstorable" and not is_last:
                 continue
             self.clear(error, leave_mark=bool(has_gone_on))
+            if not error.later_step:
+                self.mark("failed", step)
             if has_gone_on and not (is_rejected and is_fatal):
                 self._warn("cleared error", step, error.later_step)
         return refused

@@ -87,7 +87,7 @@ def wait_signal(
 
     signal = yield from run.records.find("signal", name)
     if signal is not None:
-        return signal
+        return _receive(run, signal, wait_record)
 
     now_ms = 0
     has_waited_before = wait_record is not None
@@ -97,7 +97,7 @@ def wait_signal(
         wait_record = yield from run.records.find("wait", name)
         signal = yield from run.records.find("signal", name)
         if signal is not None:
-            return signal
+            return _receive(run, signal, wait_record)
 
     after_ms, has_timed_out = _NO_DEADLINE, False
     # The state "timed_out" is not set at the deadline, but only when the timeout is stored below.
@@ -115,6 +115,12 @@ def wait_signal(
     timeout_count = run.timeouts_raised[name] + 1
     wait_record = yield from _store_failure(run, "wait", name, timeout_count)
     _raise_timeout(run, name, wait_record)
+
+
+def _receive(run: JobRun, signal: JobStep, wait_record: JobStep | None) -> JobStep:
+    if wait_record is None or wait_record.state == "timed_out":  # No stored wait ends with it.
+        run.step_errors.mark("received", signal.name)
+    return signal
 
 
 def _raise_timeout(run: JobRun, name: str, wait_record: JobStep) -> NoReturn:

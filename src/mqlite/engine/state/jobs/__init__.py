@@ -18,6 +18,7 @@ if not TYPE_CHECKING:
         "job_propagation",
         "job_properties",
         "job_retention",
+        "stored_events",
         "waits",
         "workflows",
     )

@@ -17,6 +17,7 @@ from mqlite.engine.state.jobs import (
     canceled_dependents,
     job_notes,
     job_properties,
+    stored_events,
 )
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
@@ -138,6 +139,7 @@ def erase(job_ids: Sequence[str]) -> OperationSteps[list[str]]:
     rows = (yield Statement(ERASE_CANCELED, (json.dumps(job_ids),))) if job_ids else []
     if erased := {seq: job_id for seq, job_id, _ in rows}:
         yield Statement(DELETE_CHECKPOINTS, (json.dumps([*erased.values()]),))
+        yield from stored_events.delete([*erased.values()])
         yield from job_properties.delete(erased)
         yield from job_notes.delete(erased)
         yield from limit_options.delete([*erased])
@@ -185,6 +187,7 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
         return []
     ids_json = json.dumps([*job_ids])
     yield ExecuteMany(COPY_OUTCOMES_TO_RUNS, [(ids_json,)])
+    yield from stored_events.delete([*job_ids])
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
     linked_seqs = [seq for seq, is_linked, _ in deleted_jobs if is_linked]
     # A canceled dependent or child may have a copy of its message, for a retry.

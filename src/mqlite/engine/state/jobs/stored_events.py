@@ -1,0 +1,32 @@
+"""Deletes and moves the events of jobs.
+
+Foreign keys do the same for version 0.5. They are not enough, because an erased job can keep its
+row, and a libSQL server may not enforce them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.steps import ExecuteMany, OperationSteps
+
+DELETE: Final = Sql.write(f"""
+    DELETE FROM mqlite_task_events WHERE seq IN (SELECT j.seq FROM mqlite_jobs AS j WHERE {in_list("j.job_id")})
+""")
+MOVE: Final = {
+    column: Sql.write(f"UPDATE mqlite_task_events SET {column} = ? WHERE {column} = ?")
+    for column in ("seq", "root_seq")
+}
+
+
+def delete(job_ids: Sequence[str]) -> OperationSteps[None]:
+    yield ExecuteMany(DELETE, [(json.dumps(job_ids),)])
+
+
+def move(moves: Sequence[tuple[int, int]]) -> OperationSteps[None]:
+    """Takes the new and the old sequence number of each job, after the job itself has moved."""
+    for sql in MOVE.values():
+        yield ExecuteMany(sql, moves)
