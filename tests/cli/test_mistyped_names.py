@@ -78,6 +78,7 @@ CASES = [
     ("limits reset page", call("reset_limit", "page"), TASK, 0),
     ("jobs signal x go", call("signal_job", "x", "go"), MISSING, 1),
     ("jobs retry x", call("retry_job", "x"), MISSING, 1),
+    ("jobs rerun x", call("rerun_job", "x"), MISSING, 1),
     ("jobs cancel x", call("cancel_job", "x"), MISSING, 1),
     ("jobs update x --priority 1", call("update_job", "x", priority=1), MISSING, 1),
     ("workers drain x", call("drain_worker", "x"), MISSING, 1),

@@ -8,7 +8,7 @@ from typing import Final
 
 from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.messages.views.browse import PeekCriteria
-from mqlite.engine.state.control_sql import PAUSE_TABLES, Pause
+from mqlite.engine.state.control_sql import PAUSE_TABLES, PauseRef
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, TransactionPlan, operation
@@ -20,7 +20,7 @@ DELETE_PAUSE: Final = {
 }
 
 
-def hold_due_jobs(pause: Pause, criteria: PeekCriteria) -> TransactionPlan[None]:
+def hold_due_jobs(pause: PauseRef, criteria: PeekCriteria) -> TransactionPlan[None]:
     """Holds the due jobs of a stored pause, which `criteria` selects."""
     # The newest jobs go first, so that freed slots do not pass to jobs that are about to be held.
     position = MAX_INT64
@@ -43,22 +43,22 @@ def _find_due(
 
 
 @operation()
-def _hold(pause: Pause, jobs: Sequence[job_selection.Candidate]) -> OperationSteps[None]:
+def _hold(pause: PauseRef, jobs: Sequence[job_selection.Candidate]) -> OperationSteps[None]:
     yield from held_jobs.apply_controls([job.seq for job in jobs if job.state != "deferred"])
     yield from held_jobs.add_pause(pause, [job.seq for job in jobs if job.state == "deferred"])
 
 
-def resume(pause: Pause) -> TransactionPlan[None]:
+def resume(pause: PauseRef) -> TransactionPlan[None]:
     yield from _release_after(pause, (yield _resume(pause)))
 
 
 @operation()
-def _resume(pause: Pause) -> OperationSteps[int]:
+def _resume(pause: PauseRef) -> OperationSteps[int]:
     yield ExecuteMany(DELETE_PAUSE[pause.kind], [(pause.key,)])
     return (yield from held_jobs.release_held(pause, 0).create_steps())
 
 
-def _release_after(pause: Pause, position: int) -> TransactionPlan[None]:
+def _release_after(pause: PauseRef, position: int) -> TransactionPlan[None]:
     while position:
         position = yield held_jobs.release_held(pause, position)
 

@@ -11,7 +11,7 @@ from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_windows import WindowRange
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.names import check_name
-from mqlite.engine.state.control_sql import Pause
+from mqlite.engine.state.control_sql import PauseRef
 from mqlite.engine.state.jobs import held_jobs, job_properties
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -63,7 +63,7 @@ def pause(name: str, value: str, operator: str) -> TransactionPlan[str]:
     )
 
 
-def _pause_for(name: str, value: str) -> Pause:
+def _pause_for(name: str, value: str) -> PauseRef:
     """Raises InvalidArgument for a property that cannot be paused."""
     check_name(name)
     if len(value) > _MAX_VALUE_CHARS:
@@ -75,7 +75,7 @@ def _pause_for(name: str, value: str) -> Pause:
             f"the property {name!r} cannot be paused, because it is a trace header or belongs to mqlite"
         )
     [digest] = job_properties.digests({name: value})
-    return Pause("property", digest)
+    return PauseRef("property", digest)
 
 
 def _index_old_jobs() -> TransactionPlan[None]:

@@ -7,7 +7,7 @@ from typing import Final
 from mqlite.engine.activity import pausing
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.names import check_name
-from mqlite.engine.state.control_sql import Pause
+from mqlite.engine.state.control_sql import PauseRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -42,7 +42,7 @@ def pause(task: str, operator: str) -> TransactionPlan[str]:
     """Pauses a task. Claims obey from the first transaction on. The response's warning is empty."""
     check_name(task)
     yield _pause_task(task, operator)
-    yield from pausing.hold_due_jobs(Pause("task", task), PeekCriteria(subject=task))
+    yield from pausing.hold_due_jobs(PauseRef("task", task), PeekCriteria(subject=task))
     return ""
 
 
@@ -54,7 +54,7 @@ def _pause_task(task: str, operator: str) -> OperationSteps[None]:
 
 def resume(task: str) -> TransactionPlan[None]:
     check_name(task)
-    yield from pausing.resume(Pause("task", task))
+    yield from pausing.resume(PauseRef("task", task))
 
 
 @operation(read_only=True)

@@ -12,7 +12,7 @@ PauseKind = Literal["task", "property"]
 """These are also values of `Job.paused`."""
 
 
-class Pause(NamedTuple):
+class PauseRef(NamedTuple):
     kind: PauseKind
     key: str
     """A task's name, or the digest of a property's name and value."""
@@ -25,7 +25,7 @@ class PauseTables(NamedTuple):
     held: str
     """Has a row for each job that a pause holds. A job can have rows of several pauses."""
     key: str
-    """The column that has `Pause.key` in both tables."""
+    """The column that has `PauseRef.key` in both tables."""
 
     @property
     def first_key(self) -> str:

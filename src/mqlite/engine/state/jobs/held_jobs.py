@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.state import control_sql
-from mqlite.engine.state.control_sql import PAUSE_TABLES, Pause, PauseKind
+from mqlite.engine.state.control_sql import PAUSE_TABLES, PauseKind, PauseRef
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.limits import job_limits, shares
 from mqlite.engine.statements import Sql, in_list
@@ -87,14 +87,14 @@ def apply_controls(seqs: Sequence[int]) -> OperationSteps[bool]:
     return bool(jobs)
 
 
-def add_pause(pause: Pause, seqs: Sequence[int]) -> OperationSteps[None]:
+def add_pause(pause: PauseRef, seqs: Sequence[int]) -> OperationSteps[None]:
     """Records that the pause also holds those of these deferred jobs that another one holds."""
     if held := (yield from _select_held(seqs)):
         yield ExecuteMany(job_phases.RECORD_HELD[pause.kind], [(pause.key, seq) for seq in held])
 
 
 @operation()
-def release_held(pause: Pause, after_seq: int) -> OperationSteps[int]:
+def release_held(pause: PauseRef, after_seq: int) -> OperationSteps[int]:
     """Releases a pause's next jobs, unless another pause applies to them. Returns where to continue,
     or 0 at the end."""
     select = Statement(SELECT_HELD[pause.kind], (pause.key, after_seq, CHUNK_ROWS))
@@ -111,12 +111,12 @@ def release_held(pause: Pause, after_seq: int) -> OperationSteps[int]:
 
 
 @operation(read_only=True)
-def find_resumed() -> OperationSteps[list[Pause]]:
+def find_resumed() -> OperationSteps[list[PauseRef]]:
     """Returns the pauses that have ended, but still have held jobs."""
-    resumed: set[Pause] = set()
+    resumed: set[PauseRef] = set()
     position = ""
     while rows := (yield Statement(SELECT_RESUMED, (position,))):
-        resumed.update(Pause(*row) for row in rows)
+        resumed.update(PauseRef(*row) for row in rows)
         position = min(key for _, key in rows)
     return sorted(resumed)
 
