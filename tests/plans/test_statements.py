@@ -6,11 +6,12 @@ import sqlite3
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 import pytest
 
 from mqlite import chain, job
 from mqlite.engine.admin import queues
-from mqlite.engine.jobs import job_enqueueing, job_tracking
+from mqlite.engine.jobs import job_enqueueing, job_events, job_tracking
 from mqlite.engine.messages import (
     deadletters,
     receive,
@@ -33,6 +34,7 @@ from mqlite.engine.steps import (
 from mqlite.stores.name_cache import CatalogCache
 from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
 from mqlite.stores.sqlite.runner import SqliteRunner
+from mqlite.types.job_events import NewEvent
 from mqlite.types.messages import OutMessage
 
 from .ballast import FAR, MAX_BYTES, NOW, Database
@@ -126,6 +128,21 @@ def canceling_a_chain(database: Database) -> Operation[Any]:
     return job_tracking.cancel_job("0", "")
 
 
+def emitting(database: Database) -> Operation[Any]:
+    database.run(job_enqueueing.enqueue([job("q")], MAX_BYTES))
+    [message] = database.run(receive.claim("q", 1))
+    batch = job_events.EventBatch(1, 0, 1, [NewEvent(msgspec.Raw(b"1"))] * MANY)
+
+    def save_and_read() -> OperationSteps[bool]:
+        yield from job_events.save(
+            "q", message.seq_number, message.lock_token, batch
+        ).create_steps()
+        read = yield from job_events.read(message.job_id, 0).create_steps()
+        return len(read.page.events) == MANY
+
+    return Operation("emit", save_and_read)
+
+
 CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "send": (sending(), 1),
     "send to groups": (sending(grouped=True), 2),
@@ -141,6 +158,7 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
     "sweep leases": (expiring, 5),
     "redrive groups": (redriving, 6),
     "enqueue a chain": (chaining, 8),
+    "emit and read": (emitting, 7),
     "cancel a chain": (canceling_a_chain, 63),
 }
 

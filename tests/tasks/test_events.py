@@ -233,6 +233,35 @@ def test_emit_does_not_wait_for_the_tasks_own_transaction(live, location, end):
         assert job.result() is None
 
 
+@pytest.mark.parametrize("reason", ["database_locked", "disk_full"])
+def test_a_failed_write_is_reported_unless_a_lock_has_only_lasted_long(app, monkeypatch, reason):
+    failures, do = [], event_writer.RetryingRunner.do
+
+    def fail_once(runner, request):
+        if not failures:
+            failures.append(request)
+            raise mqlite.Unavailable("no write", reason=reason)
+        return do(runner, request)
+
+    @app.task
+    def talk() -> str:
+        task = mqlite.current_task()
+        task.emit("first")
+        eventually(lambda: task._job_run.event_writer()._error or stored(app, task.id))
+        try:
+            task.emit("second")
+        except mqlite.Unavailable as error:
+            return str(error)
+        return "no error"
+
+    monkeypatch.setattr(event_writer.RetryingRunner, "do", fail_once)
+    job = talk.enqueue()
+    expected = (
+        ("no write", ["first"]) if reason == "disk_full" else ("no error", ["first", "second"])
+    )
+    assert (job.result(), values(job)) == expected
+
+
 @only_file
 def test_a_step_in_a_transaction_commits_with_its_events(live, location, no_background_writes):
     @live.task(retries=0)

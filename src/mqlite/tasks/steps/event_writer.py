@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from mqlite.api.messages import AsyncMessage
-from mqlite.errors import InvalidArgument, LockLost
+from mqlite.errors import InvalidArgument, LockLost, Unavailable
 from mqlite.requests.base import PollPause, RequestGenerator, run_requests
 from mqlite.requests.events import SaveEvents
 from mqlite.runtime.locks import new_lock
@@ -145,7 +145,7 @@ class EventWriter:
             if (new_count := count - self._confirmed_count) > 0:
                 self._pending_bytes -= sum(len(each.value) for each in self._pending[:new_count])
                 del self._pending[:new_count]
-                self._confirmed_count = count
+                self._confirmed_count, self._error = count, None
 
     def _write_in_background(self) -> None:
         message = self._message
@@ -153,7 +153,12 @@ class EventWriter:
         try:
             with message.mq.blocking() if is_async else nullcontext(message.mq) as mq:
                 while self._wait_for_batch():
-                    run_requests(RetryingRunner(message, mq), self.flush())
+                    try:
+                        run_requests(RetryingRunner(message, mq), self.flush())
+                    except Unavailable as error:
+                        if error.reason != "database_locked":
+                            raise
+                        self._has_events.set()  # The task's own transaction may last much longer.
         except Exception as error:
             with self._lock:
                 self._error, self._has_thread = error, False
