@@ -59,10 +59,11 @@ def stored_count(world):
 
 def test_a_reader_continues_after_any_event(world, mq):
     message = running(mq)
-    sent = [{"text": "ä\u0000"}, None, 1.5, [2**53]]
+    sent = [{"text": "ä\u0000", "a": 1}, None, 1.5, [2**53]]
     emit(mq, message, *sent)
     page = read(mq, "job")
     assert ([each.value for each in page.events], page.finished) == (sent, False)
+    assert [*page.events[0].value] == ["text", "a"]
     assert page.events[0].emitted_at_ms == world.clock.now()
     message.complete()
     for index, event in enumerate(page.events, 1):

@@ -304,6 +304,14 @@ class Cases(SimpleTestCase):
             result = self.worked(narrate.enqueue(fails))
             events = get_job(narrate, result.id).events()
             assert [event.value for event in events] == [*range(2500), "last"]
+
+        async def read_last() -> Any:
+            job = get_job(narrate, result.id)
+            return [event.value async for event in job.aevents()][-1], (await job.astatus()).state
+
+        assert async_to_sync(read_last)() == ("last", "failed")
+        with pytest.raises(mqlite.InvalidArgument, match="no parameter 'fail'"):
+            get_job(narrate, result.id).rerun(kwargs={"fail": False})
         again = get_job(narrate, result.id).rerun(kwargs={"fails": False})
         assert self.worked(narrate.get_result(again.id)).return_value == again.result() == "done"
 

@@ -981,7 +981,7 @@ HOT: Final[dict[str, list[str]]] = {
     "job_reruns.PROTECT_ORIGINAL": [_JOB],
     "job_reruns.SELECT_MESSAGE": [ROWID],
     "job_reruns.SELECT_LIMIT_OPTIONS": [ROWID],
-    "job_reruns.SELECT_DIGESTS": ["key (seq=?)"],
+    "job_properties.SELECT_DIGESTS": ["key (seq=?)", _JOB],
     "rerun_records.SELECT_RECORDS": [_STEPS],
     "rerun_records.SELECT_VALUES": [ROWID],
     "rerun_records.PROTECT_LINKED": [_JOB],

@@ -2365,6 +2365,9 @@ SELECT seq FROM mqlite_messages AS j WHERE seq = ANY (ARRAY(SELECT jsonb_array_e
 -- job_properties.MOVE (write, may_wait_for_row_lock)
 UPDATE mqlite_job_properties SET seq = $1 WHERE seq = $2;
 
+-- job_properties.SELECT_DIGESTS (no_lock, uses_jobs_table)
+SELECT digest FROM mqlite_job_properties WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = $1);
+
 -- job_properties.SELECT_OF_MESSAGE (no_lock, uses_jobs_table)
 SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq), CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
     CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
@@ -2386,9 +2389,6 @@ UPDATE mqlite_job_properties SET properties = $1 WHERE seq = $2 AND properties <
            concurrency, rate, per_ms, arguments
       FROM mqlite_jobs WHERE job_id = $1 AND retain_ms <> -1
  FOR KEY SHARE;
-
--- job_reruns.SELECT_DIGESTS (no_lock)
-SELECT digest FROM mqlite_job_properties WHERE seq = $1;
 
 -- job_reruns.SELECT_LIMIT_OPTIONS (no_lock)
 SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = $1;

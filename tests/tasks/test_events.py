@@ -4,6 +4,8 @@ import asyncio
 import os
 import random
 import sqlite3
+import subprocess
+import sys
 import threading
 from contextlib import ExitStack, closing, contextmanager, suppress
 
@@ -17,6 +19,7 @@ from mqlite.requests.events import ReadEvents
 from mqlite.tasks.steps import event_writer
 from support import libsql, postgres
 from support.patience import PATIENCE_S, eventually, start
+from tasks.test_worker import kill
 
 STORES = [
     "file",
@@ -341,6 +344,20 @@ def test_a_test_reads_events_without_a_worker(app):
     assert asyncio.run(continuing()) == seen
 
 
+def test_a_test_can_answer_an_event_before_the_wait_times_out(app):
+    @app.task
+    def ask():
+        task = mqlite.current_task()
+        task.emit("question", id="question")
+        task.emit(task.wait_signal("answer", timeout="1h"))
+
+    job, seen = ask.enqueue(), []
+    for event in job.events():
+        seen.append(event.value)
+        job.signal("answer", "yes")
+    assert seen == ["question", "yes"]
+
+
 def test_the_limit_bounds_the_buffer_and_warns(app, monkeypatch):
     for module in (event_writer, job_events):
         monkeypatch.setattr(module, "MAX_EVENTS_PER_JOB", 5)
@@ -446,3 +463,46 @@ def test_amq_has_transactions_and_opens_again_after_close(live, location):
     assert live.amq is live.amq
     assert not os.path.exists(location)
     assert asyncio.run(route()) == b"x"
+
+
+STREAMING_APP = """
+import asyncio, os, time, mqlite
+app = mqlite.App()
+
+@app.task
+def talk():
+    while True:
+        mqlite.current_task().emit(os.getpid())
+        time.sleep(0.02)
+
+@app.task
+async def talk_async():
+    while True:
+        await mqlite.current_task().aemit(os.getpid())
+        await asyncio.sleep(0.02)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("location", STORES[:3], indirect=True)
+def test_a_canceled_stream_leaves_its_worker_process_alive(live, location, tmp_path):
+    (tmp_path / "streaming.py").write_text(STREAMING_APP)
+    command = [sys.executable, "-m", "mqlite", "worker", "streaming:app", "--processes=1"]
+    where = {"MQLITE_ENDPOINT" if location.startswith("http") else "MQLITE_DB": location}
+    live.mq.create_queue("default")
+    worker = subprocess.Popen(
+        [*command, "--grace=10m", "--log-level=error"],
+        cwd=tmp_path,
+        env=os.environ | where,
+        start_new_session=True,
+    )
+    pids = set()
+    try:
+        for name in ["talk", "talk_async"] * 4:
+            job = live.mq.enqueue("default", json={}, subject=f"streaming.{name}")
+            pids.add(next(live.mq.job_events(job, timeout=PATIENCE_S)).value)
+            live.mq.cancel_job(job)
+    finally:
+        kill(worker)
+        worker.wait()
+    assert len(pids) == 1

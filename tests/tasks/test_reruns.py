@@ -1,7 +1,7 @@
 """`job.rerun` runs a task again, from the top or from one of its steps."""
 
 import asyncio
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
 from pydantic import SecretStr
@@ -313,3 +313,30 @@ def test_a_rerun_is_held_with_its_tenant_and_has_events_of_its_own(app, keep_arg
         [again.id],
         [first.id],
     ]
+
+
+def test_a_reruns_descendants_stay_with_a_tenant_whose_value_was_not_kept(app):
+    @app.task(keep_arguments=False)
+    def tree(depth: int):
+        if depth:
+            current_task().gather("below", [tree.job(depth - 1)])
+        else:
+            current_task().emit("leaf")
+
+    first = tree.using(properties={"tenant": "acme"}).enqueue(0)
+    first.result()
+    with pytest.warns(UserWarning, match="has not kept its properties"):
+        again = first.rerun(kwargs={"depth": 2})
+
+    @app.around_job
+    @contextmanager
+    def pause_during_second_level(message):
+        if message.job_id != again.id and not app.mq.list_paused_properties():
+            app.mq.pause_property("tenant", "acme")
+        yield
+
+    testing.work(app)
+    found = app.mq.list_jobs(properties={"tenant": "acme"})
+    assert [job.state for job in found] == ["deferred", "blocked", "blocked", "completed"]
+    app.mq.delete_matching(properties={"tenant": "acme"}, jobs_only=True)
+    assert app.mq.list_jobs() == []

@@ -36,6 +36,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time, parse_future_time
 from mqlite.errors import PermissionDenied
 from mqlite.queue import MQ
+from mqlite.requests import task_facts
 from mqlite.requests.base import run_requests
 from mqlite.requests.checks import parse_json, parse_json_or_text
 from mqlite.requests.name_checks import get_filter_hints, log_hint
@@ -438,6 +439,8 @@ def rerun(session: CommandSession, job_id: str, kwargs: str | None, **options: A
     with session.connect_existing() as mq:
         job = mq.rerun_job(job_id, kwargs=arguments, **options)
     _print_outcome(session, "jobs-rerun", job)
+    if arguments and task_facts.list_parameters(job.subject) is None:
+        streams.print_note("the names in --kwargs were not checked; pass --app to check them")
 
 
 @session_command(

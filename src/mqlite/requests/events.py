@@ -66,10 +66,10 @@ class EventReader:
     def __init__(self, job: JobRef, after: int | str | None, timeout: Duration | None) -> None:
         self.job_id = resolve_job_id(job, "job")
         self.is_done = False
-        self.is_caught_up = False
+        self._is_caught_up = False
         """Whether the last page has ended with the newest event."""
         self.timeout = timeout
-        self.timeout_ms = MAX_MS if timeout is None else to_ms(timeout, "timeout")
+        self._timeout_ms = MAX_MS if timeout is None else to_ms(timeout, "timeout")
         self._after = _to_number(after)
         self._deadline_ms: int | None = None
 
@@ -83,20 +83,25 @@ class EventReader:
         """Returns the next events, which are none if the wait has ended first. Raises TimeoutError
         once the timeout has passed and all stored events were returned."""
         if self._deadline_ms is None:
-            self._deadline_ms = clock.elapsed() + self.timeout_ms
+            self._deadline_ms = clock.elapsed() + self._timeout_ms
         remaining_ms = max(self._deadline_ms - clock.elapsed(), 0)
-        page: EventPage = yield ReadEvents(
-            id=self.job_id, after=self._after, wait_time_ms=min(remaining_ms, max_wait_ms)
-        )
-        was_late = self.is_caught_up and not remaining_ms
-        self.is_caught_up = not page.has_more
-        self.is_done = page.finished and self.is_caught_up
-        has_waited_out = self.is_caught_up and not page.events and remaining_ms <= max_wait_ms
+        was_late = self._is_caught_up and not remaining_ms
+        page = yield from self.read_page(min(remaining_ms, max_wait_ms))
+        has_waited_out = self._is_caught_up and not page.events and remaining_ms <= max_wait_ms
         if not page.finished and (was_late or has_waited_out):
-            raise TimeoutError(f"job {self.job_id} has not finished")
+            raise self.timeout_error()
+        return page.events
+
+    def read_page(self, wait_ms: int) -> RequestGenerator[EventPage]:
+        page: EventPage = yield ReadEvents(id=self.job_id, after=self._after, wait_time_ms=wait_ms)
+        self._is_caught_up = not page.has_more
+        self.is_done = page.finished and self._is_caught_up
         if page.events:
             self._after = page.events[-1].number
-        return page.events
+        return page
+
+    def timeout_error(self) -> TimeoutError:
+        return TimeoutError(f"job {self.job_id} has not finished")
 
     def iterate(self, mq: RequestRunner) -> Iterator[JobEvent]:
         while not self.is_done:

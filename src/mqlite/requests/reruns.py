@@ -62,7 +62,7 @@ def rerun_job(
     request.new_id = "" if id is None else checks.validate_job_id(id, "id")
     request.new_id = request.new_id or new_uuid(time_ns() // 1_000_000)
     request.kwargs, request.secret = task_facts.encode_kwargs(kwargs)
-    if task_facts.DECLARED:
+    if task_facts.DECLARED or task_facts.SIGNATURES:
         with suppress(NotFound):  # An earlier rerun with this id may have outlived its original.
             name = (yield GetJob(id=request.id)).subject
             request.secret += task_facts.find_secret_parameters(name, request.kwargs)

@@ -26,7 +26,7 @@ DECLARED: Final[dict[str, Callable[[], TaskFacts]]] = {}
 """This process's tasks by name and alias. Annotations may not resolve yet when a task is declared,
 so the facts are computed on use."""
 SIGNATURES: Final[dict[str, Signature]] = {}
-"""The signatures of this process's app tasks, by name. Workers do not store them."""
+"""The signatures of this process's tasks, by name. Workers do not store them."""
 
 
 def store(names: Iterable[str]) -> RequestGenerator[None]:
@@ -55,7 +55,7 @@ def get_other_names(name: str) -> RequestGenerator[tuple[str, ...]]:
 def list_parameters(name: str) -> list[str] | None:
     """Returns a task's parameters in the form of `RerunJob.parameters`, or None if this process
     does not know them."""
-    names = (name, *DECLARED[name]().other_names) if name in DECLARED else ()
+    names = (name, *DECLARED[name]().other_names) if name in DECLARED else (name,)
     signature = next((SIGNATURES[each] for each in names if each in SIGNATURES), None)
     if signature is None:
         return None

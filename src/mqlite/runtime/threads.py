@@ -19,16 +19,22 @@ from mqlite.runtime import forks
 _OWNER_PID: Final = "mqlite_process"
 """The name of an attribute that this module sets on a greenlet. The attribute holds the id of the
 only process in which the greenlet may run."""
+running_thread_ids: Final[set[int]] = set()
+"""The running threads from `new_daemon_thread`, which distinguishes them from the application's."""
 
 
 def new_daemon_thread(work: Callable[[], object], name: str) -> threading.Thread:
     """Returns a daemon thread that has not been started yet."""
 
     def run() -> None:
-        if forks.is_gevent_patched():
-            _run_only_in_this_process(work)
-        else:
-            work()
+        running_thread_ids.add(ident := threading.get_ident())
+        try:
+            if forks.is_gevent_patched():
+                _run_only_in_this_process(work)
+            else:
+                work()
+        finally:
+            running_thread_ids.discard(ident)
 
     return threading.Thread(target=run, name=name, daemon=True)
 

@@ -19,6 +19,7 @@ from typing import Any, Final, ParamSpec, TypeVar
 import psutil
 
 from mqlite.receiver.execution.task_runner import current_batch
+from mqlite.runtime.threads import running_thread_ids
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -91,7 +92,8 @@ class CallTrackingThreadPool(ThreadPoolExecutor):
 
 
 def count_untracked_threads() -> int:
-    return threading.active_count() - len(_pool_threads)
+    """Leaves out mqlite's own threads, which a handler's calls may start, such as by `emit`."""
+    return threading.active_count() - len(_pool_threads) - len(running_thread_ids)
 
 
 def track_subprocesses() -> None:

@@ -189,20 +189,33 @@ class InlineConnection(AppConnection):
         return self.embedded.get_job(job_id)
 
     def events(self, reader: EventReader) -> Iterator[JobEvent]:
-        if not self.embedded.get_job(self._require_committed(reader.job_id)).finished:
-            self.wait(reader.job_id, reader.timeout)
-        yield from self._stored_events(reader)
+        """Passes events on before it skips a delay, so that the test can react to them."""
+        deadline = self._begin_wait(reader.job_id, reader.timeout)
+        for _ in range(_MAX_CLOCK_ADVANCES):
+            if not self.embedded.get_job(reader.job_id).finished:
+                self.work()
+            yield from self._next_events(reader, deadline)
+            if reader.is_done:
+                return
+        raise reader.timeout_error()
 
     async def events_async(self, reader: EventReader) -> AsyncIterator[JobEvent]:
-        if not self.embedded.get_job(self._require_committed(reader.job_id)).finished:
-            await self.wait_async(reader.job_id, reader.timeout)
-        for event in self._stored_events(reader):
-            yield event
+        deadline = self._begin_wait(reader.job_id, reader.timeout)
+        for _ in range(_MAX_CLOCK_ADVANCES):
+            if not self.embedded.get_job(reader.job_id).finished:
+                await self.work_async()
+            for event in self._next_events(reader, deadline):
+                yield event
+            if reader.is_done:
+                return
+        raise reader.timeout_error()
 
-    def _stored_events(self, reader: EventReader) -> Iterator[JobEvent]:
-        """Nothing runs while the test iterates, so waiting for more would never end."""
-        reader.timeout_ms = 0
-        return reader.iterate(self.embedded)
+    def _next_events(self, reader: EventReader, deadline: int) -> list[JobEvent]:
+        """If there are none, skips a delay. Raises TimeoutError if no delay ends in time."""
+        events = self.run(reader.read_page(wait_ms=0)).events
+        if events or reader.is_done or skip_next_delay(self.embedded, reader.job_id, deadline):
+            return events
+        raise reader.timeout_error()
 
     def _run_next(self, runner: InlineRunner) -> bool:
         """Runs one due message of the runner's queue. Returns whether there was one."""
@@ -272,14 +285,10 @@ class InlineConnection(AppConnection):
 
     def _begin_wait(self, job_id: str, timeout: Duration | None) -> int:
         """Returns the wait's deadline. Raises NotFound if the job is not committed yet."""
-        self._require_committed(job_id)
-        return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
-
-    def _require_committed(self, job_id: str) -> str:
         self._enqueue_held_jobs_early()
         if job_id in self.held_jobs.held_job_ids():
             raise NotFound(f"job {job_id} does not exist until its session commits")
-        return job_id
+        return MAX_MS if timeout is None else self.embedded.clock.now() + to_ms(timeout, "timeout")
 
     def _make_runners(self) -> list[InlineRunner]:
         mq = self.embedded

@@ -20,6 +20,7 @@ from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.requests.base import Request
 from mqlite.runtime.text_input import decode_text, to_utf8_without_bom
 from mqlite.serialization.unknown_fields import field_types, struct_in
+from mqlite.types.job_events import EventPage
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.messages import OutMessage, PeekedMessage
 
@@ -49,9 +50,9 @@ _encoder: Final = msgspec.json.Encoder(order="deterministic")
 
 def encode(response: Any) -> bytes:
     """Encodes a response as one line of JSON, normally with sorted keys."""
-    if isinstance(response, StepPage | ChildPage | HistoryPage):
+    if isinstance(response, StepPage | ChildPage | HistoryPage | EventPage):
         # Keys are not sorted here, because a resumed job must get its dicts in the order in which
-        # it stored them.
+        # it stored them. So must the reader of an event.
         return msgspec.json.encode(response) + b"\n"
     return _encoder.encode(response) + b"\n"
 

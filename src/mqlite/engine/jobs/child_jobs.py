@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
-from mqlite.engine.state.jobs import job_properties, waits
+from mqlite.engine.state.jobs import held_jobs, job_properties, waits
 from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     ExecuteMany,
@@ -90,6 +90,14 @@ def enqueue_children(
             if job.debounce_ms or not child.duplicate
         }
         yield from job_properties.hide(stored, hidden)
+    # Only a rerun and its descendants can have a digest without its property.
+    created = {
+        child.seq_number: job
+        for child, job in zip(children, requested, strict=True)
+        if not child.duplicate
+    }
+    if (yield from job_properties.pass_on_digests(parent_id, inherited, created)):
+        yield from held_jobs.apply_controls([*created])
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job
     # with `duplicate` set. The parent then waits for the existing job.
     if new_ids := [child.id for child in children if not child.duplicate]:

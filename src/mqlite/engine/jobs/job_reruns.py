@@ -28,7 +28,6 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
-    ExecuteMany,
     OperationSteps,
     Statement,
     TransactionPlan,
@@ -55,7 +54,6 @@ SELECT_MESSAGE: Final = Sql.no_lock(f"""
 SELECT_LIMIT_OPTIONS: Final = Sql.no_lock(
     "SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = ?"
 )
-SELECT_DIGESTS: Final = Sql.no_lock("SELECT digest FROM mqlite_job_properties WHERE seq = ?")
 
 
 class _Options(NamedTuple):
@@ -267,13 +265,10 @@ def _keep_hidden_properties(original: Job, rerun: OutJob, seq: int) -> Operation
         name: properties[name] for name in properties.keys() - original.properties.keys()
     }:
         yield from job_properties.hide({seq: rerun}, hidden)
-    digests = {digest for (digest,) in (yield Statement(SELECT_DIGESTS, (original.seq_number,)))}
-    if not (lost := sorted(digests.difference(job_properties.digests(properties)))):
+    if not (yield from job_properties.pass_on_digests(original.id, properties, {seq: rerun})):
         return []
-    yield ExecuteMany(job_properties.INSERT, [(seq, digest, rerun.id, "") for digest in lost])
-    if (yield from job_tracking.find_jobs([rerun.id]))[rerun.id].paused:
-        yield from held_jobs.apply_controls([seq])
+    yield from held_jobs.apply_controls([seq])
     return [
-        f"job {original.id!r} has not kept its properties, so filters find the new job by them, but"
-        " its task and children do not get them"
+        f"job {original.id!r} has not kept its properties, so filters and pauses find the new job and"
+        " its children by them, but the tasks cannot read them"
     ]

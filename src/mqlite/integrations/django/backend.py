@@ -22,7 +22,15 @@ from django.utils import timezone
 
 import mqlite
 from mqlite.api.messages import BaseMessage
-from mqlite.integrations.django import database, execution, importing, options, queries, results
+from mqlite.integrations.django import (
+    database,
+    execution,
+    importing,
+    job_handles,
+    options,
+    queries,
+    results,
+)
 from mqlite.integrations.django.compat import (
     BaseTaskBackend,
     base,
@@ -60,7 +68,6 @@ from mqlite.types.jobs import Job
 from mqlite.types.queues import TASK_QUEUE_SETTINGS, QueueInfo
 
 _APP: Final = "mqlite.integrations.django"
-_connections_by_location: Final[dict[str, AppConnection]] = {}
 
 
 class MqliteBackend(BaseTaskBackend):
@@ -199,16 +206,9 @@ class MqliteBackend(BaseTaskBackend):
 
     @property
     def _connection(self) -> AppConnection:
-        """The handle of `TaskJob`s. Django creates a backend for each thread, so they share it."""
-        alias = self.config.database
-        if database.is_in_test_case(connections[alias]):
-            return AppConnection(self._open_handle())
-        database.check_test_access(connections[alias])
-        location = database.mqlite_location_of(alias, self.config.schema)
-        if location not in _connections_by_location:
-            connection = AppConnection(lambda: mqlite.open(location, **size_limits()))
-            _connections_by_location.setdefault(location, connection)
-        return _connections_by_location[location]
+        """The connection of this backend's `TaskJob`s."""
+        config = self.config
+        return job_handles.connection_for(config.database, config.schema, self._open_handle)
 
     def _decode_result(self, job: Job) -> Any:
         return msgspec.convert(job.result, TaskRecord).return_value
@@ -290,12 +290,6 @@ class MqliteBackend(BaseTaskBackend):
         module, _, name = options.path_by_alias.get(path, path).rpartition(".")
         task = getattr(sys.modules.get(module), name, None)
         return isinstance(task, base.Task) and task.backend == self.alias
-
-
-def close_shared_handles() -> None:
-    """Closes the handles of `TaskJob`s. The next use opens them again."""
-    for connection in [*_connections_by_location.values()]:
-        connection.close()
 
 
 def all_backends() -> list[MqliteBackend]:

@@ -9,12 +9,13 @@ Django's task classes have no methods for these features, so this module provide
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, cast
 
 from asgiref.sync import sync_to_async
 
 import mqlite
-from mqlite.requests import checks
+from mqlite.requests import checks, task_facts
 
 
 def job(task: Any, /, *args: Any, **kwargs: Any) -> mqlite.OutJob:
@@ -52,7 +53,12 @@ def get_job(task: Any, result_id: str) -> mqlite.TaskJob[Any]:
 
     It uses a connection of mqlite's own, which does not take part in Django's transactions.
     """
-    return mqlite.TaskJob(_backend_of(task), checks.validate_job_id(result_id, "result_id"))
+    backend = _backend_of(task)
+    if task.module_path not in task_facts.SIGNATURES:  # A rerun checks its `kwargs` against this.
+        signature = inspect.signature(task.func)
+        parameters = [*signature.parameters.values()][int(task.takes_context) :]
+        task_facts.SIGNATURES[task.module_path] = signature.replace(parameters=parameters)
+    return mqlite.TaskJob(backend, checks.validate_job_id(result_id, "result_id"))
 
 
 def _backend_of(task: Any) -> Any:

@@ -20,8 +20,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.creation import BaseDatabaseCreation
 from django.db.backends.signals import connection_created
 
-from mqlite.integrations.django import test_workers
-from mqlite.integrations.django.backend import all_backends, close_shared_handles
+from mqlite.integrations.django import job_handles, test_workers
+from mqlite.integrations.django.backend import all_backends
 from mqlite.integrations.django.database import is_in_test_case, sqlite_path_of
 from mqlite.stores.transactions.orm import strip_tracing_proxies
 
@@ -68,7 +68,7 @@ class _Creation(BaseDatabaseCreation):  # type: ignore[misc]  # Django has no ty
         return name
 
     def destroy_test_db(self, *args: Any, **kwargs: Any) -> None:
-        close_shared_handles()  # PostgreSQL drops no database that has sessions.
+        job_handles.close_all()  # PostgreSQL drops no database that has sessions.
         super().destroy_test_db(*args, **kwargs)
         test_workers.forget_test_database(self.connection.alias)
 

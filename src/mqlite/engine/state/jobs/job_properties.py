@@ -55,6 +55,9 @@ MOVE: Final = Sql.write("UPDATE mqlite_job_properties SET seq = ? WHERE seq = ?"
 SELECT_OF_MESSAGE: Final = Sql.no_lock(
     f"SELECT {OF_MESSAGE_SQL}, {SHOWN_SQL}, j.parent_id FROM mqlite_jobs AS j WHERE j.job_id = ?"
 )
+SELECT_DIGESTS: Final = Sql.no_lock(
+    "SELECT digest FROM mqlite_job_properties WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ?)"
+)
 LOCK_WITHOUT_ROWS: Final = Sql.for_update(
     f"SELECT seq FROM mqlite_messages AS j WHERE {in_list('seq')} AND NOT ({_HAS_ROWS}) ORDER BY seq"
 )
@@ -131,6 +134,22 @@ def read_of_unfinished(job_id: str) -> OperationSteps[tuple[dict[str, str], dict
     [(stored, shown, _)] = yield Statement(SELECT_OF_MESSAGE, (job_id,))
     properties = decode(stored)
     return properties, _without(properties, decode(shown))
+
+
+def pass_on_digests(
+    job_id: str, known: Mapping[str, str], jobs_by_seq: Mapping[int, OutJob]
+) -> OperationSteps[bool]:
+    """Gives new jobs those digests of a job whose values are not `known`, so that filters, erasure
+    and pauses still find them. Returns whether there are any."""
+    lost = {digest for (digest,) in (yield Statement(SELECT_DIGESTS, (job_id,)))}
+    lost.difference_update(digests(known))
+    if rows := [
+        (seq, digest, job.id, "")
+        for seq, job in jobs_by_seq.items()
+        for digest in sorted(lost and lost.difference(digests(job.message.properties)))
+    ]:
+        yield ExecuteMany(INSERT, rows)
+    return bool(rows)
 
 
 def hide(jobs_by_seq: Mapping[int, OutJob], hidden: Mapping[str, str]) -> OperationSteps[None]:
