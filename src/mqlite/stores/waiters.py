@@ -89,10 +89,11 @@ class Waiters:
         return [*{*self._sleeping.copy(), *self._watchers.copy()}]
 
     def expectations(self) -> list[tuple[int, Unchanged | None]]:
-        """Returns each watcher's `unchanged`, with one of its channels."""
+        """Returns each waiter's `unchanged`, with one of its channels."""
         with self._lock:
-            watchers = {each: channel for channel, all_ in self._watchers.items() for each in all_}
-        return [(channel, watcher.unchanged) for watcher, channel in watchers.items()]
+            lists = (*self._sleeping.items(), *self._watchers.items())
+            channel_by_waiter = {each: channel for channel, waiters in lists for each in waiters}
+        return [(channel, waiter.unchanged) for waiter, channel in channel_by_waiter.items()]
 
     def wake_for_new_messages(self, queue_id: int, message_count: int) -> None:
         """Wakes one receiver for each new message, the longest-waiting first. Notifies other

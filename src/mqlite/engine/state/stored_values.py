@@ -82,12 +82,16 @@ class _ValueRow(NamedTuple):
     item_count: int
 
 
+def change_signal_for_keys(keys: Sequence[str]) -> WakeWaiters:
+    """Returns one wake-up that covers these keys. For several, that is every set or append."""
+    return WakeWaiters.for_name(f"value {keys[0]}") if len(keys) == 1 else _ANY_CHANGE
+
+
 def change_signals(keys: Sequence[str]) -> list[WakeWaiters]:
-    """Returns the wake-ups that a reader of these keys waits for. A reader of many keys is woken by
-    every set or append, whatever its key."""
+    """Returns the wake-ups that a reader waits for: one for each key, unless it has many."""
     if 0 < len(keys) <= _MAX_WATCHED_KEYS:
-        return [WakeWaiters.for_name(f"value {key}") for key in keys]
-    return [_ANY_CHANGE]
+        return [change_signal_for_keys([key]) for key in keys]
+    return [change_signal_for_keys(keys)]
 
 
 def by_stored_key(keys: Sequence[str], known_versions: Mapping[str, int]) -> dict[str, int]:
@@ -182,7 +186,7 @@ def _write_row(
     )
     if old_row is not None and old_row.expires_at <= now:
         yield Statement(DELETE_ITEMS, (_keys_json([key]),))
-    yield change_signals([key])[0]
+    yield change_signal_for_keys([key])
     yield _ANY_CHANGE
     return version
 
