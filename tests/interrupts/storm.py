@@ -46,7 +46,15 @@ class Alarms:
             finally:
                 self._left = 0
         except Interrupt:
-            signal.setitimer(signal.ITIMER_REAL, 0)
+            pass
+        except SystemError as error:
+            # CPython can run a handler while a C function such as `os.stat` already has an exception
+            # set. The handler's own exception then becomes this error, which interrupts the call too.
+            if self.raised == before or not str(error).startswith(
+                f"{Interrupt!r} returned a result"
+            ):
+                raise
+        signal.setitimer(signal.ITIMER_REAL, 0)
 
     def _handle(self, _: int, frame: FrameType | None) -> None:
         # The test suite's audit hook is Python code that runs inside C calls such as
