@@ -163,13 +163,15 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
             wake_on=[job_ending.job_ended_signal(request.id)],
         )
     if isinstance(request, GetValues):
+        unchanged = None
+        if request.wait_time_ms > 0:  # A plain read should not encode its keys twice.
+            versions = stored_values.by_stored_key(request.keys, request.known)
+            unchanged = Unchanged(value_versions=versions)
         return _Condition(
             # The query returns only the values that have changed.
             query=stored_values.get_values(request.keys, request.known),
             wake_on=stored_values.change_signals(request.keys),
-            unchanged=Unchanged(
-                value_versions=stored_values.by_stored_key(request.keys, request.known)
-            ),
+            unchanged=unchanged,
         )
     if isinstance(request, WaitForMessages):
         return _QueueCondition(request)

@@ -79,8 +79,10 @@ class _WatchedCall(partial[Any]):
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         method: Any = self.func
         coroutine = method(*args, **kwargs)
-        name = args[0] if args else kwargs.get("name")
-        is_named = isinstance(name, str) and method.__name__ != "aemit"  # An event is no name.
-        label = repr(str(name)[:100]) if is_named else "..."
+        # Only the argument `name` is shown, because any other may be a user's data.
+        name = (dict(zip(method.__code__.co_varnames[1:2], args, strict=False)) | kwargs).get(
+            "name"
+        )
+        label = repr(name[:100]) if isinstance(name, str) else "..."
         method.__self__._job_run.async_calls.add(coroutine, f"{method.__name__}({label})")
         return coroutine
