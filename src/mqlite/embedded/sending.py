@@ -88,7 +88,7 @@ class SendOperationBuilder:
         self._clock = clock
         self.max_message_bytes = max_message_bytes
         self.max_result_bytes = max_result_bytes
-        self._filter_threads = FilterThreads()
+        self.filter_threads = FilterThreads()
 
     def _prepare_routing(self, request: SendOrPublish, topic: Topic, now: int) -> list[int]:
         """Returns the time at which each message can first be received. Published messages get
@@ -122,7 +122,7 @@ class SendOperationBuilder:
             return routes
         # The filters would take more than a few milliseconds.
         router = TopicRouter(target, request.messages, now, visible_times)
-        return await self._filter_threads.run(target.name, router)
+        return await self.filter_threads.run(target.name, router)
 
     def build_operation(
         self,
@@ -155,6 +155,10 @@ class SendOperationBuilder:
         )
 
 
+def _new_filter_executor() -> ExitSafeExecutor:
+    return ExitSafeExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
+
+
 class FilterThreads:
     """Runs filters in threads, one evaluation at a time for each topic.
 
@@ -163,10 +167,23 @@ class FilterThreads:
     """
 
     def __init__(self) -> None:
-        self._executor = ExitSafeExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
+        self._executor = _new_filter_executor()
         self._lock = new_lock()
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Lets the threads end once the pending evaluations are done, without waiting for that."""
+        with self._lock:
+            self._is_closed = True
+            self._shut_down_if_finished()
+
+    def _shut_down_if_finished(self) -> None:
+        if self._is_closed and not self._evaluations:
+            self._executor.shutdown(wait=False)
+            # An open transaction may still send. An executor has no thread until it gets work.
+            self._executor = _new_filter_executor()
 
     async def run(self, topic: str, router: TopicRouter) -> Routes:
         """Runs the router in a thread and returns its result. If this call is canceled, no further
@@ -206,3 +223,4 @@ class FilterThreads:
                 self._executor.submit(self._run_next, topic)
             else:
                 del self._evaluations[topic]
+                self._shut_down_if_finished()
