@@ -6,6 +6,7 @@ set -u
 scratch=$(mktemp -d) || exit
 trap 'rm -rf "$scratch"' EXIT
 status=0
+console_packages=$PWD/tools/package.json
 typescript_packages=$PWD/examples/typescript/package.json
 
 has() {
@@ -43,6 +44,11 @@ from_debian() { # PACKAGE, with the libraries that this machine lacks
     done
 }
 
+from_npm() { # a package.json
+    cp "$1" .
+    npm install --silent --no-audit --no-fund --ignore-scripts --include=dev --prefix .
+}
+
 unpack() { # NAME, into the current directory
     case $1 in
         chromium)
@@ -53,21 +59,14 @@ unpack() { # NAME, into the current directory
             update_lists
             from_debian "$(own_apt cache depends postgresql | awk '/Depends: postgresql-[0-9]/ { print $2 }')"
             ;;
-        axe-core)
-            npm pack --silent axe-core > /dev/null
-            tar -xzf axe-core-*.tgz package/axe.min.js
-            rm axe-core-*.tgz
-            ;;
         turso)
             npm install --silent --no-audit --no-fund --prefix . turso@0.6.0
             mkdir -p usr/bin
             cd usr/bin
             ln -s ../../node_modules/@tursodatabase/cli-*/tursodb tursodb
             ;;
-        typescript)
-            cp "$typescript_packages" .
-            npm install --silent --no-audit --no-fund --ignore-scripts --prefix .
-            ;;
+        console-tools) from_npm "$console_packages" ;;
+        typescript) from_npm "$typescript_packages" ;;
         *) from_debian "$1" ;;
     esac
 }
@@ -99,6 +98,6 @@ has pgbouncer || get pgbouncer
 has pgpool || get pgpool2
 has nginx || get nginx
 has tursodb || get turso
-[ -f .cache/axe-core/package/axe.min.js ] || get axe-core
+cmp -s "$console_packages" .cache/console-tools/package.json || get console-tools
 cmp -s "$typescript_packages" .cache/typescript/package.json || get typescript
 exit $status

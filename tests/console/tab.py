@@ -106,7 +106,7 @@ class Tab:
 @cache
 def axe() -> str:
     """axe-core, which looks for what keeps people out."""
-    path = CACHE / "axe-core/package/axe.min.js"
+    path = CACHE / "console-tools/node_modules/axe-core/axe.min.js"
     if not path.exists():
         missing("axe-core")
     return path.read_text()

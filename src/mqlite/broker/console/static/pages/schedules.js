@@ -1,6 +1,6 @@
 // The pages for schedules: their next runs, and the outcomes of past runs.
 
-import { can, request } from "../api.js";
+import { request } from "../api.js";
 import { act, perform } from "../dialog.js";
 import { h } from "../dom.js";
 import { duration, inZone, time } from "../format.js";
