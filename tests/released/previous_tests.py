@@ -25,10 +25,20 @@ def main(arguments):
     shutil.copy(history.ROOT / "pyproject.toml", folder)
     shutil.copy(HERE / "differences.py", folder)
     shutil.copy(HERE / "differences.toml", folder)
-    (folder / ".cache").symlink_to(history.ROOT / ".cache")
+    for name in (".cache", ".git"):  # Its tests run still earlier releases from the history.
+        (folder / name).symlink_to(history.ROOT / name)
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     # The release's secret guard patches internal functions, which may have changed since.
-    command = [sys.executable, "-m", "pytest", "-p", "differences", "-p", "no:guard", *arguments]
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "differences",
+        "-p",
+        "no:support.guard",
+        *arguments,
+    ]
     return subprocess.call(command, cwd=folder, env=environment)
 
 

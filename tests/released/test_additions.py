@@ -108,6 +108,7 @@ def test_an_addition_creates_only_what_an_earlier_version_can_ignore(migration):
         assert all(parent < name for parent in re.findall(r"REFERENCES (\w+)", statement))
 
 
+@pytest.mark.costly
 def test_reading_commands_work_on_the_previous_schema_and_leave_it(earlier, capsys):
     before = objects(earlier)
     for command in (*READING, "doctor"):
@@ -129,6 +130,7 @@ def test_an_application_that_opens_when_imported_is_not_migrated_by_a_listing(
     assert objects(earlier) == before
 
 
+@pytest.mark.costly
 def test_the_console_acts_on_the_previous_schema_and_survives_a_migration(earlier):
     with migration_policy.using("inspect"):
         mq = mqlite.open(earlier)
@@ -180,6 +182,7 @@ def test_programs_that_start_together_migrate_once(earlier, caplog):
     assert ("mqlite_jobs_task",) in objects(earlier)
 
 
+@pytest.mark.costly
 def test_a_setting_leaves_migrations_to_the_command(url, monkeypatch):
     monkeypatch.setenv("MQLITE_MIGRATE", "Off")
     with pytest.raises(mqlite.SchemaMismatch, match="holds no queue, and MQLITE_MIGRATE is off"):
@@ -203,6 +206,7 @@ def test_the_setting_spares_test_databases(monkeypatch, tmp_path):
 
 
 @pytest.mark.parametrize("url", ["file", "postgres"], indirect=True)
+@pytest.mark.costly
 def test_an_outbox_enqueues_before_the_migration(earlier):
     with outbox(earlier) as joined:
         joined.enqueue("q", "new", id="new", unique="key", properties={"tenant": "a"})
@@ -230,6 +234,7 @@ def test_a_newer_schema_opens_if_it_allows_this_version(url, tmp_path, capsys):
             joined.send("q", "refused")
 
 
+@pytest.mark.costly
 def test_the_previous_schema_is_copied_without_a_migration(earlier, tmp_path):
     before = objects(earlier)
     assert main(["copy", earlier, str(tmp_path / "copy.db")]) == 0

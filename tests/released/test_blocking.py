@@ -1,10 +1,10 @@
-"""`block_on_dead_letter` next to the previous release, on its schema, and in a copy."""
+"""`block_on_dead_letter` next to 0.5.0, on its schema, and in a copy."""
 
 import pytest
 
 import mqlite
 from mqlite.stores.factory import copy_database, examine_database
-from released import history, test_additions
+from released import test_additions
 from released.test_additions import outbox, remove_additions, rows
 from released.test_older_workers import running_worker, start
 from support.patience import PATIENCE_S
@@ -12,15 +12,15 @@ from support.patience import PATIENCE_S
 url = test_additions.url
 
 
-def run_previous(folder, url, code):
-    """Runs the code in the previous release, with the open database as `mq`."""
+def run_in_0_5(folder, url, code):
+    """Runs the code in 0.5.0, with the open database as `mq`."""
     (folder / "previous.py").write_text(
         "import sys, mqlite\n"
-        f"assert mqlite.__version__ == {history.PREVIOUS!r}\n"
+        "assert mqlite.__version__ == '0.5.0'\n"
         "with mqlite.open(sys.argv[1]) as mq:\n"
         + "".join(f"    {line.strip()}\n" for line in code.strip().splitlines())
     )
-    with start(history.PREVIOUS, folder, {}, "previous.py", url) as process:
+    with start("0.5.0", folder, {}, "previous.py", url) as process:
         assert process.wait(PATIENCE_S) == 0
 
 
@@ -33,7 +33,7 @@ def block(url):
 
 
 @pytest.mark.slow
-def test_the_previous_release_keeps_the_setting_and_is_usable_once_it_is_off(url, tmp_path):
+def test_0_5_keeps_the_setting_and_is_usable_once_it_is_off(url, tmp_path):
     block(url)
     code = """
         mq.create_queue("q", max_delivery_count=5)
@@ -41,7 +41,7 @@ def test_the_previous_release_keeps_the_setting_and_is_usable_once_it_is_off(url
         mq.maintain()
         assert mq.receive("q") == []
     """
-    run_previous(tmp_path, url, code)
+    run_in_0_5(tmp_path, url, code)
     with mqlite.open(url) as mq:
         [queue] = mq.list_queues()
         assert queue.config == mqlite.QueueConfig(max_delivery_count=5, block_on_dead_letter=True)
@@ -54,14 +54,14 @@ def test_the_previous_release_keeps_the_setting_and_is_usable_once_it_is_off(url
         mq.redrive("q")
         assert take() == ["placed"]
     """
-    run_previous(tmp_path, url, code)
+    run_in_0_5(tmp_path, url, code)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["file", "postgres"], indirect=True)
-def test_doctor_repairs_a_group_whose_dead_letter_the_previous_release_has_moved(url, tmp_path):
+def test_doctor_repairs_a_group_whose_dead_letter_0_5_has_moved(url, tmp_path):
     block(url)
-    run_previous(tmp_path, url, "mq.create_queue('other')\nmq.redrive('q', target='other')")
+    run_in_0_5(tmp_path, url, "mq.create_queue('other')\nmq.redrive('q', target='other')")
     with mqlite.open(url) as mq:
         assert mq.examine() == ["a FIFO group has no head, or more than one: (1, 'g')"]
         mq.repair()
@@ -70,9 +70,9 @@ def test_doctor_repairs_a_group_whose_dead_letter_the_previous_release_has_moved
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["file"], indirect=True)
-def test_an_expired_message_is_kept_if_the_previous_release_turns_discarding_on(url, tmp_path):
+def test_an_expired_message_is_kept_if_0_5_turns_discarding_on(url, tmp_path):
     block(url)
-    run_previous(tmp_path, url, "mq.create_queue('q', dead_letter_on_expire=False)")
+    run_in_0_5(tmp_path, url, "mq.create_queue('q', dead_letter_on_expire=False)")
     clock = mqlite.ManualClock()
     with mqlite.open(url, clock=clock) as mq:
         mq.send("q", "mortal", group_id="other", ttl="1s")
@@ -82,10 +82,10 @@ def test_an_expired_message_is_kept_if_the_previous_release_turns_discarding_on(
 
 
 @pytest.mark.slow
-def test_turning_it_on_names_a_worker_of_the_previous_release(tmp_path, caplog):
+def test_turning_it_on_names_a_worker_of_0_5(tmp_path, caplog):
     path = str(tmp_path / "mq.db")
     with (
-        running_worker(history.PREVIOUS, tmp_path, MQLITE_DB=path) as (_, worker_id),
+        running_worker("0.5.0", tmp_path, MQLITE_DB=path) as (_, worker_id),
         mqlite.open(path) as mq,
     ):
         mq.create_queue("existing")
@@ -93,12 +93,13 @@ def test_turning_it_on_names_a_worker_of_the_previous_release(tmp_path, caplog):
             mq.create_queue(name, block_on_dead_letter=True)
     assert [message for message in caplog.messages if "block_on_dead_letter" in message] == [
         f"workers of an older version ignore block_on_dead_letter of queue {name!r}, so its groups"
-        f" may not wait until you upgrade them: '{worker_id}' (mqlite {history.PREVIOUS})"
+        f" may not wait until you upgrade them: '{worker_id}' (mqlite 0.5.0)"
         for name in ("new", "existing")
     ]
 
 
 @pytest.mark.parametrize("url", ["file", "postgres"], indirect=True)
+@pytest.mark.costly
 def test_an_outbox_sends_to_a_group_before_the_migration(url):
     with mqlite.open(url) as mq:
         mq.create_queue("q")

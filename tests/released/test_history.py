@@ -1,11 +1,11 @@
-"""A topic's history next to the previous release, and in a copy."""
+"""A topic's history next to 0.5.0, and in a copy."""
 
 import pytest
 
 import mqlite
 from mqlite.stores.factory import copy_database
-from released import history, test_additions
-from released.test_blocking import run_previous
+from released import test_additions
+from released.test_blocking import run_in_0_5
 from released.test_older_workers import running_worker
 
 url = test_additions.url
@@ -27,7 +27,7 @@ def assert_replayable(url):
 
 
 @pytest.mark.slow
-def test_the_previous_release_does_not_destroy_a_history(url, tmp_path):
+def test_0_5_does_not_destroy_a_history(url, tmp_path):
     fill(url)
     code = """
         mq.complete_batch("billing", mq.receive("billing", max_messages=9))
@@ -37,7 +37,7 @@ def test_the_previous_release_does_not_destroy_a_history(url, tmp_path):
         assert mq.examine() == []
         mq.repair()
     """
-    run_previous(tmp_path, url, code)
+    run_in_0_5(tmp_path, url, code)
     assert_replayable(url)
 
 
@@ -50,10 +50,10 @@ def test_a_copy_has_the_history(url, tmp_path):
 
 
 @pytest.mark.slow
-def test_setting_retain_names_a_worker_of_the_previous_release(tmp_path, caplog):
+def test_setting_retain_names_a_worker_of_0_5(tmp_path, caplog):
     path = str(tmp_path / "mq.db")
     with (
-        running_worker(history.PREVIOUS, tmp_path, MQLITE_DB=path) as (_, worker_id),
+        running_worker("0.5.0", tmp_path, MQLITE_DB=path) as (_, worker_id),
         mqlite.open(path) as mq,
     ):
         mq.create_topic("orders", retain="1d")

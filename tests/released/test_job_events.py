@@ -1,4 +1,4 @@
-"""Events next to the previous release."""
+"""Events next to 0.5.0."""
 
 import pytest
 
@@ -6,14 +6,14 @@ import mqlite
 from contract.test_job_events import emit, running, values
 from released import test_additions
 from released.test_additions import remove_additions, rows
-from released.test_blocking import run_previous
+from released.test_blocking import run_in_0_5
 
 url = test_additions.url
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["file", "postgres"], indirect=True)
-def test_the_previous_release_keeps_moves_and_erases_events(url, tmp_path):
+def test_0_5_keeps_moves_and_erases_events(url, tmp_path):
     with mqlite.open(url) as mq:
         mq.create_queue("q")
         for name in ("kept", "moved", "deleted"):
@@ -28,7 +28,7 @@ def test_the_previous_release_keeps_moves_and_erases_events(url, tmp_path):
             mq.maintain()
             assert mq.examine() == []
         """
-        run_previous(tmp_path, url, code)
+        run_in_0_5(tmp_path, url, code)
         assert [values(mq, name) for name in ("kept", "moved", "running")] == [
             ["kept"],
             ["moved"],

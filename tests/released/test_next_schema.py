@@ -27,6 +27,7 @@ def migrate_to_next(url):
     rows(url, "ALTER TABLE mqlite_jobs ADD COLUMN optional TEXT")
 
 
+@pytest.mark.costly
 def test_every_feature_works_with_later_columns(url, capsys):
     clock = mqlite.ManualClock()
     with mqlite.open(url, clock=clock) as mq:
@@ -62,6 +63,7 @@ def test_copy_refuses_the_columns_that_it_would_lose(url, tmp_path, capsys):
     assert not (tmp_path / "copy.db").exists()
 
 
+@pytest.mark.costly
 def test_a_backup_keeps_later_columns(tmp_path):
     url, backup = str(tmp_path / "mq.db"), str(tmp_path / "backup.db")
     fill(url)
@@ -78,6 +80,7 @@ def test_a_backup_keeps_later_columns(tmp_path):
         ("RENAME COLUMN cron TO renamed", True),
     ],
 )
+@pytest.mark.costly
 def test_any_other_change_of_a_files_table_is_refused(tmp_path, change, is_recorded):
     url = str(tmp_path / "mq.db")
     fill(url)
@@ -133,6 +136,7 @@ def add_later_fields(value, data):
     return data
 
 
+@pytest.mark.costly
 def test_a_client_ignores_later_fields_and_requests_stay_strict(monkeypatch):
     def encode_as_later(response):
         responses.append(response)

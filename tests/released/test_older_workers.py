@@ -1,4 +1,4 @@
-"""Only the previous release runs next to this version. Older ones are refused, except as clients."""
+"""Releases from 0.5.0 on run next to this version. Older ones are refused, except as clients."""
 
 import os
 import subprocess
@@ -11,7 +11,7 @@ import mqlite
 from mqlite.cli import main
 from mqlite.clock import SystemClock
 from mqlite.types.activity import FEATURE_LEVEL, WorkerReport, name_workers_below
-from released import history, test_additions
+from released import test_additions
 from released.test_additions import objects
 from released.test_rollback import source_of
 from support.patience import PATIENCE_S, eventually, lines
@@ -112,10 +112,10 @@ def test_an_older_worker_and_producer_use_this_broker(release, tmp_path):
 
 
 @pytest.mark.slow
-def test_the_previous_releases_worker_stays_and_is_named_for_a_new_feature(tmp_path):
+def test_a_worker_of_0_5_stays_and_is_named_for_a_new_feature(tmp_path):
     path = str(tmp_path / "mq.db")
     with (
-        running_worker(history.PREVIOUS, tmp_path, MQLITE_DB=path) as (_, worker_id),
+        running_worker("0.5.0", tmp_path, MQLITE_DB=path) as (_, worker_id),
         mqlite.open(path) as mq,
         ExitStack() as stack,
     ):
@@ -125,7 +125,7 @@ def test_the_previous_releases_worker_stays_and_is_named_for_a_new_feature(tmp_p
         stack.callback(new.kill)
         eventually(lambda: len(mq.list_workers()) == 2)
         named = name_workers_below(FEATURE_LEVEL, mq.list_workers())
-        assert named == f"'{worker_id}' (mqlite {history.PREVIOUS})"
+        assert named == f"'{worker_id}' (mqlite 0.5.0)"
 
 
 def test_a_program_with_heartbeats_of_its_own_is_not_named():

@@ -1,11 +1,11 @@
-"""A paused property next to the previous release, and with the jobs of earlier ones."""
+"""A paused property next to 0.5.0, and with the jobs of earlier ones."""
 
 import pytest
 
 import mqlite
-from released import history, test_additions
+from released import test_additions
 from released.test_additions import outbox, remove_additions, rows
-from released.test_blocking import run_previous
+from released.test_blocking import run_in_0_5
 from released.test_older_workers import running_worker
 
 url = test_additions.url
@@ -16,7 +16,7 @@ def taken(mq):
 
 
 @pytest.mark.slow
-def test_the_previous_release_frees_no_held_job_for_this_one(url, tmp_path):
+def test_0_5_frees_no_held_job_for_this_one(url, tmp_path):
     with mqlite.open(url) as mq:
         mq.create_queue("q")
         mq.pause_task("t")
@@ -32,20 +32,20 @@ def test_the_previous_release_frees_no_held_job_for_this_one(url, tmp_path):
         mq.enqueue_batch(mqlite.job("q", id=x, properties={"tenant": "acme"}, limit=limit) for x in "de")
         mq.enqueue("q", id="x", limit=limit)
     """
-    run_previous(tmp_path, url, code)
+    run_in_0_5(tmp_path, url, code)
     with mqlite.open(url) as mq:
         [other] = mq.receive("q", max_messages=9)
         other.complete()
         assert (other.job_id, mq.list_paused_properties()[0].held) == ("x", 5)
         mq.resume_property("tenant", "acme")
-    run_previous(tmp_path, url, "assert len(mq.receive('q', max_messages=9)) == 4")
+    run_in_0_5(tmp_path, url, "assert len(mq.receive('q', max_messages=9)) == 4")
 
 
 @pytest.mark.slow
-def test_a_pause_names_a_worker_of_the_previous_release(tmp_path):
+def test_a_pause_names_a_worker_of_0_5(tmp_path):
     path = str(tmp_path / "mq.db")
     with (
-        running_worker(history.PREVIOUS, tmp_path, MQLITE_DB=path) as (_, worker_id),
+        running_worker("0.5.0", tmp_path, MQLITE_DB=path) as (_, worker_id),
         mqlite.open(path) as mq,
     ):
         with pytest.warns(UserWarning, match=f"ignore a paused property.*'{worker_id}'"):

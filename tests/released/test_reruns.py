@@ -1,4 +1,4 @@
-"""The previous release's workers run the jobs on both sides of a rerun."""
+"""Workers of 0.5.0 run the jobs on both sides of a rerun."""
 
 import os
 import subprocess
@@ -7,7 +7,6 @@ import sys
 import pytest
 
 import mqlite
-from released import history
 from released.test_rollback import source_of
 from support import postgres
 from support.patience import PATIENCE_S
@@ -45,7 +44,7 @@ def order(address: str, /) -> list:
 def test_an_older_worker_runs_the_original_and_its_rerun(store, tmp_path):
     url = postgres.fresh_schema() if store == "postgres" else str(tmp_path / "mq.db")
     (tmp_path / "shop.py").write_text(SHOP)
-    environment = os.environ | {"MQLITE_DB": url, "PYTHONPATH": str(source_of(history.PREVIOUS))}
+    environment = os.environ | {"MQLITE_DB": url, "PYTHONPATH": str(source_of("0.5.0"))}
     command = [sys.executable, "-m", "mqlite", "worker", "shop:app", "--in-process"]
     with mqlite.open(url) as mq, subprocess.Popen(command, cwd=tmp_path, env=environment) as worker:
         try:

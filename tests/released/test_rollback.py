@@ -1,4 +1,4 @@
-"""A running service goes from the previous release to this version, back, and forward again."""
+"""A running service goes from an earlier release to this version, back, and forward again."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def end_abandoned_transactions(server, stopped):
 @pytest.fixture(
     params=["file", "postgres", pytest.param("libsql", marks=pytest.mark.realtime), "http"]
 )
-def fleet(request, tmp_path):
+def fleet(request, tmp_path, release):
     with ExitStack() as cleanup:
         database = str(tmp_path / "mq.db")
         if request.param == "postgres":
@@ -122,11 +122,10 @@ def fleet(request, tmp_path):
             database, stopped = server.url, threading.Event()
             threading.Thread(target=end_abandoned_transactions, args=(server, stopped)).start()
             cleanup.callback(stopped.set)
-        yield Fleet(
-            tmp_path, database, source_of(history.PREVIOUS), cleanup, request.param == "http"
-        )
+        yield Fleet(tmp_path, database, source_of(release), cleanup, request.param == "http")
 
 
+@pytest.mark.parametrize("release", history.COMPATIBLE)
 def test_a_service_keeps_running_through_an_upgrade_and_its_rollback(fleet):
     approved = []
 

@@ -9,6 +9,7 @@ import pytest
 from released import surface
 
 
+@pytest.mark.costly
 def test_nothing_released_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     assert surface.breaks(surface.load(), surface.describe()) == []

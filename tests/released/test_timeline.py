@@ -1,4 +1,4 @@
-"""The times of steps next to the previous release."""
+"""The times of steps next to 0.5.0."""
 
 import pytest
 
@@ -6,14 +6,14 @@ import mqlite
 from contract.test_job_events import running
 from contract.test_timeline import REPORT, STEPS, steps_of
 from released import test_additions
-from released.test_blocking import run_previous
+from released.test_blocking import run_in_0_5
 
 url = test_additions.url
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("url", ["file", "postgres"], indirect=True)
-def test_the_previous_release_ignores_the_times_of_steps(url, tmp_path):
+def test_0_5_ignores_the_times_of_steps(url, tmp_path):
     with mqlite.open(url) as mq:
         mq.create_queue("q")
         running(mq).abandon(attempt=REPORT)
@@ -30,5 +30,5 @@ def test_the_previous_release_ignores_the_times_of_steps(url, tmp_path):
             with mq.serving(tokens="off") as broker: urllib.request.urlopen(broker + path, body).close()
             assert mq.attempts("old")[0].ran_ms == 4
         """
-        run_previous(tmp_path, url, code)
+        run_in_0_5(tmp_path, url, code)
         assert (steps_of(mq), steps_of(mq, "old")) == ([STEPS, STEPS], [[]])

@@ -180,8 +180,9 @@ with serving(), testing.open_file(sys.argv[1]) as mq, testing.open_app(app, mq):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [1, -1], ids=["rollback", "upgrade"])
-def test_this_version_and_the_previous_resume_each_others_jobs(tmp_path, order):
-    sources = [history.ROOT / "src", history.export(history.PREVIOUS, tmp_path / "old") / "src"]
+@pytest.mark.parametrize("release", history.COMPATIBLE)
+def test_this_version_and_the_previous_resume_each_others_jobs(tmp_path, order, release):
+    sources = [history.ROOT / "src", history.export(release, tmp_path / "old") / "src"]
     first, second = (
         subprocess.check_output(
             [sys.executable, "-c", SERVICE, tmp_path / "jobs.db"],
