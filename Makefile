@@ -1,5 +1,5 @@
 # From a fresh clone you need only make and Python 3.11 or newer; slow tests fetch their servers.
-# The virtual environment is made on first use, and again when pyproject.toml changes. `serve`
+# The virtual environment is made on first use, and again when its requirements change. `serve`
 # installs only the broker into it; the other targets add the development tools.
 
 ADDR ?= 127.0.0.1:6754
@@ -10,22 +10,25 @@ READY := $(VENV)/ready
 SERVING := $(VENV)/serving
 LOWEST := $(VENV)/lowest
 INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
+LOCK_FILE := requirements-dev.lock
+# With `LOCK=`, a new environment gets the newest versions instead.
+LOCK = $(LOCK_FILE)
+PINNED = $(if $(LOCK),--constraint $(LOCK) --build-constraint $(LOCK))
 MYPY_CACHE = .mypy_cache
 NEWEST_PYTHON := 3.15
 # The slow tests of code that depends on interpreter internals; see docs/dependencies.md.
 INTERPRETER_TESTS := tests/interrupts tests/processes tests/supervisor
-# The part of `test-newest` that CI runs. It includes every test that an older Python skips.
-NEWEST_FAST_SAMPLE := tests/runtime tests/tasks tests/joins tests/receiver/test_values.py tests/contract/test_send_batching.py
+# The part of those that `.ci/run full` runs.
 NEWEST_SLOW_SAMPLE := tests/interrupts/test_signals.py tests/processes/test_forks.py tests/supervisor/test_hosting.py
 ON_NEWEST = python=$$(sh tools/get_python.sh $(NEWEST_PYTHON)) && \
 	PYTHON=$$python $(MAKE) VENV=$(VENV)/python$(NEWEST_PYTHON)
-# Many tests wait for the disk or for other processes, so four at a time keep two cores busy.
+# Many slow tests wait for the disk or for other processes, so four at a time keep two cores busy.
 PYTEST_OPTIONS := -n 4 --dist worksteal -q --durations=15
 PYTEST := $(BIN)/pytest $(PYTEST_OPTIONS)
 # Tests with short real timeouts follow the others, with a core each. Status 5 means "no such test".
 PARALLEL_PHASE = $(PYTEST) -m '$(1) and not realtime' $(SLOW) || [ $$? = 5 ]
 REALTIME_PHASE = $(PYTEST) -n 2 -m '$(1) and realtime' $(SLOW) || [ $$? = 5 ]
-# The tests whose seeds are fixed in CI, and random in `test-release`.
+# The tests whose seeds are fixed in `.ci/run`, and random in `test-release`.
 SEEDED_TESTS := tests/chaos tests/crash tests/expr/test_json.py tests/expr/test_properties.py \
 	tests/observation/test_workload.py
 # A working environment keeps its Python, because a second version would not see its packages.
@@ -33,20 +36,24 @@ MAKE_VENV = $(BIN)/python -m pip --version >/dev/null 2>&1 || sh tools/make_venv
 
 # Without byte code, every process that a test starts would compile mqlite again.
 unexport PYTHONDONTWRITEBYTECODE
+# These take effect before tests/support/environment.py can hide a contributor's other settings.
+unexport PYTHONPATH PYTHONWARNINGS PYTHONOPTIMIZE PYTHONDEVMODE PYTEST_ADDOPTS PYTEST_PLUGINS
 
 .DEFAULT_GOAL := help
-.PHONY: help serve test test-newest test-newest-sample test-slow test-slow-parallel test-slow-realtime test-release test-previous test-repeats test-random test-windows programs servers newest-environment test-libsql test-lowest check format sql bench fuzz chaos soak docs dist clean
+.PHONY: help serve test test-landing test-smoke coverage test-coverage test-newest test-newest-sample test-slow test-slow-parallel test-slow-realtime test-release test-previous test-repeats test-random test-windows programs servers test-libsql test-lowest check check-python check-types check-console check-platforms check-darwin check-win32 format lock sql bench fuzz chaos soak docs dist clean
 
 help:
 	@echo 'make serve        run a broker on $(ADDR) with its database in $(DATA)/'
-	@echo 'make test         run the fast tests: a few minutes, no server or browser'
-	@echo 'make test-newest  run the fast, interrupt, process and supervisor tests on Python $(NEWEST_PYTHON)'
-	@echo 'make test-slow    run all other tests, with PostgreSQL, libSQL and a browser'
-	@echo 'make test-release run the tests of the previous release on this checkout, and what CI omits'
+	@echo 'make test         run the fast tests, which need no server or browser'
+	@echo 'make test-newest  run the fast, landing, interrupt, process and supervisor tests on Python $(NEWEST_PYTHON)'
+	@echo 'make test-slow    run all other tests, with servers and a browser; SLOW=FOLDERS selects some'
+	@echo 'make test-release run the tests of the previous release on this checkout, and what .ci/run full omits'
 	@echo 'make test-windows run the README, a worker, the broker and some tests on Windows Python in Wine'
 	@echo 'make test-libsql  run all tests of the contract on libSQL, of which make test-slow runs a part'
 	@echo 'make test-lowest  run those of the broker with the lowest versions of what it needs'
-	@echo 'make check        formatting, lint, types, import rules'
+	@echo 'make check        formatting, lint, types, import rules, and the JavaScript of the console'
+	@echo 'make coverage     report which lines the fast and landing tests run, in htmlcov/'
+	@echo 'make lock         renew the pinned versions of the development tools'
 	@echo 'make format       let ruff format and fix what it can'
 	@echo 'make sql          update docs/schema.sql, and the snapshot of the SQL that PostgreSQL gets'
 	@echo 'make bench        run the benchmarks'
@@ -62,22 +69,35 @@ serve: $(SERVING)
 	@umask 077 && mkdir -p $(DATA) && find $(DATA)/ -name 'mq.db*' -exec chmod go= {} + && \
 		MQLITE_DB=file:$(DATA)/mq.db exec $(BIN)/mqlite serve --addr $(ADDR)
 
+# These tests rarely wait, and each process collects all of them, so one for each core is cheapest.
 test: $(READY)
-	$(PYTEST) -m 'not slow' $(FAST)
+	$(BIN)/pytest -n auto --maxprocesses 4 --dist worksteal -q -m 'not slow' $(FAST)
+
+test-landing: programs
+	$(PYTEST) -n 3 --examine-only-files -m landing
+
+# One of these tests builds and installs the wheel with pip.
+test-smoke: programs
+	PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK) $(PYTEST) -n 2 @tests/smoke.txt
+
+# On Python 3.11, coverage needs a trace function, which is slow and is not safe under Ctrl-C.
+coverage:
+	$(ON_NEWEST) test-coverage
+
+test-coverage: programs
+	$(PYTEST) -n 3 --examine-only-files -m 'not slow or landing' \
+		--cov --cov-report=term:skip-covered --cov-report=html
 
 test-newest:
-	$(ON_NEWEST) test test-slow SLOW='$(INTERPRETER_TESTS)'
+	$(ON_NEWEST) test test-landing test-slow SLOW='$(INTERPRETER_TESTS)'
 
 test-newest-sample:
-	$(ON_NEWEST) test test-slow FAST='$(NEWEST_FAST_SAMPLE)' SLOW='$(NEWEST_SLOW_SAMPLE)'
-
-newest-environment:
-	$(ON_NEWEST) servers
+	$(ON_NEWEST) test-slow SLOW='$(NEWEST_SLOW_SAMPLE)'
 
 # A program that cannot be had skips its tests; with CI=true it fails them. uWSGI embeds the Python
 # that built it, so a wheel from pip's cache may belong to another one.
 servers: $(READY)
-	-@$(INSTALL) --no-cache-dir --group servers
+	-@$(INSTALL) $(PINNED) --no-cache-dir --group servers
 
 programs: servers
 	-@sh tools/get_programs.sh
@@ -115,13 +135,35 @@ test-lowest: $(LOWEST)/ready
 	-@sh tools/get_programs.sh
 	$(LOWEST)/bin/python -m pytest -n 2 -q tests/contract tests/broker
 
-check: $(READY)
+check: check-python check-console check-types
+
+check-python: $(READY)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy --cache-dir $(MYPY_CACHE)
-	$(BIN)/mypy --platform darwin --cache-dir $(MYPY_CACHE)/darwin
-	$(BIN)/mypy --platform win32 --cache-dir $(MYPY_CACHE)/win32
 	$(BIN)/lint-imports
+
+check-console:
+	@cmp -s tools/package.json .cache/console-tools/package.json || sh tools/get_programs.sh console-tools
+	.cache/console-tools/node_modules/.bin/biome lint --error-on-warnings src
+
+check-types: $(READY)
+	$(BIN)/mypy --platform linux --cache-dir $(MYPY_CACHE)
+
+check-platforms: check-darwin check-win32
+
+check-darwin check-win32: check-%: $(READY)
+	$(BIN)/mypy --platform $* --cache-dir $(MYPY_CACHE)/$*
+
+# This must also work while the lock file contradicts pyproject.toml, so it does not need $(READY).
+lock:
+	$(MAKE_VENV)
+	$(INSTALL) uv
+	$(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11 --no-annotate \
+		--custom-compile-command 'make lock' --output-file $(LOCK_FILE) \
+		--all-extras --group build --group dev --group docs --group servers pyproject.toml
+	cd tools && for name in @biomejs/biome axe-core; do \
+		version=$$(npm view $$name version) && npm pkg set "devDependencies.$$name=$$version" || exit; \
+	done
 
 format: $(READY)
 	$(BIN)/ruff format .
@@ -155,17 +197,17 @@ dist: $(READY)
 	$(BIN)/python -m build --outdir dist
 
 clean:
-	rm -rf $(VENV) site dist .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) site dist htmlcov .coverage .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 $(SERVING): pyproject.toml tools/find_python.sh
 	$(MAKE_VENV)
 	$(INSTALL) --editable '.[broker]'
 	@touch $@
 
-$(READY): pyproject.toml tools/find_python.sh
+$(READY): pyproject.toml $(LOCK) tools/find_python.sh
 	$(MAKE_VENV)
-	$(INSTALL) --upgrade 'pip>=25.1'
-	$(INSTALL) --editable '.[broker,mcp,postgres]' --group dev
+	$(INSTALL) $(if $(LOCK),--constraint $(LOCK)) --upgrade 'pip>=25.3'
+	$(INSTALL) $(PINNED) --editable '.[broker,mcp,postgres]' --group dev
 	@touch $(SERVING) $@
 
 # Only uv can resolve to the lowest versions, and some of those know no newer Python.
@@ -178,5 +220,5 @@ $(LOWEST)/ready: pyproject.toml tools/find_python.sh
 	@touch $@
 
 $(VENV)/docs: $(READY)
-	$(INSTALL) --group docs
+	$(INSTALL) $(PINNED) --group docs
 	@touch $@

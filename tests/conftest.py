@@ -12,11 +12,25 @@ from pathlib import Path
 
 import pytest
 
-pytest_plugins = ["support.guard", "support.tiers"]
+pytest_plugins = [
+    "support.costs",
+    "support.environment",
+    "support.guard",
+    "support.leaks",
+    "support.tiers",
+]
 
 _ON_LIBSQL = 3
-_TEARDOWN_S = 120
+_TEARDOWN_S = 180
 _UNCAPTURED_STDERR = pytest.StashKey[int]()
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--examine-only-files",
+        action="store_true",
+        help="do not examine a database server after each test, which takes half its time",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -43,10 +57,16 @@ def pytest_sessionstart() -> None:
     sys.unraisablehook = report_unless_stack_is_full
 
 
-def pytest_collection_finish() -> None:
-    """Otherwise each full collection walks all test items, and pauses every thread of a test."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Iterator[None]:
+    """Otherwise each full garbage collection walks all test items, and pauses every thread."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.enable()
+        gc.collect()
+        gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -26,6 +26,7 @@ from mqlite.broker.serve import serve, serving
 from mqlite.testing import drain, open_memory
 
 
+@pytest.mark.costly
 def test_only_public_names_are_shown_also_before_they_are_used() -> None:
     program = """
 import mqlite
@@ -265,6 +266,7 @@ def test_every_entry_point_loads():
         assert callable(loaded) or target.endswith(":SERIALIZER")  # kombu unpacks a tuple
 
 
+@pytest.mark.costly
 def test_a_send_compiles_few_regular_expressions(tmp_path) -> None:
     program = """
 import re, sys

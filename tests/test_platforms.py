@@ -204,6 +204,7 @@ add.using(id="add").enqueue(2, 3)"""
     assert states == ["failed", "failed", "completed"], done.stderr
 
 
+@pytest.mark.costly
 def test_without_re2_only_regular_expressions_are_refused(tmp_path):
     program = """
 import sys
@@ -252,6 +253,7 @@ mq.send("q", "after")
 @pytest.mark.skipif(sys.platform != "linux", reason="simulates other systems with Linux's locks")
 @pytest.mark.parametrize("end", ["os._exit(0)", "mq.close()"])
 @pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.costly
 def test_losing_posix_locks_loses_no_message(tmp_path, system, end):
     done = python(tmp_path, "-c", OWNER.format(system=SYSTEMS[system], end=end))
     assert (done.stdout, done.returncode) == ("True\n", 0), done.stderr

@@ -3,11 +3,15 @@ name: ci
 on:
   push:
     branches: [main]
+    tags: ["*"]
   pull_request:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
 permissions:
   contents: read
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 defaults:
   run:
@@ -35,26 +39,41 @@ jobs:
           python-version: ${{ matrix.python }}
       - if: runner.os != 'Windows'
         run: make test
-      - if: runner.os == 'Linux' && matrix.python == '3.15'
-        run: make test-newest
       # The other tests rely on a POSIX shell, signals and devices.
       - if: runner.os == 'Windows'
         run: |
-          python -m pip install --editable '.[broker]' pytest pytest-timeout
+          python -m pip install --constraint requirements-dev.lock --editable '.[broker]' pytest pytest-timeout
           python -m pytest tests/test_platforms.py
-  debian:
-    strategy:
-      fail-fast: false
-      matrix:
-        targets: [check docs test-slow, test-previous test-repeats]
+  landing:
     runs-on: ubuntu-latest
-    timeout-minutes: 75
-    container:
+    timeout-minutes: 40 # Its cache is cold.
+    container: &debian
       image: node:20-bookworm # Debian 12 with Python 3.11, make and npm
       options: --init # Tests of killed workers leave orphans, which need a parent that reaps them.
     steps:
-      - uses: actions/checkout@v4
+      - &checkout
+        uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false} # The tests run earlier releases.
-      - run: chown -R root . # Git refuses a checkout that belongs to the runner's user.
-      - run: apt-get update && apt-get install --yes python3-venv python3-dev
-      - run: make ${{ matrix.targets }}
+      - &prepare
+        run: |
+          chown -R root . # Git refuses a checkout that belongs to the runner's user.
+          apt-get update && apt-get install --yes python3-venv python3-dev
+      - run: .ci/run
+  full:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
+    strategy:
+      fail-fast: false
+      matrix:
+        command: [.ci/run full, make test-previous test-repeats test-newest]
+    runs-on: ubuntu-latest
+    timeout-minutes: 150
+    container: *debian
+    steps:
+      - *checkout
+      - *prepare
+      - uses: mamba-org/setup-micromamba@v2 # It provides the newest Python.
+        with: {init-shell: none}
+      - run: ${{ matrix.command }}
+      - if: always() && matrix.command == '.ci/run full'
+        uses: actions/upload-artifact@v4
+        with: {name: coverage, path: htmlcov}

@@ -17,6 +17,7 @@ from mqlite.broker.serve import serving
 from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from support.clock import IdleClock
 
 
 @pytest.fixture(scope="package")
@@ -36,7 +37,7 @@ def shared_api(shared_url: str) -> Api:
 
 @pytest.fixture
 def clock() -> ManualClock:
-    return ManualClock()
+    return IdleClock()
 
 
 @pytest.fixture

@@ -45,7 +45,9 @@ class Api:
         headers: dict[str, str] | http.client.HTTPMessage | None = None,
     ) -> Reply:
         sent = self.headers if headers is None else headers
-        with closing(http.client.HTTPConnection(*address(self.url), timeout=30)) as connection:
+        with closing(
+            http.client.HTTPConnection(*address(self.url), timeout=PATIENCE_S)
+        ) as connection:
             connection.request(method, path, body, sent)
             answer = connection.getresponse()
             headers = {name.lower(): value for name, value in answer.getheaders()}

@@ -51,6 +51,7 @@ def test_bytes_that_are_being_read_count(mq: Embedded) -> None:
         assert api.post("Send", b" " * 601).status == 503
 
 
+@pytest.mark.costly
 def test_unread_responses_count_against_the_budget_but_block_no_small_ones(
     mq: Embedded, monkeypatch: pytest.MonkeyPatch
 ) -> None:

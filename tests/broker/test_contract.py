@@ -451,6 +451,7 @@ def test_a_queue_with_messages_is_not_deleted(api: Api) -> None:
     failed(api.post("DeleteQueue", fields), 409, "queue_not_empty")
 
 
+@pytest.mark.costly
 def test_body_and_request_limits(api: Api) -> None:
     assert api.send("q", b"x" * MIB) == [1]
     over = api.post("Send", {"queue": "q", "messages": [{"body": "A" * (MIB // 3 * 4 + 8)}]})

@@ -3,6 +3,8 @@
 import logging
 import re
 
+import pytest
+
 import mqlite
 from broker.support import Api
 from mqlite.broker.rest.contract import TABLE
@@ -41,6 +43,7 @@ def test_changes_are_attributed_to_the_access_keys_name(caplog):
     ]
 
 
+@pytest.mark.costly
 def test_a_read_only_broker_refuses_every_change_even_of_an_administrator():
     routes = [("POST", rpc.path, rpc.safety == READ) for rpc in RPCS] + [
         (each.method, "/v1" + re.sub(r"\{.*?\}", "t", each.path), each.method == "GET")

@@ -180,6 +180,7 @@ def test_messages_return_to_the_queue_when_the_client_drops_the_response(
 
 
 @BOTH_MODES
+@pytest.mark.costly
 def test_messages_return_to_the_queue_when_a_shutdown_cuts_off_the_response(
     mq: Embedded, mode: int
 ) -> None:

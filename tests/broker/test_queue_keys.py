@@ -116,6 +116,7 @@ def assert_denied_alike(request: Callable[[str], Reply], existing: str) -> None:
 
 
 @pytest.mark.parametrize("rpc", RPCS, ids=lambda rpc: rpc.name)
+@pytest.mark.costly
 def test_every_operation_is_denied_or_limited_to_the_names(shared: Shop, rpc: Rpc) -> None:
     def request(name: str) -> Reply:
         return shared.api.post_to(rpc.path, naming(rpc, name))

@@ -103,6 +103,7 @@ def test_an_unfinished_request_does_not_block_the_stop_after_the_grace_period(mq
 
 
 @pytest.mark.parametrize("second", [False, True])
+@pytest.mark.costly
 def test_a_signal_ends_polls_and_the_process_with_success(tmp_path: object, second: bool) -> None:
     command = [sys.executable, "-c", SERVE, f"{tmp_path}/mq.db"]
     with ExitStack() as stack:

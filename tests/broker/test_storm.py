@@ -113,6 +113,7 @@ def url(mq: Embedded, broker: Broker) -> Iterator[str]:
         yield where
 
 
+@pytest.mark.costly
 def test_the_budget_is_fully_released_after_the_storm(
     mq: Embedded, broker: Broker, url: str
 ) -> None:

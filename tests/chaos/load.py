@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import mqlite
-from support.patience import start
+from support.patience import PATIENCE_S, start
 
 from .worker import Notes
 
@@ -185,7 +185,9 @@ class Load:
 
     def _http(self, method: str, path: str, **fields: str) -> bytes:
         """On a connection of its own, so that what each one leaves behind adds up."""
-        with closing(HTTPConnection(self._url.removeprefix("http://"), timeout=30)) as connection:
+        with closing(
+            HTTPConnection(self._url.removeprefix("http://"), timeout=PATIENCE_S)
+        ) as connection:
             content = json.dumps(fields).encode() if fields else None
             connection.request(method, path, content, {"Authorization": f"Bearer {TOKEN}"})
             answer = connection.getresponse()

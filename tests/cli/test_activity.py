@@ -81,6 +81,7 @@ def test_a_long_search_shows_its_progress(cli: Run, mq: mqlite.Embedded, monkeyp
     assert shown == ["0 of 30 examined", "0 of 60 examined", ""]
 
 
+@pytest.mark.costly
 def test_health_needs_a_recent_heartbeat_from_this_host(ok, cli: Run, database: Path):
     assert "no database at" in cli("health").err
     assert not database.exists()

@@ -112,6 +112,7 @@ def test_a_restored_snapshot_still_gives_pages_back(taken: Path) -> None:
         assert mq.status().warnings == []
 
 
+@pytest.mark.costly
 def test_the_owners_files_are_left_as_they_are(
     database: Path, snapshot: Path, process: Process
 ) -> None:
@@ -133,6 +134,7 @@ def test_the_owners_files_are_left_as_they_are(
     assert len(bodies(snapshot)) == 300
 
 
+@pytest.mark.costly
 def test_the_log_a_killed_owner_left_is_read_and_left_as_it_is(
     database: Path, snapshot: Path, process: Process, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -306,6 +308,7 @@ def test_a_journal_left_on_a_full_disk_is_removed(
 @pytest.mark.parametrize(
     ("name", "code", "said"), [("SIGINT", 1, "interrupted"), ("SIGTERM", 143, "terminated")]
 )
+@pytest.mark.costly
 def test_an_interrupted_backup_leaves_no_file(
     filled: Path, snapshot: Path, name: str, code: int, said: str
 ) -> None:

@@ -190,6 +190,7 @@ def test_pausing(ok: Ok) -> None:
     assert ok("receive", "q").startswith("seq=1 ")
 
 
+@pytest.mark.costly
 def test_settling_a_message_that_stays_locked(
     cli: Run, ok: Ok, document: Callable[..., Any]
 ) -> None:
@@ -327,6 +328,7 @@ def test_the_words_after_dash_dash_are_the_body(ok: Ok) -> None:
     assert 'body="--file -x"' in ok("receive", "q")
 
 
+@pytest.mark.costly
 def test_a_body_from_standard_input(
     ok: Ok, process: Callable[..., subprocess.CompletedProcess[str]]
 ) -> None:

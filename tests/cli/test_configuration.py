@@ -81,6 +81,7 @@ def test_the_example_has_every_key_with_its_default(write: Write) -> None:
             assert getattr(found, key) == getattr(default, key) or key == "db_name"
 
 
+@pytest.mark.costly
 def test_the_example_starts_a_broker(write: Write, monkeypatch: pytest.MonkeyPatch) -> None:
     file = write(example().replace("type: text", "type: json"))
     monkeypatch.setenv("QUEUE_TOKENS", "the-token")
@@ -295,6 +296,7 @@ def test_the_host_setting_becomes_the_listen_address(write: Write, host: str, ad
         assert os.environ["MQLITE_ADDR"] == address
 
 
+@pytest.mark.costly
 def test_the_file_can_select_a_remote_libsql_database(
     cli: Run, write: Write, tmp_path: Path
 ) -> None:

@@ -87,6 +87,7 @@ def test_a_target_does_not_show_its_credentials() -> None:
     assert "hidden" not in shown
 
 
+@pytest.mark.costly
 def test_the_ambient_token_is_withheld_from_another_broker(
     process: Callable[..., subprocess.CompletedProcess[str]],
     two_brokers: tuple[stub.StubBroker, stub.StubBroker],

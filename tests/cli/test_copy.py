@@ -36,6 +36,7 @@ def test_copy_reports_the_verified_row_counts(filled: Path, cli: Run) -> None:
     assert (again["rows"]["messages"], again["rows"]["schedules"]) == (2000, 0)
 
 
+@pytest.mark.costly
 def test_copy_shows_progress_on_a_terminal(filled: Path) -> None:
     ours, theirs = os.openpty()
     command = [sys.executable, "-m", "mqlite", "copy", str(filled), str(filled.with_name("new.db"))]

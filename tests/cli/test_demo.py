@@ -6,6 +6,8 @@ from collections.abc import Callable
 from pathlib import Path
 from subprocess import CompletedProcess
 
+import pytest
+
 import mqlite
 from cli.conftest import Run
 from mqlite.broker.serve import serving
@@ -13,6 +15,7 @@ from mqlite.clock import SystemClock
 from mqlite.types.jobs import JOB_STATES
 
 
+@pytest.mark.costly
 def test_demo_fills_a_database_with_every_state_and_can_be_repeated(
     ok: Callable[..., str], cli: Run, database: Path
 ) -> None:
@@ -41,6 +44,7 @@ def test_demo_fills_a_database_with_every_state_and_can_be_repeated(
     assert "'mine'" in cli("demo").err
 
 
+@pytest.mark.costly
 def test_demo_fills_a_broker(ok: Callable[..., str]) -> None:
     with mqlite.open(":memory:") as mq, serving(mq, tokens=["secret"]) as url:
         ok("demo", "--endpoint", url, "--token", "secret")
@@ -48,6 +52,7 @@ def test_demo_fills_a_broker(ok: Callable[..., str]) -> None:
         assert mq.stats("payments").locked
 
 
+@pytest.mark.costly
 def test_demo_fills_a_file_that_another_process_has_open(
     process: Callable[..., CompletedProcess[str]], database: Path
 ) -> None:

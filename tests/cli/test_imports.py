@@ -24,6 +24,7 @@ print(*sys.modules, file=sys.stderr)
         ("create-queue q", "mqlite.expr mqlite.client mqlite.broker uvicorn"),
     ],
 )
+@pytest.mark.costly
 def test_a_command_does_not_import_modules_that_it_does_not_need(words: str, unneeded: str) -> None:
     program = PROGRAM.format(words=words.split())
     child = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
@@ -51,6 +52,7 @@ print(*sys.modules)
     assert set(unneeded.split()) & set(child.stdout.split()) == set()
 
 
+@pytest.mark.costly
 def test_a_filter_loads_the_language() -> None:
     words = ["subscribe", "events", "eu", "--expr", 'subject == "eu"']
     program = PROGRAM.format(words=words)

@@ -229,6 +229,7 @@ def test_show_names_the_failure_that_stopped_a_workflow(ok: Ok, cli: Run, mq: Em
     assert cli("jobs", "wait", "a") == (1, "", "error: job a has failed: Bad: no [2J way\n")
 
 
+@pytest.mark.costly
 def test_show_abbreviates_a_large_workflow_step(ok: Ok, mq: Embedded) -> None:
     group = [mqlite.job("q", id=f"j{n}", priority=int(n == 500)) for n in range(1001)]
     mq.enqueue_batch(mqlite.chain(group, mqlite.job("q", id="last")))

@@ -16,6 +16,7 @@ import pytest
 import mqlite
 from client import stub
 from mqlite.cli import streams
+from support.patience import PATIENCE_S
 
 from .conftest import Run
 
@@ -49,6 +50,7 @@ def test_output_that_cannot_be_delivered_claims_nothing(
 
 
 @pytest.mark.parametrize("redirect", [">&-", ">/dev/null"])
+@pytest.mark.costly
 def test_a_queue_can_be_drained_into_nothing_on_purpose(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats], redirect: str
 ) -> None:
@@ -56,6 +58,7 @@ def test_a_queue_can_be_drained_into_nothing_on_purpose(
     assert waiting().total == 0
 
 
+@pytest.mark.costly
 def test_locks_can_be_taken_without_output(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats]
 ) -> None:
@@ -63,6 +66,7 @@ def test_locks_can_be_taken_without_output(
     assert waiting().locked == 1
 
 
+@pytest.mark.costly
 def test_a_broken_pipe_leaves_the_message_locked(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats]
 ) -> None:
@@ -73,6 +77,7 @@ def test_a_broken_pipe_leaves_the_message_locked(
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs a device that is always full")
+@pytest.mark.costly
 def test_a_full_disk_leaves_the_message_locked(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats]
 ) -> None:
@@ -82,6 +87,7 @@ def test_a_full_disk_leaves_the_message_locked(
     assert waiting().locked == 1
 
 
+@pytest.mark.costly
 def test_files_and_pipes_are_deliverable(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats], tmp_path: Path
 ) -> None:
@@ -105,6 +111,7 @@ def test_pipes_and_files_are_deliverable_and_the_null_device_is_not(
         assert not streams.is_stdout_connected()
 
 
+@pytest.mark.costly
 def test_a_closed_standard_output_is_not_taken_by_the_database(
     shell: Shell, waiting: Callable[[], mqlite.QueueStats], database: Path
 ) -> None:
@@ -112,6 +119,10 @@ def test_a_closed_standard_output_is_not_taken_by_the_database(
     assert shell("$mqlite peek q --output json >&- 2>&- <&-").returncode == 0
     assert database.read_bytes()[:16] == before
     assert waiting().active == 1
+
+
+STALL_S = 5
+"""Shorter than the client's timeout, which would also end a hanging renewal."""
 
 
 class FakeBroker:
@@ -131,11 +142,11 @@ class FakeBroker:
             return 200, {"messages": [self._message(seq) for seq in range(1, self.count + 1)]}
         if method == "CompleteBatch":
             if self.wait_for_renewal:
-                assert self.renewed.wait(30)
+                assert self.renewed.wait(PATIENCE_S)
             return 200, {"results": [self._settled(item) for item in body["messages"]]}
         if method == "RenewBatch" and self.knows_renew_batch:
             self.renewed.set()
-            if self.release is not None and not self.release.wait(5):
+            if self.release is not None and not self.release.wait(STALL_S):
                 self.stalled_for_good.set()
             return 200, {"results": [self._settled(item) for item in body["messages"]]}
         if method == "Renew":
@@ -194,6 +205,7 @@ def test_leases_are_renewed_until_settlement_has_returned(
     assert warnings == (0 if knows_renew_batch else 1)
 
 
+@pytest.mark.realtime
 def test_a_hanging_renewal_does_not_delay_the_exit(cli: Run, broker: stub.StubBroker) -> None:
     behaviour = broker.behaviour
     assert isinstance(behaviour, FakeBroker)
@@ -231,7 +243,7 @@ def test_an_interrupt_is_a_one_line_error(monkeypatch: pytest.MonkeyPatch) -> No
 
     def stalled(method: str, body: dict[str, Any]) -> stub.Answer:
         reached.set()
-        assert release.wait(30)
+        assert release.wait(PATIENCE_S)
         return 200, {"messages": []}
 
     with stub.serving(stalled) as broker:
@@ -240,8 +252,8 @@ def test_an_interrupt_is_a_one_line_error(monkeypatch: pytest.MonkeyPatch) -> No
         process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
         )
-        assert reached.wait(30)
+        assert reached.wait(PATIENCE_S)
         process.send_signal(signal.SIGINT)
-        _, err = process.communicate(timeout=30)
+        _, err = process.communicate(timeout=PATIENCE_S)
         release.set()
     assert (process.returncode, err) == (1, "error: interrupted\n")

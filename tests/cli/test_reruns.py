@@ -48,6 +48,7 @@ def test_a_refusal_names_its_cause(cli, arguments, text):
     assert text in result.err
 
 
+@pytest.mark.costly
 def test_the_app_tells_which_arguments_are_needed(process, tmp_path, database, monkeypatch):
     (tmp_path / "shop.py").write_text(
         "import mqlite\napp = mqlite.App()\n@app.task(name='pay')\ndef pay(card, cents=0): ...\n"

@@ -228,6 +228,7 @@ def url_of(printed: list[str]) -> str:
     "signal_number",
     [each for each in signal.Signals if each.name in ("SIGTERM", "SIGINT", "SIGHUP")],
 )
+@pytest.mark.costly
 def test_the_broker_says_what_to_type_next_and_stops_on_a_signal(
     signal_number: signal.Signals,
 ) -> None:
@@ -255,6 +256,7 @@ def test_the_broker_says_what_to_type_next_and_stops_on_a_signal(
 
 
 @pytest.mark.parametrize("setting", ["", "off"])
+@pytest.mark.costly
 def test_the_console_url_is_printed_only_if_the_console_is_enabled(
     monkeypatch: pytest.MonkeyPatch, setting: str
 ) -> None:
@@ -266,6 +268,7 @@ def test_the_console_url_is_printed_only_if_the_console_is_enabled(
 
 
 @pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.costly
 def test_start_and_stop_are_logged(stop: signal.Signals) -> None:
     with broker() as (process, printed):
         address = url_of(printed).removeprefix("http://")
@@ -301,6 +304,7 @@ def test_a_filter_that_would_take_minutes_does_not_keep_the_broker_from_stopping
         assert sending.result() > 0
 
 
+@pytest.mark.costly
 def test_a_configured_token_is_not_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQLITE_TOKENS", "configured-token")
     with broker() as (process, printed):
@@ -312,6 +316,7 @@ def test_a_configured_token_is_not_printed(monkeypatch: pytest.MonkeyPatch) -> N
         assert "In another terminal" not in err
 
 
+@pytest.mark.costly
 def test_a_broker_without_auth(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MQLITE_TOKENS", "off")
     monkeypatch.setenv("MQLITE_ALLOWED_HOSTS", "a.example, queue.example,")

@@ -86,6 +86,7 @@ def test_a_forked_child_dies_of_sigterm_as_usual() -> None:
     assert (child.stdout, child.stderr) == (f"{-signal.SIGTERM}\n", "")
 
 
+@pytest.mark.costly
 def test_a_command_says_that_it_was_terminated() -> None:
     program = (
         "import signal; from mqlite.cli import main, streams\n"

@@ -262,6 +262,7 @@ def test_a_filter_reads_a_file_with_a_byte_order_mark(cli, mq, declared):
     assert mq.stats("paid").total == 1
 
 
+@pytest.mark.costly
 def test_a_byte_order_mark_in_an_env_file_selects_no_other_database(tmp_path):
     environment = {name: value for name, value in os.environ.items() if name != "MQLITE_DB"}
     command = [sys.executable, "-m", "mqlite", "create-queue", "q"]

@@ -237,6 +237,7 @@ def test_an_error_of_the_queue_is_one_line(cli: Run) -> None:
     assert "\x1b" not in result.err
 
 
+@pytest.mark.costly
 def test_the_exit_code_of_the_process(
     process: Callable[..., subprocess.CompletedProcess[str]],
 ) -> None:

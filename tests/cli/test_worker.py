@@ -16,6 +16,7 @@ import pytest
 
 import mqlite
 from cli.conftest import Run
+from support.patience import PATIENCE_S
 
 TASKS = """
 import os
@@ -100,7 +101,7 @@ def ended(process: subprocess.Popen[str]) -> tuple[int, str, str]:
     assert process.stdout is not None
     assert process.stderr is not None
     out, err = process.stdout.read(), process.stderr.read()
-    return process.wait(30), out, err
+    return process.wait(PATIENCE_S), out, err
 
 
 @pytest.mark.parametrize(
@@ -281,7 +282,7 @@ def test_live_counters_on_a_terminal(project: Path, mq: mqlite.Embedded) -> None
         while b"1 completed" not in seen:
             seen += os.read(ours, 4096)
         process.send_signal(signal.SIGTERM)
-        assert process.wait(30) == 0
+        assert process.wait(PATIENCE_S) == 0
     os.close(ours)
     assert b"jobs: 0 running, 1 completed" in seen
 
@@ -293,7 +294,7 @@ def test_a_message_that_takes_the_process_down_is_dead_lettered_in_the_end(
     mq.send("jobs", "crash")
     mq.close()
     for _ in range(2):
-        assert start("tasks:workers", "--in-process").wait(30) == 9
+        assert start("tasks:workers", "--in-process").wait(PATIENCE_S) == 9
     with mqlite.open(f"file:{database}") as again:
         [letter] = again.peek("jobs")
     assert letter.dead_letter_reason == "MaxDeliveryCountExceeded"

@@ -20,7 +20,13 @@ from mqlite.errors import Closed, MqliteError, OutcomeUnknown
 from mqlite.transport.http import HttpClientConnection
 from support import insight
 from support.forking import forks
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
+
+
+@pytest.fixture(autouse=True)
+def long_response_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the timeout could end a call that closing has failed to end."""
+    monkeypatch.setitem(mqlite.client.target._DEFAULTS, "timeout", 5 * PATIENCE_S)
 
 
 class Stalled:
@@ -35,7 +41,7 @@ class Stalled:
         if method == "CancelReceive":
             return 200, {"ok": True}
         self.reached.set()
-        assert self.release.wait(30)
+        assert self.release.wait(PATIENCE_S)
         return 200, self.answer
 
 
@@ -52,10 +58,10 @@ def test_closing_aborts_a_long_poll(connect: Connect) -> None:
     with stub.serving(stalled) as broker:
         mq = connect(broker.url)
         poll = start(mq.receive, "q", wait="20s")
-        assert stalled.reached.wait(30)
+        assert stalled.reached.wait(PATIENCE_S)
         mq.close()
         with pytest.raises(Closed):
-            poll.result(30)
+            poll.result(PATIENCE_S)
         stalled.release.set()
     assert broker.methods == ["Receive", "CancelReceive"]
 
@@ -70,10 +76,10 @@ def test_closing_aborts_a_renewal(connect: Connect, asked: str) -> None:
     with stub.serving(behaviour) as broker:
         mq = connect(broker.url)
         renewal = start(mq.renew, "q", 1, "t")
-        assert stalled.reached.wait(30)
+        assert stalled.reached.wait(PATIENCE_S)
         mq.close()
         with pytest.raises(Closed):
-            renewal.result(30)
+            renewal.result(PATIENCE_S)
         stalled.release.set()
     assert broker.methods[-1:] == [asked]
 
@@ -83,7 +89,7 @@ def test_closing_waits_for_other_requests_in_flight(connect: Connect) -> None:
     with stub.serving(stalled) as broker:
         mq = connect(broker.url)
         redrive = start(mq.redrive, "q")
-        assert stalled.reached.wait(30)
+        assert stalled.reached.wait(PATIENCE_S)
         closing = start(mq.close)
         refused = threading.Event()
         while not refused.is_set():
@@ -95,14 +101,14 @@ def test_closing_waits_for_other_requests_in_flight(connect: Connect) -> None:
                 continue
         assert not closing.done()
         stalled.release.set()
-        assert redrive.result(30).count == 3
-        closing.result(30)
+        assert redrive.result(PATIENCE_S).count == 3
+        closing.result(PATIENCE_S)
 
 
 def test_closing_ends_the_pause_before_a_retry(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mqlite.client.retries, "FIRST_PAUSE_S", 60.0)
+    monkeypatch.setattr(mqlite.client.retries, "backoff", lambda *_: 5 * PATIENCE_S)
     cut = threading.Event()
 
     def script(peer: Peer) -> None:
@@ -112,10 +118,10 @@ def test_closing_ends_the_pause_before_a_retry(
     with scripted(script) as peer:
         mq = connect(peer.url, retry_for="10m")
         settle = start(mq.complete, "q", 1, "t")
-        assert cut.wait(30)
+        assert cut.wait(PATIENCE_S)
         mq.close()
         with pytest.raises((OutcomeUnknown, Closed)):
-            settle.result(30)
+            settle.result(PATIENCE_S)
 
 
 @pytest.mark.parametrize("kind", ["sync"])
@@ -127,20 +133,20 @@ def test_closing_breaks_off_a_long_poll_that_is_still_connecting(
 
     def slowly(connection: HttpClientConnection) -> None:
         connecting.set()
-        assert go_on.wait(30)
+        assert go_on.wait(PATIENCE_S)
         really(connection)
 
     monkeypatch.setattr(HttpClientConnection, "connect", slowly)
     with stub.serving(stub.empty) as broker:
         mq = connect(broker.url)
         poll = start(mq.receive, "q", wait="20s")
-        assert connecting.wait(30)
+        assert connecting.wait(PATIENCE_S)
         closing = start(mq.close)
         eventually(lambda: insight.closing(mq))
         go_on.set()
         with pytest.raises(Closed):
-            poll.result(30)
-        closing.result(30)
+            poll.result(PATIENCE_S)
+        closing.result(PATIENCE_S)
     assert broker.requests == []
 
 
@@ -175,14 +181,14 @@ def test_a_fork_does_not_inherit_what_other_threads_hold(connect: Connect) -> No
     with stub.serving(stalled) as broker:
         mq = connect(broker.url)
         poll = start(mq.receive, "q", wait="20s")
-        assert stalled.reached.wait(30)
+        assert stalled.reached.wait(PATIENCE_S)
         child = os.fork()
         if child == 0:
             mq.close()  # has nothing to wait for
             os._exit(0)
         assert os.waitpid(child, 0)[1] == 0
         stalled.release.set()
-        assert poll.result(30) == []
+        assert poll.result(PATIENCE_S) == []
 
 
 def in_a_loop(work: Callable[[], Any]) -> Any:
@@ -237,7 +243,7 @@ def test_a_cancelled_call_ends_its_request(monkeypatch: pytest.MonkeyPatch) -> N
             poll.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await poll
-            assert await asyncio.to_thread(gone.wait, 30)
+            assert await asyncio.to_thread(gone.wait, PATIENCE_S)
 
     with scripted(script) as peer:
         asyncio.run(main(peer.url))
@@ -256,7 +262,7 @@ class Cancelled:
         self.attempts.append(body["receive_attempt_id"])
         reached = self.receiving if method == "Receive" else self.cancelling
         reached.set()
-        assert self.release.wait(30)
+        assert self.release.wait(PATIENCE_S)
         return 200, {"messages": [], "ok": True}
 
 
@@ -296,7 +302,7 @@ def test_a_cancelled_receive_is_undone_when_the_broker_is_back() -> None:
             return stopping.pop(), {"code": "unavailable", "message": "", "reason": "closing"}
         if method == "Receive":
             behaviour.receiving.set()
-            assert behaviour.cancelling.wait(30)
+            assert behaviour.cancelling.wait(PATIENCE_S)
         return behaviour(method, body)
 
     async def main(url: str) -> None:
@@ -347,7 +353,7 @@ def test_an_interrupted_receive_is_undone(connect: Connect) -> None:
     def interrupt(method: str, body: dict[str, Any]) -> stub.Answer:
         if method == "Receive":
             signal.pthread_kill(main, signal.SIGINT)
-            assert undone.wait(30)
+            assert undone.wait(PATIENCE_S)
         else:
             undone.set()
         return 200, {"messages": [], "ok": True}
@@ -372,7 +378,7 @@ def test_a_connection_closed_while_the_loop_was_blocked_is_replaced() -> None:
     async def main(url: str) -> None:
         async with await mqlite.connect_async(url, retry_for=0) as client:
             await client.stats("q")
-            assert closed.wait(30)  # the loop sees nothing while it waits here
+            assert closed.wait(PATIENCE_S)  # the loop sees nothing while it waits here
             client._connections._last_attempt_ended_at -= 1  # as if it had been a second
             await client.stats("q")
 

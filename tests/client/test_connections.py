@@ -13,7 +13,7 @@ from client.peer import NOTHING, OK, SENT, STATS, Peer, answer, reset, scripted
 from mqlite.client import retries
 from mqlite.errors import MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
-from support.patience import start
+from support.patience import PATIENCE_S, start
 
 Calls = Callable[[MQ], object]
 
@@ -95,7 +95,7 @@ def test_an_idle_connection_that_the_broker_closed_is_replaced(connect: Connect)
     with scripted(script) as peer:
         mq = connect(peer.url)
         mq.send("q", b"one")
-        assert closed.wait(30)
+        assert closed.wait(PATIENCE_S)
         mq.send("q", b"two")
     assert len(peer.bodies) == 2
 
@@ -105,7 +105,7 @@ def test_the_client_closes_a_connection_that_was_idle_too_long(connect, monkeypa
 
     def script(peer: Peer) -> None:
         first = peer.serve(SENT)
-        first.settimeout(30)
+        first.settimeout(PATIENCE_S)
         received.append(first.recv(1))
         peer.serve(SENT)
 
@@ -344,7 +344,7 @@ def test_threads_have_a_connection_each(connect: Connect) -> None:
     with scripted(script) as peer:
         mq = connect(peer.url)
         for call in [start(mq.stats, "q") for _ in range(2)]:
-            assert call.result(30).queue == "q"
+            assert call.result(PATIENCE_S).queue == "q"
     assert (len(peer.connections), len(peer.bodies)) == (2, 2)
 
 

@@ -30,7 +30,7 @@ from mqlite.errors import (
     Unavailable,
 )
 from support import insight
-from support.patience import eventually
+from support.patience import PATIENCE_S, eventually
 
 Work = Callable[[mqlite.AsyncClient], Coroutine[Any, Any, Any]]
 LATER = datetime(2100, 1, 1, tzinfo=UTC)
@@ -154,7 +154,7 @@ def test_sends_are_batched_while_the_most_requests_are_in_flight() -> None:
         connections = [peer.accept() for _ in range(send_batching.MAX_REQUESTS_PER_DESTINATION)]
         for connection in connections:
             peer.read(connection)
-        assert gathered.wait(30)
+        assert gathered.wait(PATIENCE_S)
         for connection, body in zip(connections, list(peer.bodies), strict=True):
             connection.sendall(numbered(body))
         for connection in cycle(connections):
@@ -374,7 +374,7 @@ def test_canceling_a_send_in_flight_does_not_affect_its_batch() -> None:
     def script(peer: Peer) -> None:
         connection = peer.accept()
         peer.read(connection)
-        assert release.wait(30)
+        assert release.wait(PATIENCE_S)
         connection.sendall(answer({"seq_numbers": [1, 2, 3]}))
 
     with scripted(script) as peer:

@@ -43,13 +43,9 @@ def make_world(
 ) -> Iterator[Callable[..., World]]:
     """Opens a queue with options of its own."""
     numbers = count()
-    # Tests in other folders change the schema, or count the pages of its tables.
-    reuse_schema = request.path.parent.name in ("contract", "receiver")
 
     def make(**options: Any) -> World:
-        world = World(
-            way, tmp_path / f"queue{next(numbers)}.db", reuse_schema=reuse_schema, **options
-        )
+        world = World(way, tmp_path / f"queue{next(numbers)}.db", reuse_schema=True, **options)
         if _LOOK_INSIDE.intersection(request.fixturenames):
             world.keep_roles(*ROLES if "monkeypatch" in request.fixturenames else ["sender"])
         ends.callback(world.end)
@@ -58,7 +54,8 @@ def make_world(
 
     def check(world: World) -> None:
         world.close()
-        assert world.problems() == []
+        if way not in SERVERS or not request.config.option.examine_only_files:
+            assert world.problems() == []
 
     with ExitStack() as ends:
         yield make

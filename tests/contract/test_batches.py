@@ -96,6 +96,7 @@ def test_complete_batch_takes_20_000_unknown_pairs(mq: MQ) -> None:
     assert not any(oks(results))
 
 
+@pytest.mark.costly
 def test_8192_messages_complete_in_one_call_and_512_renew(mq: MQ) -> None:
     held = locked(mq, 8192)
     with pytest.raises(mqlite.InvalidArgument):
@@ -202,6 +203,7 @@ def test_renew_batch_after_the_sweep_is_not_ok(world: World) -> None:
 
 
 @IN_ONE_ANSWER
+@pytest.mark.costly
 def test_a_receive_stops_at_32_mib_of_bodies_and_locks_only_what_it_returns(mq: MQ) -> None:
     mq.create_queue("q")
     for number in range(36):
@@ -214,6 +216,7 @@ def test_a_receive_stops_at_32_mib_of_bodies_and_locks_only_what_it_returns(mq: 
 
 
 @IN_ONE_ANSWER
+@pytest.mark.costly
 def test_the_message_that_crosses_32_mib_is_still_returned(mq: MQ) -> None:
     mq.create_queue("q")
     mq.send("q", b"x" * (MIB - 1))
@@ -223,6 +226,7 @@ def test_the_message_that_crosses_32_mib_is_still_returned(mq: MQ) -> None:
     assert len(mq.receive("q", max_messages=256)) == 33
 
 
+@pytest.mark.costly
 def test_a_peek_stops_at_32_mib_and_goes_on_from_a_number(mq: MQ) -> None:
     mq.create_queue("q")
     for _ in range(34):
@@ -233,6 +237,7 @@ def test_a_peek_stops_at_32_mib_and_goes_on_from_a_number(mq: MQ) -> None:
 
 
 @pytest.mark.parametrize("way", ["sync", "async"])  # no request is larger than 32 MiB
+@pytest.mark.costly
 def test_a_message_over_the_whole_budget_is_delivered_on_its_own(
     make_world: Callable[..., World],
 ) -> None:
@@ -244,6 +249,7 @@ def test_a_message_over_the_whole_budget_is_delivered_on_its_own(
     assert one(mq, "q").body == b"y"
 
 
+@pytest.mark.costly
 def test_receive_and_delete_keeps_the_messages_beyond_32_mib(mq: MQ) -> None:
     mq.create_queue("q")
     for _ in range(33):
@@ -252,6 +258,7 @@ def test_receive_and_delete_keeps_the_messages_beyond_32_mib(mq: MQ) -> None:
     assert counts(mq, "q") == {"active": 1}
 
 
+@pytest.mark.costly
 def test_receive_deferred_stops_at_32_mib_but_not_before_the_first(mq: MQ) -> None:
     mq.create_queue("q")
     for _ in range(34):

@@ -203,6 +203,7 @@ def test_a_cancelled_poll_claims_nothing(world: World) -> None:
 
 
 @pytest.mark.parametrize("way", ["async"])
+@pytest.mark.costly
 def test_a_cancelled_receive_gives_its_claim_back_uncounted(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")

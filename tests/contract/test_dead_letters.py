@@ -203,6 +203,7 @@ def test_purging_an_unknown_queue_is_not_found(mq: MQ) -> None:
 
 
 @pytest.mark.parametrize("move", ["redrive", "purge"])
+@pytest.mark.costly
 def test_more_than_a_chunk_is_moved_whole(mq: MQ, move: str) -> None:
     mq.create_queue("q")
     for _ in range(5):

@@ -22,7 +22,7 @@ from mqlite.engine import filters
 from mqlite.engine.messages import routing
 from mqlite.queue import MQ, AsyncMQ
 from support.forking import forks
-from support.patience import PATIENCE_S
+from support.patience import PATIENCE_S, eventually
 
 EXPENSIVE = f"body_text matches 'a{'.' * 3000}z'"
 """Takes minutes where the body has many `a`."""
@@ -111,6 +111,22 @@ def test_a_slow_filter_does_not_delay_a_publish_to_another_topic(
             assert all(await asyncio.gather(*slow))
 
     asyncio.run(publish())
+
+
+def test_closing_ends_the_threads_of_filters(tmp_path: Path, gate: Gate) -> None:
+    async def publish() -> AsyncMQ:
+        async with topics(tmp_path) as mq:
+            await mq.send("quick", LARGE)
+            [pending] = held_up(mq, gate, 1)
+            await asyncio.to_thread(gate.entered.wait)
+        gate.open.set()
+        with pytest.raises(mqlite.Closed):
+            await pending
+        return mq
+
+    before = {*threading.enumerate()}
+    _still_referenced = asyncio.run(publish())
+    eventually(lambda: {*threading.enumerate()} <= before)
 
 
 def test_the_wait_for_filters_is_bounded(

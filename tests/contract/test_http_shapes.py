@@ -92,6 +92,7 @@ def test_complete_and_truncated_are_omitted_by_default(world: World, post: Post)
     assert post("QueueService/ReceiveDeferred", queue="q", seq_numbers=[1]) == {"messages": []}
 
 
+@pytest.mark.costly
 def test_receive_deferred_says_when_the_byte_budget_ended_it(world: World, post: Post) -> None:
     world.mq.create_queue("q")
     for _ in range(33):

@@ -118,6 +118,7 @@ class Delivery(NamedTuple):
 
 
 @pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.costly
 def test_consumers_that_misbehave_never_share_a_lease(world: World, seed: int) -> None:
     lease = 3 * SECOND
     # Who claims on a server has looked at the clock before it is let in; another may have found a lease

@@ -99,6 +99,7 @@ def test_a_child_of_an_earlier_version_ends_with_its_parents_properties(mq, worl
     assert ids(mq.list_jobs(properties=A)) == ["child", "parent"]
 
 
+@pytest.mark.costly
 def test_maintenance_keeps_the_properties_of_an_earlier_versions_jobs(mq, world):
     mq.enqueue("q", id="hidden", properties=A, keep_arguments=False)
     mq.enqueue_batch([job("q", properties=B) for _ in range(260)])
@@ -253,6 +254,7 @@ def test_that_holds_for_many_workflows(monkeypatch):
             assert mq.examine() == [], seed
 
 
+@pytest.mark.costly
 def test_the_database_rules_out_no_match_in_arguments(mq, monkeypatch):
     monkeypatch.setattr(job_arguments, "JOBS_PER_RANGE", 15)
     rng = random.Random(1)

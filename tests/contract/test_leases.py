@@ -237,6 +237,7 @@ def test_a_token_is_good_for_its_own_queue_only(mq: MQ) -> None:
     assert counts(mq, "q") == {"locked": 1}
 
 
+@pytest.mark.costly
 def test_the_sweep_reclaims_every_expired_lock_of_every_queue(world: World) -> None:
     mq = world.mq
     for queue in ("a", "b"):

@@ -434,6 +434,7 @@ def test_cancel_message_returns_the_deliveries_even_if_none_is_retained(mq: MQ) 
         mq.get_message("t", published.message_id)
 
 
+@pytest.mark.costly
 def test_buffered_messages_are_written_unchanged_at_exit_without_close(
     tmp_path: Path,
 ) -> None:

@@ -77,6 +77,7 @@ def held_buffer(world: World, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
 
 
 @pytest.mark.usefixtures("small_budgets")
+@pytest.mark.costly
 def test_single_batched_merged_and_buffered_messages_are_routed_alike(world: World, mq: MQ) -> None:
     numbers = random.Random(60).sample(range(300, 900), 12)
     texts = [str(each) for each in numbers]

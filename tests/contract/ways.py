@@ -14,7 +14,9 @@ from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
 import msgspec
@@ -31,6 +33,7 @@ from mqlite.stores.name_cache import NullNameCache
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.types.messages import RenewResult
 from support import insight, libsql, postgres
+from support.clock import IdleClock
 from support.patience import PATIENCE_S, eventually, start
 
 T = TypeVar("T")
@@ -48,8 +51,17 @@ TOKEN = "contract-token"
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
+@cache
+def _migrated_file() -> bytes:
+    with TemporaryDirectory() as folder:
+        path = Path(folder, "queue.db")
+        mqlite.open(path, clock=ManualClock()).close()
+        return path.read_bytes()
+
+
 class World:
-    """A queue reached one way, its clock, and its file."""
+    """A queue reached one way, its clock, and its file. `reuse_schema` saves the migrations, for a
+    test that does not change the schema."""
 
     def __init__(self, way: str, path: Path, *, reuse_schema: bool = False, **options: Any) -> None:
         self.way = way
@@ -60,7 +72,9 @@ class World:
             self.database = self._server.enter_context(postgres.borrowed_schema(reuse=reuse_schema))
         elif way == "libsql":
             self.database = self._server.enter_context(libsql.turso_server(path)).url
-        self.clock = ManualClock()
+        elif reuse_schema:
+            path.write_bytes(_migrated_file())
+        self.clock = IdleClock()
         self.options = options
         self._own_roles: tuple[str, ...] = ()
         self._stack = ExitStack()
@@ -138,7 +152,7 @@ class World:
         """Until so many long polls of the queue are asleep."""
         queue_id = self._id(queue)
         store: Any = self.core.store
-        # Who has taken its place looks once more before it sleeps; on a server beside the caller.
+        # A registered receiver checks once more before it sleeps; on a server, in another thread.
         looking = (lambda: insight.merging(store)) if self.way in SERVERS else (lambda: False)
         eventually(lambda: store.waiters.count_waiters(queue_id) == number and not looking())
 

@@ -6,6 +6,7 @@ import sys
 from contextlib import suppress
 from venv import EnvBuilder
 
+from support.environment import ORIGINAL
 from support.patience import PATIENCE_S, eventually
 
 from . import pages
@@ -36,4 +37,4 @@ def install(requirement, folder):
 
 
 def _pip(*arguments):
-    subprocess.run([sys.executable, "-m", "pip", "--quiet", *arguments], check=True)
+    subprocess.run([sys.executable, "-m", "pip", "--quiet", *arguments], check=True, env=ORIGINAL)

@@ -155,6 +155,7 @@ def run(broker, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize(("command", "allowed"), [c for c in documented(3) if c[0] in EXAMPLES])
+@pytest.mark.costly
 def test_a_command_works_with_exactly_the_listed_keys(run, command, allowed):
     for permission in ("send", "listen", "observe"):
         for arguments in EXAMPLES[command]:

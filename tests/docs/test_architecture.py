@@ -23,6 +23,7 @@ def test_every_path_on_the_page_exists(name: str) -> None:
     assert (PACKAGE / name).exists() or (pages.ROOT / name).exists()
 
 
+@pytest.mark.costly
 def test_every_use_of_interpreter_internals_is_listed() -> None:
     internal = re.compile(
         r"\b(sys|asyncio|subprocess)\._[a-z]|^ *import _[a-z]|\bsetswitchinterval\(", re.MULTILINE

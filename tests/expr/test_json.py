@@ -53,6 +53,7 @@ def test_values_come_back(value: Any) -> None:
 
 @settings(deadline=None, derandomize=not seeds.ARE_RANDOM)
 @given(TEXTS)
+@pytest.mark.costly
 def test_both_readers_agree(text: str) -> None:
     assert outcome(parse_json_with_go_errors, text) == outcome(parse_json_without_recursion, text)
 

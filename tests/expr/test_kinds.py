@@ -64,6 +64,7 @@ def run_on_all_kinds(program: Program, variables: int) -> None:
 
 
 @pytest.mark.parametrize("op", [op for op in BINARY_PRECEDENCE if op != "|"])
+@pytest.mark.costly
 def test_binary_operators(op: str) -> None:
     run_on_all_kinds(compile(f"a {op} b", ENV), 2)
     run_on_all_kinds(compile(f"string([a]) != toJSON(a {op} b)", ENV), 2)
@@ -88,6 +89,7 @@ def test_builtins(name: str) -> None:
 
 @pytest.mark.parametrize("name", LOOPS)
 @pytest.mark.parametrize("body", BODIES)
+@pytest.mark.costly
 def test_loops(name: str, body: str) -> None:
     run_on_all_kinds(compile(f"{name}(a, {body})", ENV), 2)
     if name in ("reduce", "sortBy"):

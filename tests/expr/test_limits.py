@@ -102,6 +102,7 @@ def test_an_operand_used_twice_is_evaluated_once() -> None:
         "all(1..900000, fromJSON(body_json.j) != nil)",
     ],
 )
+@pytest.mark.costly
 def test_work_is_bounded(source: str) -> None:
     # A tenth of the real budget will do to see that each of them comes to an end.
     with pytest.raises(ExprRuntimeError, match="work budget exceeded"):

@@ -114,6 +114,7 @@ def test_a_full_garbage_collection_is_not_charged_to_the_budget() -> None:
 
 
 @pytest.mark.parametrize("name", BUILTINS)
+@pytest.mark.costly
 def test_each_builtin_is_cut_short(name: str) -> None:
     source = f'all(1..900000, type({name}({ARGUMENTS[name]})) != "")'
     assert is_cut_short(source, VALUES)
@@ -162,6 +163,7 @@ def test_cheap_patterns_finish_on_a_large_body(pattern: str, found: bool) -> Non
     )
 
 
+@pytest.mark.costly
 def test_a_search_in_steps_finds_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(vectors, "Budget", partial(Budget, seconds=3600))
     monkeypatch.setattr(regex, "_UNCHECKED_S", 0.0)

@@ -47,6 +47,7 @@ def test_every_group_of_vectors_is_tested(golden: dict[str, list[dict[str, objec
 
 
 @pytest.mark.parametrize("group", GROUPS)
+@pytest.mark.costly
 def test_golden_vectors_pass(golden: dict[str, list[dict[str, object]]], group: str) -> None:
     assert list(vectors.failures(golden[group])) == []
 

@@ -17,7 +17,7 @@ from client.peer import PATIENCE
 from faults.brokers import TOKEN, BrokerProcess, proxy
 from mqlite.client import retries
 from mqlite.errors import LockLost, OutcomeUnknown, Unavailable
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 HOUR_MS = 3_600_000
 KILLS = 3
@@ -203,7 +203,7 @@ def test_a_message_received_after_its_lease_cannot_be_settled(
         [again] = direct.receive("short", wait="10s")
         again.complete()
         release.set()
-        [message] = late.result(30)
+        [message] = late.result(PATIENCE_S)
         assert message.lease_deadline < mq.clock.elapsed() / 1000
         with pytest.raises(LockLost):
             message.complete()

@@ -193,6 +193,7 @@ def test_a_settlement_that_hangs_does_not_keep_a_receiver_from_ending(
         hold.set()
 
 
+@pytest.mark.realtime
 def test_a_broker_that_hangs_does_not_keep_a_receiver_from_being_abandoned(
     broker: BrokerProcess, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -272,6 +272,7 @@ def test_instrument_is_idempotent_and_can_be_undone(memory: MQ, spans: Spans) ->
     assert memory.peek("q")[1].properties == {}
 
 
+@pytest.mark.costly
 def test_integrations_are_not_imported_by_default() -> None:
     program = """
 import sys

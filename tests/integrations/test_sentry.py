@@ -34,6 +34,7 @@ class Sentry(sentry_sdk.Transport):
             transport=self,
             integrations=integrations,
             default_integrations=False,  # they patch the standard library for good
+            enable_backpressure_handling=False,  # its thread outlives the client by ten seconds
             traces_sample_rate=1,
             release="test",
         )

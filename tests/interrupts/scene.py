@@ -18,14 +18,14 @@ class Scene:
 
     def __init__(self, path: Path) -> None:
         self.own = self.mq = mqlite.open(path)
-        self.own.create_queue("q")
+        self.own.create_queue("q", lock_duration="1h")  # An expiry would hide a leaked lease.
         self.own.create_queue("empty")
         self.own.create_queue("counted")
         self.own.create_queue("jobs")
         self.unfinished = self.own.enqueue("jobs", delay="1d")
         self.own.subscribe("topic", "subscription")
         self.joined = sqlite3.connect(path)
-        self.other = sqlite3.connect(path, timeout=5, isolation_level=None)
+        self.other = sqlite3.connect(path, timeout=PATIENCE_S, isolation_level=None)
 
     def close(self) -> None:
         self.joined.close()
@@ -65,8 +65,8 @@ class Scene:
         assert self.other.execute("SELECT 1 FROM mqlite_messages WHERE seq = ?", (sent,)).fetchall()
         start(self.own.send, "q", b"other").result(PATIENCE_S)
         self.complete()
-        eventually(lambda: self.own.stats("q").locked == 0, 5)
-        eventually(lambda: not insight.asleep(self.own.core.store), 5)
+        eventually(lambda: self.own.stats("q").locked == 0)
+        eventually(lambda: not insight.asleep(self.own.core.store))
         self.own.purge("q")
         while self.own.receive("q", max_messages=100, mode="receive_and_delete"):
             pass

@@ -87,6 +87,7 @@ def test_a_client_leaves_its_broker_usable(scene: Scene, name: str) -> None:
         interrupt_everywhere(scene, OPERATIONS[name], every=3)
 
 
+@pytest.mark.realtime
 def test_a_committed_send_wakes_a_receiver_even_if_it_is_interrupted(path: Path) -> None:
     """Also where its sender was interrupted after the commit."""
     point = 0
@@ -114,7 +115,9 @@ def test_a_claim_that_waited_for_the_writer_is_undone_when_interrupted_twice(
     def hold_the_turn(held: threading.Event, interrupts: Interrupts) -> None:
         with scene.own.transaction():
             held.set()
-            eventually(lambda: interrupts.raised or insight.in_line(scene.own.core.store))
+            eventually(
+                lambda: interrupts.raised or insight.has_waiting_writer(scene.own.core.store)
+            )
 
     point = 0
     interrupted = True

@@ -13,7 +13,7 @@ from time import monotonic, sleep
 import pytest
 
 import mqlite
-from support.patience import start
+from support.patience import PATIENCE_S, start
 
 from .modes import Caller, alchemy_caller, django_caller, session_caller, sqlite3_caller
 
@@ -67,7 +67,7 @@ def beside(path: Path, callers: Sequence[partial[Caller]], *, least: int, pause:
     stop, started = threading.Event(), threading.Event()
     sending = start(lambda: asyncio.run(saturate(path, stop, started)))
     try:
-        assert started.wait(20)
+        assert started.wait(PATIENCE_S)
         until = monotonic() + SECONDS
         for writer in [
             start(partial(write, connect, path, until, least, pause)) for connect in callers

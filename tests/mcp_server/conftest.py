@@ -12,6 +12,7 @@ from client.stub import StubBroker
 from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from support.clock import IdleClock
 
 from .support import TOKEN, Agent, accepting
 
@@ -37,7 +38,7 @@ def stub_agent(stub: StubBroker) -> Agent:
 
 @pytest.fixture
 def clock() -> ManualClock:
-    return ManualClock()
+    return IdleClock()
 
 
 @pytest.fixture

@@ -14,6 +14,7 @@ from .support import Agent
 LIMIT = 50_000
 
 
+@pytest.mark.costly
 def test_observe_on_a_new_broker_is_short(mq: Embedded, agent: Agent) -> None:
     mq.create_queue("q")
     result = agent.call("observe")
@@ -112,6 +113,7 @@ def test_every_received_message_can_be_settled(mq: Embedded, agent: Agent) -> No
     agent.ok("complete", queue="q", seq_number=sent[-1], lock_token=messages[-1]["lock_token"])
 
 
+@pytest.mark.costly
 def test_deferred_messages_that_do_not_fit_stay_deferred(mq: Embedded, agent: Agent) -> None:
     mq.create_queue("q")
     sent = mq.send_batch("q", [b"x" * 300] * 300)

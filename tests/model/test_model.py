@@ -1,7 +1,7 @@
 """The queue does what a naive model of the specification does, call for call.
 
 `MQLITE_MODEL_SEEDS="7 8"` replaces the fixed seeds, `MQLITE_MODEL_RUNS` and `MQLITE_MODEL_STEPS`
-the length. A further, random seed is marked `repeat`, so CI leaves it to `make test-release`.
+the length. A further, random seed is marked `repeat`, which leaves it to `make test-release`.
 """
 
 from __future__ import annotations

@@ -12,6 +12,7 @@ import mqlite
 from contract.conftest import way
 from contract.ways import World
 from mqlite.clock import ManualClock
+from support.clock import IdleClock
 
 __all__ = ["way"]
 
@@ -25,7 +26,7 @@ def world(way: str, tmp_path: Path) -> Iterator[World]:
 
 @pytest.fixture
 def clock() -> ManualClock:
-    return ManualClock()
+    return IdleClock()
 
 
 @pytest.fixture

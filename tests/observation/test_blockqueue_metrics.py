@@ -37,6 +37,7 @@ def scrape(url: str) -> dict[str, float]:
     }
 
 
+@pytest.mark.costly
 def test_every_metric_in_the_table_is_served(mq: mqlite.Embedded) -> None:
     rows = pages.rows(pages.section("docs/compatibility.md", "BlockQueue's metrics"))
     assert len(rows) == 24
@@ -55,6 +56,7 @@ def test_anonymous_metrics_are_refused_with_authentication(mq: mqlite.Embedded) 
         mqlite.asgi(mq, tokens=["secret"], metrics="anonymous")
 
 
+@pytest.mark.costly
 def test_the_publish_buffer_has_metrics(mq: mqlite.Embedded, path: Path) -> None:
     mq.subscribe("events", "billing")
     with mq.serving(tokens="off", metrics="anonymous") as url:
@@ -82,6 +84,7 @@ def test_the_publish_buffer_has_metrics(mq: mqlite.Embedded, path: Path) -> None
 
 
 @pytest.mark.parametrize("store", [":memory:", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.mark.costly
 def test_the_runs_of_schedules(store: str) -> None:
     clock = ManualClock()
     database = postgres.fresh_schema() if store == "postgres" else store
@@ -100,6 +103,7 @@ def test_the_runs_of_schedules(store: str) -> None:
 
 
 @pytest.mark.parametrize("store", [":memory:", pytest.param("postgres", marks=pytest.mark.slow)])
+@pytest.mark.costly
 def test_an_overdue_schedule_is_a_lag(store: str) -> None:
     clock = ManualClock()
     database = postgres.fresh_schema() if store == "postgres" else store

@@ -47,6 +47,7 @@ def test_a_pipe_gets_json_and_a_terminal_the_summary(
     assert capsys.readouterr().out.startswith("observed:")
 
 
+@pytest.mark.costly
 def test_observe_reads_a_broker_with_a_monitor_token(
     database: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

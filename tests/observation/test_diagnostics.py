@@ -27,6 +27,7 @@ from mqlite.errors import InvalidArgument, Unavailable
 from mqlite.observation.faults import classify_error, make_error_detail
 from mqlite.observation.reporting import FailureLog
 from observation.looks import broken, operation, task
+from support.patience import PATIENCE_S
 
 LOGGER = logging.getLogger("mqlite")
 
@@ -325,6 +326,7 @@ def test_consecutive_write_failures_are_warned_about_once(
     assert len(records(file)) == 1
 
 
+@pytest.mark.costly
 def test_the_broker_writes_the_configured_diagnostic_log(tmp_path: Path, file: Path) -> None:
     database = tmp_path / "mq.db"
     environment = {name: value for name, value in os.environ.items() if "MQLITE" not in name}
@@ -340,7 +342,7 @@ def test_the_broker_writes_the_configured_diagnostic_log(tmp_path: Path, file: P
                 if "maintenance.failure" in line:
                     break
         broker.send_signal(signal.SIGTERM)
-        broker.communicate(timeout=30)
+        broker.communicate(timeout=PATIENCE_S)
     events = {each["event"] for each in records(file)}
     assert "maintenance.failure" in events
     assert broker.returncode == 0

@@ -25,7 +25,7 @@ from mqlite.observation.decoding import decode
 from observation.looks import broken
 from support import scratch
 from support.external import program
-from support.patience import eventually, lines
+from support.patience import PATIENCE_S, eventually, lines
 
 ADMIN = "admin-secret"
 MONITOR = "monitor-secret"
@@ -110,6 +110,7 @@ def _shown(sample: Sample) -> str:
     return f"{sample.name}{{{labels}}}" if labels else sample.name
 
 
+@pytest.mark.costly
 def test_every_documented_family_is_there_with_its_labels(mq: mqlite.Embedded) -> None:
     found: dict[str, tuple[str, set[str]]] = {}
     for family in text_string_to_metric_families(render_metrics(_with_http(mq)).decode()):
@@ -129,6 +130,7 @@ def test_the_content_type(url: str) -> None:
     assert reply.headers["content-type"] == "text/plain; version=0.0.4; charset=utf-8"
 
 
+@pytest.mark.costly
 def test_values_are_those_of_the_observation(
     mq: mqlite.Embedded, clock: ManualClock, scrape: Callable[[], dict[str, Any]]
 ) -> None:
@@ -152,6 +154,7 @@ def test_values_are_those_of_the_observation(
     assert found['mqlite_queue_retained_messages{queue=a "quoted" \\ ünï}'] == 0
 
 
+@pytest.mark.costly
 def test_the_five_old_families_are_views_of_the_new(
     mq: mqlite.Embedded, clock: ManualClock, scrape: Callable[[], dict[str, Any]]
 ) -> None:
@@ -170,6 +173,7 @@ def test_the_five_old_families_are_views_of_the_new(
     assert found["mqlite_rpc_duration_seconds_count{rpc=QueueService/Send}"] == 0
 
 
+@pytest.mark.costly
 def test_series_start_at_zero(scrape: Callable[[], dict[str, Any]]) -> None:
     found = scrape()
     for name in (
@@ -186,6 +190,7 @@ def test_series_start_at_zero(scrape: Callable[[], dict[str, Any]]) -> None:
         assert found[name] == 0, name
 
 
+@pytest.mark.costly
 def test_a_failing_database_omits_gauges_and_keeps_counters(
     mq: mqlite.Embedded, path: Path, scrape: Callable[[], dict[str, Any]]
 ) -> None:
@@ -208,6 +213,7 @@ def test_sizes_that_cannot_be_measured_are_omitted() -> None:
     assert not {"mqlite_storage_size_bytes", "mqlite_storage_wal_size_bytes"} & names
 
 
+@pytest.mark.costly
 def test_no_name_of_a_caller_becomes_a_label_but_that_of_a_queue(
     mq: mqlite.Embedded, url: str, scrape: Callable[[], dict[str, Any]]
 ) -> None:
@@ -264,6 +270,7 @@ def test_rendering_a_long_family_yields_to_other_threads(
     assert len(long) == 2 + 3 * SAMPLES_PER_PAUSE + 1
 
 
+@pytest.mark.costly
 def test_only_administrators_and_monitors_may_scrape(mq: mqlite.Embedded, url: str) -> None:
     keys = {
         name: mq.create_key(identifier * 32, name=name, permissions=permissions).token
@@ -358,6 +365,6 @@ def _running(prometheus: str, folder: Path) -> Iterator[str]:
 
 def _ask(server: str, query: str) -> list[float]:
     where = f"{server}/api/v1/query?query={urllib.parse.quote(query)}"
-    with urllib.request.urlopen(where, timeout=10) as answer:
+    with urllib.request.urlopen(where, timeout=PATIENCE_S) as answer:
         found = json.load(answer)
     return [float(each["value"][1]) for each in found["data"]["result"]]

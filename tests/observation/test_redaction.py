@@ -41,6 +41,7 @@ def test_secrets_are_redacted(text: str, kept: str) -> None:
     assert redact_secrets(text) == kept
 
 
+@pytest.mark.costly
 def test_a_long_word_is_not_searched_again_from_each_of_its_parts() -> None:
     """That would cost hundreds of times as much as short words do. Processor time does not depend
     on the machine's load."""

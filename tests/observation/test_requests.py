@@ -50,6 +50,7 @@ def authenticated(http: Http) -> dict[str, int]:
     return {each.outcome: each.count for each in http.authentication if each.count}
 
 
+@pytest.mark.costly
 def test_requests_are_counted_by_operation_and_code(api: Api) -> None:
     api.send("q", b"x")
     api.send("q", b"x")
@@ -171,6 +172,7 @@ def test_a_failing_key_store_refuses_keys_and_counts_a_backend_error(
     assert authenticated(observed(api).http)["backend_error"] == 1
 
 
+@pytest.mark.costly
 def test_the_access_level_of_the_caller_is_reported(api: Api, mq: mqlite.Embedded) -> None:
     manager = mq.create_key("1" * 32, name="m", permissions=["manage"])
     assert observed(api).access == "manage"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 import mqlite
@@ -41,6 +42,7 @@ def scrape(mq: mqlite.Embedded) -> dict[tuple[str, ...], float]:
     return found
 
 
+@pytest.mark.costly
 def test_figures_survive_a_restart(reopen):
     mq = reopen()
     mq.create_queue("q")
@@ -63,6 +65,7 @@ def test_figures_survive_a_restart(reopen):
     assert "ada" not in str(found)
 
 
+@pytest.mark.costly
 def test_labels_are_bounded(reopen):
     mq = reopen()
     mq.create_queue("q")
@@ -71,6 +74,7 @@ def test_labels_are_bounded(reopen):
     assert (len(queued), sum(queued.values())) == (101, 500)
 
 
+@pytest.mark.costly
 def test_held_jobs_are_no_backlog(reopen):
     mq = reopen()
     mq.create_queue("q")
@@ -88,6 +92,7 @@ def test_held_jobs_are_no_backlog(reopen):
     assert "acme" not in str(found)
 
 
+@pytest.mark.costly
 def test_what_waits_for_a_dead_letter_is_no_backlog(reopen):
     mq = reopen()
     mq.create_queue("q", block_on_dead_letter=True)

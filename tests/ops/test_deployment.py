@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 import sys
 import tomllib
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ from mqlite.broker.discovery import HEALTH_PATH, READY_PATH
 from mqlite.broker.limits import Timeouts
 from mqlite.cli.serve import DEFAULT_ADDR
 from mqlite.stores.store import CLOSE_TIMEOUT_S
+from support.external import optional_program
 
 ROOT = Path(__file__).parents[2]
 OPS = ROOT / "ops"
@@ -33,6 +34,7 @@ DEPLOYED = [
 ]
 
 
+@cache
 def known_settings() -> set[str]:
     """The environment variables that the command reads."""
     sources = "".join(file.read_text() for file in (ROOT / "src/mqlite").rglob("*.py"))
@@ -160,10 +162,9 @@ def test_labels_and_secrets_agree() -> None:
     assert policy["podSelector"]["matchLabels"] == label
 
 
+@pytest.mark.costly
 def test_kustomize_reads_the_manifests() -> None:
-    kubectl = shutil.which("kubectl")
-    if kubectl is None:
-        pytest.skip("kubectl is not here; see https://kubernetes.io/docs/tasks/tools/")
+    kubectl = optional_program("kubectl")
     done = subprocess.run(
         [kubectl, "kustomize", str(OPS / "kubernetes")], capture_output=True, text=True, timeout=60
     )

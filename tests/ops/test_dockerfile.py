@@ -16,6 +16,7 @@ import pytest
 from mqlite import __version__
 from ops.test_deployment import ROOT, instructions
 from support import postgres
+from support.environment import ORIGINAL
 
 INSTALLED = "/opt/mqlite"
 OFFLINE = re.compile(r"NewConnectionError|NameResolutionError|ConnectTimeout|ProxyError")
@@ -33,7 +34,12 @@ def copy_context(words: str, into: Path) -> None:
 
 def run(line: str, folder: Path) -> None:
     done = subprocess.run(
-        ["/bin/sh", "-c", line], cwd=folder, capture_output=True, text=True, timeout=300
+        ["/bin/sh", "-c", line],
+        cwd=folder,
+        env=ORIGINAL,
+        capture_output=True,
+        text=True,
+        timeout=300,
     )
     said = done.stdout + done.stderr
     if done.returncode and OFFLINE.search(said) and os.environ.get("CI") != "true":

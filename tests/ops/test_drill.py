@@ -21,6 +21,8 @@ import mqlite
 from mqlite.types.messages import MessageData
 from support.patience import PATIENCE_S
 
+pytestmark = pytest.mark.costly
+
 OWNER = Path(__file__).with_name("owner.py")
 
 Fact = list[Any]

@@ -61,3 +61,4 @@ def test_serve_installs_only_the_broker_and_the_tests_add_the_rest(tmp_path: Pat
     (tmp_path / "serving").touch()
     assert installs("serve", tmp_path) == []
     assert installs("test", tmp_path)[-1].endswith("--group dev")
+    assert all("--constraint requirements-dev.lock" in each for each in installs("test", tmp_path))

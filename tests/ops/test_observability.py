@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -20,8 +21,13 @@ RULES = FOLDER / "prometheus/rules.yml"
 DASHBOARD = FOLDER / "grafana/dashboards/mqlite.json"
 
 
+@cache
+def read_yaml(path: Path) -> Any:
+    return yaml.safe_load(path.read_text())
+
+
 def alerts() -> dict[str, dict[str, Any]]:
-    groups = yaml.safe_load(RULES.read_text())["groups"]
+    groups = read_yaml(RULES)["groups"]
     return {rule["alert"]: rule for group in groups for rule in group["rules"]}
 
 
@@ -81,7 +87,7 @@ def test_the_rules_fire_when_they_should_and_only_then() -> None:
 
 @pytest.mark.parametrize("alert", alerts())
 def test_every_alert_is_seen_to_fire(alert: str) -> None:
-    cases = yaml.safe_load((FOLDER / "prometheus/rules_test.yml").read_text())["tests"]
+    cases = read_yaml(FOLDER / "prometheus/rules_test.yml")["tests"]
     fired = {
         sample["labels"]
         for case in cases
@@ -112,7 +118,7 @@ def test_an_alert_says_what_to_do(alert: str) -> None:
 @pytest.mark.slow
 def test_the_scrape_job_is_valid_and_uses_a_bearer_token() -> None:
     promtool("check", "config", "--syntax-only", FOLDER / "prometheus/prometheus.yml")
-    [job] = yaml.safe_load((FOLDER / "prometheus/prometheus.yml").read_text())["scrape_configs"]
+    [job] = read_yaml(FOLDER / "prometheus/prometheus.yml")["scrape_configs"]
     assert job["job_name"] == "mqlite"
     assert job["authorization"]["type"] == "Bearer"
 
@@ -162,9 +168,9 @@ def test_panels_do_not_overlap_and_fill_their_rows() -> None:
 def test_the_provisioned_names_agree() -> None:
     sources = FOLDER / "grafana/provisioning/datasources/prometheus.yaml"
     boards = FOLDER / "grafana/provisioning/dashboards/mqlite.yaml"
-    [source] = yaml.safe_load(sources.read_text())["datasources"]
-    [provider] = yaml.safe_load(boards.read_text())["providers"]
-    services = yaml.safe_load((FOLDER / "compose.yaml").read_text())["services"]
+    [source] = read_yaml(sources)["datasources"]
+    [provider] = read_yaml(boards)["providers"]
+    services = read_yaml(FOLDER / "compose.yaml")["services"]
     assert source["url"] == "http://prometheus:9090"
     assert "prometheus" in services
     mounts = [volume.split(":")[1] for volume in services["grafana"]["volumes"]]

@@ -65,6 +65,7 @@ def test_the_files_that_are_named_are_there(page: str) -> None:
     assert [word for word in named if not list(ROOT.glob(word))] == []
 
 
+@pytest.mark.costly
 def test_the_secrets_that_are_made_are_those_that_the_pod_reads() -> None:
     made = {}
     for line in commands(DEPLOYMENT):

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import signal
 import subprocess
 import sys
@@ -17,6 +16,7 @@ import pytest
 import mqlite
 from docs import pages
 from ops.test_deployment import OPS
+from support.external import optional_program
 
 UNITS = OPS / "systemd"
 SYSUSERS = UNITS / "sysusers.d/mqlite.conf"
@@ -64,29 +64,40 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
+def complaints_about(units: list[Path]) -> list[str]:
+    """What systemd says of these units. It also loads the machine's own, and may warn of those."""
+    command = [optional_program("systemd-analyze"), "verify", *units]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    return [line for line in done.stderr.splitlines() if any(unit.name in line for unit in units)]
+
+
+@pytest.mark.costly
 def test_systemd_accepts_the_units(tmp_path: Path) -> None:
-    analyze = shutil.which("systemd-analyze")
-    if analyze is None:
-        pytest.skip("systemd-analyze is not here; get it with: apt-get install systemd")
     units = []
     for unit in sorted(UNITS.glob("*.*er*")):
         units.append(tmp_path / unit.name)
         # It looks for the program, which is installed elsewhere here.
         units[-1].write_text(unit.read_text().replace("/opt/mqlite/bin/mqlite", MQLITE))
-    done = subprocess.run(
-        [analyze, "verify", *map(str, units)], capture_output=True, text=True, timeout=60
-    )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert complaints_about(units) == []
 
 
+@pytest.mark.costly
+def test_only_a_warning_about_our_own_unit_counts(tmp_path: Path) -> None:
+    service = "[Service]\nExecStart=/bin/sh\nMisspelled=1\n"
+    (tmp_path / "other.service").write_text(service)
+    (tmp_path / "ours.service").write_text(f"[Unit]\nWants=other.service\n{service}")
+    [complaint] = complaints_about([tmp_path / "ours.service"])
+    assert "ours.service:5" in complaint
+
+
+@pytest.mark.costly
 def test_the_user_of_the_units_is_one_that_is_made(tmp_path: Path) -> None:
     units = ("mqlite.service", "mqlite-backup.service")
     [user] = {user for unit in units for user in settings(unit, "User")}
     assert re.search(rf"^u {user} - ", SYSUSERS.read_text(), re.MULTILINE)
     assert [settings(unit, "DynamicUser") for unit in units] == [[], []]
-    sysusers = shutil.which("systemd-sysusers")
-    if sysusers is None:
-        pytest.skip("systemd-sysusers is not here; get it with: apt-get install systemd")
+    sysusers = optional_program("systemd-sysusers")
     done = subprocess.run(
         [sysusers, "--dry-run", f"--root={tmp_path}", str(SYSUSERS)], capture_output=True, text=True
     )
@@ -102,6 +113,7 @@ def test_both_services_use_the_same_user_permissions_and_database() -> None:
         assert database in settings(unit, "Environment")
 
 
+@pytest.mark.costly
 def test_the_backup_unit_takes_a_snapshot(folder: Path) -> None:
     run_backup_unit(folder)
     name, checksum = sorted(file.name for file in (folder / "mqlite/backups").iterdir())
@@ -109,6 +121,7 @@ def test_the_backup_unit_takes_a_snapshot(folder: Path) -> None:
     assert checksum == f"{name}.sha256"
 
 
+@pytest.mark.costly
 def test_the_backup_unit_clears_up_what_is_old_and_what_was_left_unfinished(folder: Path) -> None:
     backups, now = folder / "mqlite/backups", time.time()
     ages = {
@@ -128,6 +141,7 @@ def test_the_backup_unit_clears_up_what_is_old_and_what_was_left_unfinished(fold
     assert left == {"mq-3.db", ".mq-4.db.y.partial", "notes"}
 
 
+@pytest.mark.costly
 def test_the_restore_of_the_page(folder: Path) -> None:
     if subprocess.run("install --version", shell=True, capture_output=True).returncode:
         pytest.skip("the page's commands need the long options of GNU coreutils")

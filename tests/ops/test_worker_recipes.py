@@ -4,7 +4,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -16,6 +15,7 @@ import yaml
 import mqlite
 from mqlite.durations import parse_duration
 from ops.test_deployment import OPS, pod
+from ops.test_systemd import complaints_about
 from support import postgres
 from support.patience import PATIENCE_S, eventually
 
@@ -101,13 +101,11 @@ def test_the_pods_are_as_restricted_as_the_brokers(name):
     assert pod_of(name)["securityContext"].items() <= pod()["securityContext"].items()
 
 
+@pytest.mark.costly
 def test_systemd_accepts_the_units(tmp_path):
-    if not (analyze := shutil.which("systemd-analyze")):
-        pytest.skip("systemd-analyze is not here; get it with: apt-get install systemd")
     for file in (FOLDER / "systemd").iterdir():
         (tmp_path / file.name).write_text(file.read_text().replace("/opt/shop/.venv/bin", str(BIN)))
-    done = subprocess.run([analyze, "verify", *tmp_path.iterdir()], capture_output=True, text=True)
-    assert (done.returncode, done.stderr) == (0, "")
+    assert complaints_about([*tmp_path.iterdir()]) == []
 
 
 @pytest.mark.slow

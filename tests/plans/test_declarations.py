@@ -69,6 +69,7 @@ def test_mypy_refuses_a_plain_string(tmp_path: Path) -> None:
     assert [each for at, each in enumerate(refused, 5) if f"py:{at}: error" not in output] == []
 
 
+@pytest.mark.costly
 def test_the_engine_declares_statements_only_as_constants() -> None:
     """One that a function made would hide from the tests of plans, and fill the stores' caches."""
     made_at_run_time = [

@@ -114,6 +114,7 @@ def test_a_child_does_not_keep_its_parents_leases_alive(mq, other) -> None:
 
 
 @forks
+@pytest.mark.realtime
 def test_a_fork_while_a_thread_waits_for_the_write_lock(mq, other, monkeypatch) -> None:
     monkeypatch.setattr(fork_safety, "_LOCK_WAIT_S", 0.2)
     locker = other().open()

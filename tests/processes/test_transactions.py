@@ -70,6 +70,7 @@ def transaction(_: Path, mq: mqlite.Embedded) -> None:
 
 
 @pytest.mark.parametrize("send", [outbox, joined, transaction])
+@pytest.mark.realtime
 def test_a_commit_wakes_a_receiver(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, send: Callable[[Path, mqlite.Embedded], None]
 ) -> None:

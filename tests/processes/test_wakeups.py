@@ -31,6 +31,7 @@ def waiting(mq, call, *arguments, **options):
     return running
 
 
+@pytest.mark.realtime
 def test_each_send_wakes_a_receiver(no_polling, mq, other):
     sender = other().open()
     for number in range(20):
@@ -39,12 +40,14 @@ def test_each_send_wakes_a_receiver(no_polling, mq, other):
         assert [message.text for message in receiving.result(15)] == [str(number)]
 
 
+@pytest.mark.realtime
 def test_a_batch_wakes_as_many_receivers(no_polling, mq, other):
     receivers = [waiting(mq, mq.receive, "q", wait="20s") for _ in range(5)]
     other().open().run("mq.send_batch('q', list('abcde'))")
     assert sorted(each.result(15)[0].text for each in receivers) == list("abcde")
 
 
+@pytest.mark.realtime
 def test_a_short_ttl_set_by_another_process_expires_promptly(no_polling, mq, other):
     """Its pass runs only every 10 s by itself."""
     mq.receive("q")
@@ -53,6 +56,7 @@ def test_a_short_ttl_set_by_another_process_expires_promptly(no_polling, mq, oth
     eventually(lambda: mq.stats("q").dead_lettered == 1, 8)
 
 
+@pytest.mark.realtime
 def test_the_end_of_a_job_wakes_its_caller(no_polling, mq, other):
     job = mq.enqueue("q", json=1)
     result = waiting(mq, mq.get_job, job.id, wait="20s")
@@ -60,6 +64,7 @@ def test_the_end_of_a_job_wakes_its_caller(no_polling, mq, other):
     assert result.result(15).result == 7
 
 
+@pytest.mark.realtime
 def test_deleting_a_queue_wakes_all_of_its_receivers(no_polling, mq, other):
     receivers = [waiting(mq, mq.receive, "q", wait="20s") for _ in range(3)]
     other().open().run("mq.delete_queue('q')")
@@ -68,6 +73,7 @@ def test_deleting_a_queue_wakes_all_of_its_receivers(no_polling, mq, other):
             each.result(15)
 
 
+@pytest.mark.realtime
 def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling, mq, other):
     suspended, sender = other().open(), other().open()
     suspended.run("threading.Thread(target=lambda: mq.receive('q', wait=20), daemon=True).start()")
@@ -78,6 +84,7 @@ def test_a_suspended_receiver_holds_up_neither_senders_nor_receivers(no_polling,
     assert len(receiving.result(15)) == 1
 
 
+@pytest.mark.realtime
 def test_a_receiver_gets_the_message_despite_a_lost_wake_up(mq, other):
     sender = other().open()
     sender.run("mq.core.store.waiters.notify_other_processes = None")

@@ -132,9 +132,8 @@ def advance_with_renewals(
         if maintain:
             world.maintain()
         eventually(lambda renewed=renewed: world.rows(sql) == [(renewed,)])
-        # If the clock jumped before the response had arrived, the request would seem to have taken
-        # 11 s. After two such requests, the holder rightly considers its lease expired.
-        eventually(lambda known=known_deadline: message.claim.deadline > known)
+        world.clock.wait_until_idle()
+        assert message.claim.deadline > known_deadline
 
 
 def only(world: World, queue: str = "q") -> MessageData:

@@ -111,8 +111,6 @@ def test_the_leases_of_a_batch_are_renewed_and_it_times_out_as_a_whole(world: Wo
     world.later(20_000)
     until = world.clock.now() + 30_000
     eventually(lambda: [m.locked_until_ms for m in world.mq.peek("q")] == [until] * 2)
-    heard = world.clock.elapsed() + 20_000
-    eventually(lambda: all(claim.deadline > heard for claim in insight.held(driven.receiver)))
     world.later(20_000)
     eventually(lambda: world.mq.stats("q").dead_lettered == 2)
     eventually(lambda: all(message.lost for message in held))

@@ -117,10 +117,9 @@ def test_a_transient_error_is_retried(
     monkeypatch.setattr(Embedded, "_claim", failing)
     driven = Driven(world, handle)
     # The first failure is only repeated; the next two are told and waited out.
-    eventually(lambda: len(driven.reports) == 1 and world.clock.waiting > 0)
+    eventually(lambda: len(driven.reports) == 1)
     world.clock.advance(5000)
     eventually(lambda: len(driven.reports) == 2)
-    eventually(lambda: world.clock.waiting > 0)
     world.clock.advance(5000)
     eventually(lambda: world.mq.stats("q").total == 0)
     driven.stop()

@@ -13,7 +13,7 @@ from contract.looks import HOUR
 from contract.ways import Blocking, World
 from mqlite import InvalidArgument, Workers
 from mqlite.testing import later, open_memory, work
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 
 def declared(cron: str = "0 * * * *", **settings: Any) -> tuple[Workers, list[str]]:
@@ -41,11 +41,11 @@ def test_a_function_runs_at_its_times(world: World) -> None:
     workers, seen = declared(body="x")
     running = run(world, workers)
     for times in (1, 2):
-        world.until_waiting("cron.nightly", 1)  # a claim under way would get an expired lease
+        world.until_waiting("cron.nightly", 1)
         world.later(HOUR)
         eventually(lambda times=times: workers.counts["cron.nightly"].completed == times)
     workers.stop()
-    assert running.result(10) is True
+    assert running.result(PATIENCE_S) is True
     assert seen == ["x", "x"]
 
 
@@ -58,7 +58,7 @@ def test_each_time_is_handled_once_however_many_run_the_workers(world: World) ->
     world.until_waiting("cron.nightly", 4)
     for workers, _ in several:
         workers.stop()
-    assert [each.result(10) for each in running] == [True] * 4
+    assert [each.result(PATIENCE_S) for each in running] == [True] * 4
     assert sum(len(seen) for _, seen in several) == 1
     assert len(world.mq.schedule_runs("nightly")) == 1
 
@@ -122,7 +122,7 @@ def test_a_function_need_not_take_the_message(world: World) -> None:
     world.later(HOUR)
     eventually(lambda: workers.counts["cron.nightly"].completed == 1)
     workers.stop()
-    assert running.result(10) is True
+    assert running.result(PATIENCE_S) is True
     assert seen == ["ran"]
 
 
@@ -149,9 +149,9 @@ def test_workers_without_schedules_need_no_more_than_to_listen(world: World) -> 
     world.mq.send("q", "x")
     with mqlite.connect(world.mq.base_url, token=key.token) as mq:  # type: ignore[attr-defined]
         running = start(workers.run, mq)
-        assert done.wait(10)
+        assert done.wait(PATIENCE_S)
         workers.stop()
-        assert running.result(10) is True
+        assert running.result(PATIENCE_S) is True
 
 
 def program(module, cron, **settings):

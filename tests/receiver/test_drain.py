@@ -182,7 +182,7 @@ def test_a_handler_that_wants_to_exit_ends_the_run(world: World, order: type) ->
 
     world.mq.send("q", "work")
     with pytest.raises(order):
-        start(world.mq.receiver("q").run, handle).result(10)
+        start(world.mq.receiver("q").run, handle).result(PATIENCE_S)
     message = only(world)
     assert (message.state, message.failure_count) == ("active", 1)
 
@@ -209,7 +209,7 @@ def test_a_receiver_runs_once(world: World) -> None:
     with pytest.raises(InvalidArgument, match="can run only once"):
         receiver.run(print)
     receiver.stop()
-    assert run.result(10)
+    assert run.result(PATIENCE_S)
 
 
 @pytest.mark.parametrize("way", ["sync"])
@@ -217,5 +217,5 @@ def test_stopped_before_it_runs(world: World) -> None:
     world.mq.send("q", "work")
     receiver = world.mq.receiver("q")
     receiver.stop()
-    assert start(receiver.run, lambda message: None).result(10) is True
+    assert start(receiver.run, lambda message: None).result(PATIENCE_S) is True
     assert only(world).delivery_count == 0

@@ -29,7 +29,7 @@ from mqlite.requests import settling
 from mqlite.requests.base import Request
 from mqlite.testing import drain, drain_async
 from mqlite.testing.fixtures import async_mq, mq, mq_clock
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 __all__ = ["async_mq", "mq", "mq_clock"]
 
@@ -163,7 +163,7 @@ def test_a_message_whose_handler_cancels_its_task_is_dead_lettered_in_the_end(
         await running
 
     receiver = async_mq.receiver("q")
-    asyncio.run(asyncio.wait_for(main(), 20))
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
     assert receiver.counts == mqlite.Counts(abandoned=2)
 
 
@@ -212,7 +212,7 @@ def test_a_receiver_works_with_fewer_threads_than_requested(
     running = start(receiver.run, lambda message: None)
     eventually(lambda: receiver.counts.completed == 21)
     receiver.stop()
-    assert running.result(10)
+    assert running.result(PATIENCE_S)
 
 
 def test_the_run_fails_and_releases_its_message_if_no_thread_can_start(
@@ -249,13 +249,13 @@ def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
 
     def wait_too_late(claim: Claim, callback: Callable[[], object]) -> bool:
         returned.set()
-        assert ended.wait(10)
+        assert ended.wait(PATIENCE_S)
         return call_when_settlement_ends(claim, callback)
 
     def complete_later(request: Request[Any]) -> Any:
         if isinstance(request, settling.Complete):
             begun.set()
-            assert returned.wait(10)
+            assert returned.wait(PATIENCE_S)
             if fails:
                 raise Unavailable("not now", reason="busy")
         return do(request)
@@ -267,7 +267,7 @@ def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
 
     def handle(message: Any) -> type[Outcome]:
         threading.Thread(target=settle, args=[message]).start()
-        assert begun.wait(10)
+        assert begun.wait(PATIENCE_S)
         return Returned
 
     returned, begun, ended = threading.Event(), threading.Event(), threading.Event()
@@ -280,7 +280,7 @@ def test_a_settlement_in_another_thread_of_the_handler_is_waited_for(
     running = start(receiver.run, handle)
     eventually(lambda: not mq.stats("q").total)
     receiver.stop()
-    assert running.result(10)
+    assert running.result(PATIENCE_S)
     assert receiver.counts == mqlite.Counts(completed=1)
 
 
@@ -318,5 +318,5 @@ def test_a_log_that_fails_stops_nothing(
     running = start(receiver.run, handle)
     eventually(lambda: mq.stats("q").dead_lettered == 1)
     receiver.stop()
-    assert running.result(10)
+    assert running.result(PATIENCE_S)
     assert receiver.counts == mqlite.Counts(abandoned=2)

@@ -21,7 +21,6 @@ from mqlite import (
     Unsupported,
 )
 from mqlite.api.messages import Message
-from mqlite.clock import ManualClock
 from mqlite.queue import MQ
 from mqlite.receiver.deliveries import make_deliveries
 from mqlite.receiver.dispatcher.renewer import Renewer
@@ -29,6 +28,7 @@ from mqlite.requests.base import Request
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.types.messages import RenewResult
 from receiver.driving import advance_with_renewals
+from support.clock import IdleClock
 from support.patience import PATIENCE_S, eventually
 
 
@@ -38,7 +38,7 @@ class Queue(MQ):
     clock: Any = None
 
     def __init__(self, lease_ms: int = 30_000) -> None:
-        self.clock = ManualClock()
+        self.clock = IdleClock()
         self.lease_ms = lease_ms
         self.takes_ms = 0
         self.batches: list[int] = []
@@ -61,7 +61,7 @@ class Queue(MQ):
 
     def do(self, request: Request[Any], /) -> Any:
         if isinstance(request, Renew):
-            self.clock.advance(self.takes_ms)
+            self.clock.advance_while_busy(self.takes_ms)
             self.singles.append(request.seq_number)
             if request.seq_number in self.lost:
                 raise LockLost("lost")
@@ -81,24 +81,9 @@ class Queue(MQ):
         """Nothing is open."""
 
 
-def until_renewed(message: Delivery, deadline: int) -> None:
-    """Wait for a renewal's response: if the clock moves earlier, the old deadline counts."""
-    eventually(lambda: message.claim.deadline >= deadline)
-
-
-def until_retry_is_scheduled(queue: Queue, message: Delivery) -> None:
-    """If the clock moves earlier, the pause before the retry counts from the new time."""
-    eventually(lambda: message.claim.renew_at > queue.clock.elapsed())
-
-
 @pytest.fixture
-def queue() -> Iterator[Queue]:
-    earlier_threads = {*threading.enumerate()}
-    yield Queue()
-    # `keeping` does not wait for its thread, which could otherwise log during the next test.
-    for thread in {*threading.enumerate()} - earlier_threads:
-        if thread.name == "mqlite lease renewal":
-            thread.join(PATIENCE_S)
+def queue() -> Queue:
+    return Queue()
 
 
 def planned(queue: Queue, lease_ms: int) -> int:
@@ -140,7 +125,8 @@ def test_the_reported_deadline_is_followed(queue: Queue) -> None:
     queue.lease_ms = 9_000
     with queue.keeping(queue.messages(lease_ms=6_000)) as [message]:
         queue.clock.advance(2_000)
-        until_renewed(message, queue.clock.elapsed() + 9_000)
+        queue.clock.wait_until_idle()
+        assert message.claim.deadline >= queue.clock.elapsed() + 9_000
         assert queue.batches == [1]
         queue.clock.advance(8_999)
         assert not message.lost
@@ -163,15 +149,16 @@ def test_a_failed_renewal_is_tried_again_while_the_lease_lasts(queue: Queue) -> 
     told: list[BaseException] = []
     with queue.keeping(queue.messages(2, 6_000), on_error=lambda e, _: told.append(e)) as held:
         queue.clock.advance(2_000)
-        until_retry_is_scheduled(queue, held[1])
+        queue.clock.wait_until_idle()
         assert len(queue.batches) == 1
         assert not held[0].lost
         queue.clock.advance(1_000)
-        until_retry_is_scheduled(queue, held[1])
+        queue.clock.wait_until_idle()
         assert len(queue.batches) == 2
         queue.failure = None
         queue.clock.advance(1_000)
-        until_renewed(held[0], queue.clock.elapsed() + 29_000)
+        queue.clock.wait_until_idle()
+        assert held[0].claim.deadline >= queue.clock.elapsed() + 29_000
         assert len(queue.batches) == 3
         queue.clock.advance(20_000)
         assert not held[0].lost
@@ -182,10 +169,10 @@ def test_a_failed_renewal_is_tried_again_while_the_lease_lasts(queue: Queue) -> 
 def test_a_permanent_error_is_reported_once(queue: Queue) -> None:
     queue.failure = NotFound("gone")
     told: list[BaseException] = []
-    with queue.keeping(queue.messages(), on_error=lambda error, _: told.append(error)) as [message]:
+    with queue.keeping(queue.messages(), on_error=lambda error, _: told.append(error)):
         for count in range(1, 4):
             queue.clock.advance(10_000 if count == 1 else 5_000)
-            until_retry_is_scheduled(queue, message)
+            queue.clock.wait_until_idle()
             assert len(queue.batches) == count
     assert told == [queue.failure]
 
@@ -271,12 +258,12 @@ def test_a_renewal_that_hangs_does_not_hold_up_the_end(queue: Queue) -> None:
     class Stalled(Queue):
         def do(self, request: Request[Any], /) -> Any:
             inside.set()
-            release.wait(30)
+            release.wait(PATIENCE_S)
             raise Unavailable("closed", reason="closing")
 
     stalled = Stalled()
     with stalled.keeping(stalled.messages(lease_ms=1)):
-        assert inside.wait(30)
+        assert inside.wait(PATIENCE_S)
     assert not release.is_set()
     release.set()
 

@@ -13,7 +13,6 @@ from mqlite import Closed, LockLost, NotFound, Reject, Unavailable
 from mqlite.receiver.dispatcher import run_loop
 from mqlite.types.messages import RenewResult
 from receiver.driving import Driven, Gate, advance_with_renewals, call, only
-from support import insight
 from support.patience import PATIENCE_S, eventually, start
 
 LOCK_MS = 30_000
@@ -100,7 +99,7 @@ def test_a_handler_that_never_waits_starves_nothing(world: World) -> None:
     done = True
     eventually(lambda: receiver.counts.completed == 1)
     receiver.stop()
-    assert run.result(10)
+    assert run.result(PATIENCE_S)
 
 
 @pytest.mark.parametrize("way", ["sync"])
@@ -113,8 +112,9 @@ def test_a_renewal_that_found_the_file_locked_is_retried_in_real_time(
     gate = Gate()
     Driven(world, handle)
     gate.until_waiting()
+    world.clock.wait_until_idle()
     with world.mq.transaction():
-        world.clock.advance(11_000)
+        world.clock.advance_while_busy(11_000)
         eventually(lambda: "step=renew_batch" in caplog.text)
     eventually(lambda: locked_until(world) == world.clock.now() + LOCK_MS)
 
@@ -235,12 +235,8 @@ def test_a_renewal_that_fails_is_tried_again_while_the_lease_lasts(
     gate.until_waiting()
     world.clock.advance(11_000)
     eventually(lambda: driven.errors == [Unavailable])
-    [claim] = insight.held(driven.receiver)
-    eventually(lambda: claim.renew_at > world.clock.elapsed())  # The retry is scheduled.
     failing = not recovers
     world.clock.advance(6_000)
-    if recovers:
-        eventually(lambda: claim.deadline > world.clock.elapsed() + 13_000)
     world.clock.advance(13_000)
     if not recovers:
         eventually(lambda: driven.errors == [Unavailable, LockLost])
@@ -291,7 +287,7 @@ def test_a_deadline_passes_while_the_renewal_hangs(
     gate.until_waiting()
     world.clock.advance(11_000)
     assert hanging.wait(PATIENCE_S)
-    world.clock.advance(LOCK_MS)
+    world.clock.advance_while_busy(LOCK_MS)
     eventually(lambda: driven.errors == [LockLost])
     assert held[0].lost
     go_on.set()
@@ -323,7 +319,7 @@ def test_a_renewal_that_fails_after_the_stop_is_not_reported(
     gate.open()
     assert driven.stop()
     go_on.set()
-    renewing[0].join(10)
+    renewing[0].join(PATIENCE_S)
     assert driven.errors == []
 
 

@@ -36,6 +36,7 @@ def claim_sizes(processes, task_ms):
 
 
 @pytest.mark.parametrize("processes", [2, 32])
+@pytest.mark.costly
 def test_only_quick_tasks_are_claimed_in_batches(processes):
     assert min(claim_sizes(processes, task_ms=0)[-100:]) > 50
     assert max(claim_sizes(processes, task_ms=100)) == 1

@@ -44,8 +44,7 @@ def test_messages_prefetched_behind_a_slow_handler_are_released_uncounted(
         eventually(lambda: world.mq.stats("q").locked > 1)
     eventually(lambda: driven.counts.completed == QUICK)
     world.clock.advance(PREFETCH_WAIT_MS)
-    # Time goes on for a claim whose answer was still on its way.
-    eventually(lambda: world.clock.advance(1) and world.mq.stats("q").active == QUICK - 1)
+    eventually(lambda: world.mq.stats("q").active == QUICK - 1)
     assert not any(message.delivery_count for message in world.mq.peek("q", state="active"))
     gate.open()
     eventually(lambda: driven.counts.completed == 2 * QUICK)

@@ -18,8 +18,9 @@ import pytest
 import mqlite
 from mqlite import WrongProcess
 from mqlite.testing import open_memory
+from support import insight
 from support.forking import forks
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="signals are sent by os.kill")
 
@@ -37,9 +38,8 @@ def test_a_signal_drains_and_what_handled_it_before_does_so_again(
 ) -> None:
     def handle(message: mqlite.Delivery) -> None:
         os.kill(os.getpid(), number)
-        drained.wait(1)  # the signal arrives while it runs
+        eventually(lambda: insight.is_stopping(receiver))
 
-    drained = threading.Event()
     before = signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
     mq.send_batch("q", ["one", "two"])
     receiver = mq.receiver("q")
@@ -53,11 +53,11 @@ def test_a_second_signal_abandons(mq: mqlite.Embedded) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
         eventually(lambda: mq.core.store.waiters.count_waiters(1) == 0)
         os.kill(os.getpid(), signal.SIGINT)
-        go_on.wait(10)
+        go_on.wait(PATIENCE_S)
 
     go_on = threading.Event()
     mq.send("q", "work")
-    assert mq.receiver("q").run(handle) is False
+    assert mq.receiver("q", drain_timeout="1h").run(handle) is False
     go_on.set()
     assert mq.peek("q")[0].delivery_count == 0
 
@@ -65,16 +65,17 @@ def test_a_second_signal_abandons(mq: mqlite.Embedded) -> None:
 def test_an_async_receiver_drains_on_sigterm_with_handle_signals() -> None:
     async def handle(message: mqlite.AsyncDelivery) -> None:
         os.kill(os.getpid(), signal.SIGTERM)
-        await asyncio.sleep(0.05)
+        await asyncio.to_thread(eventually, lambda: insight.is_stopping(receivers[0]))
 
     async def main() -> None:
         async with await mqlite.open_async(":memory:") as mq:
             await mq.create_queue("q")
             await mq.send_batch("q", ["one", "two"])
-            receiver = mq.receiver("q")
+            receivers.append(receiver := mq.receiver("q"))
             assert await receiver.run(handle, handle_signals=True)
             assert receiver.counts.completed == 1
 
+    receivers: list[Any] = []
     before = signal.getsignal(signal.SIGTERM)
     asyncio.run(main())
     assert signal.getsignal(signal.SIGTERM) == before
@@ -89,7 +90,7 @@ def test_no_signal_handler_is_set_in_other_threads_or_when_disabled(mq: mqlite.E
     before = signal.getsignal(signal.SIGINT)
     mq.send_batch("q", ["one", "two"])
     receiver = mq.receiver("q")
-    start(receiver.run, look).result(10)
+    start(receiver.run, look).result(PATIENCE_S)
     receiver = mq.receiver("q")
     receiver.run(look, handle_signals=False)
     assert seen == [before, before]
@@ -98,16 +99,17 @@ def test_no_signal_handler_is_set_in_other_threads_or_when_disabled(mq: mqlite.E
 def test_an_interrupt_that_is_not_handled_hands_back(mq: mqlite.Embedded) -> None:
     def handle(message: mqlite.Delivery) -> None:
         os.kill(os.getpid(), signal.SIGINT)
-        go_on.wait(10)
+        go_on.wait(PATIENCE_S)
 
     go_on = threading.Event()
     mq.send("q", "work")
     with pytest.raises(KeyboardInterrupt):
-        mq.receiver("q").run(handle, handle_signals=False)
+        mq.receiver("q", drain_timeout="1h").run(handle, handle_signals=False)
     go_on.set()
     assert mq.peek("q")[0].delivery_count == 0
 
 
+@pytest.mark.costly
 def test_a_run_that_is_interrupted_anywhere_leaves_nothing_locked(mq: mqlite.Embedded) -> None:
     class Interrupted(Exception):
         pass
@@ -192,6 +194,7 @@ def test_a_child_forked_by_a_handler_dies_of_a_signal(mq: mqlite.Embedded) -> No
     assert codes == [-signal.SIGTERM]
 
 
+@pytest.mark.costly
 def test_a_receiver_runs_in_a_spawned_process(tmp_path: Any) -> None:
     """As `multiprocessing` does it everywhere: the handler is found by its import."""
     import multiprocessing

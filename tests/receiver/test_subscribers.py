@@ -244,6 +244,7 @@ def run_remedy(text, url):
 
 
 @pytest.mark.parametrize("queues", [None, ["billing"]])
+@pytest.mark.costly
 def test_a_listen_key_is_told_what_to_run(file_mq, mq, caplog, queues):
     options = {"expr": "subject == 'a' && true", "dlq_max_age": None, "keep_leases": False}
     first = subscriber(int, [], **options, block_on_dead_letter=True)

@@ -179,6 +179,7 @@ def test_a_queue_with_a_clock_of_its_own_is_refused() -> None:
         later(mq, "1h")
 
 
+@pytest.mark.costly
 def test_nothing_is_loaded_for_it_in_production() -> None:
     program = (
         "import sys, mqlite.testing; assert 'pytest' not in sys.modules;"
@@ -301,6 +302,7 @@ def test_raise_errors_overrides_that_of_an_app_for_one_call():
         assert work(app)["default"].abandoned == 1
 
 
+@pytest.mark.costly
 def test_the_marker_applies_to_handlers_and_is_off_by_default(tmp_path):
     (tmp_path / "conftest.py").write_text('pytest_plugins = ["mqlite.testing.fixtures"]')
     (tmp_path / "test_it.py").write_text("""

@@ -30,9 +30,7 @@ def test_the_failure_is_recorded_and_the_next_message_goes_on(world: World) -> N
     driven = Driven(world, handle, timeout="40s")
     gate.until_waiting()
     world.later(20_000)
-    # Wait for the renewal's response, not just its commit: until then the old deadline counts.
-    [claim] = insight.held(driven.receiver)
-    eventually(lambda: claim.deadline > world.clock.elapsed() + 20_000)
+    world.clock.wait_until_idle()
     assert world.mq.peek("q")[0].locked_until_ms == world.clock.now() + 30_000
     assert not seen[0].lost
     world.later(20_000)

@@ -15,7 +15,7 @@ import mqlite
 from contract.ways import Blocking, World
 from mqlite import InvalidArgument, NotFound, Workers
 from mqlite.testing import work
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 
 @dataclass
@@ -60,10 +60,10 @@ def test_workers_of_a_sync_queue(world: World) -> None:
     seen: list[str] = []
     mq.send("orders", '{"id": 1}')
     run = start(mq.run_workers)
-    assert done.wait(10)
+    assert done.wait(PATIENCE_S)
     eventually(lambda: {each.completed for each in mq.workers.counts.values()} == {1})
     mq.workers.stop()
-    assert run.result(10) is True
+    assert run.result(PATIENCE_S) is True
     assert seen == ["order 1"]
     assert on_order({"id": 2}) is None  # type: ignore[func-returns-value]
 
@@ -90,9 +90,9 @@ def test_workers_of_an_async_queue(world: World) -> None:
     threads: list[str] = []
     mq.send("orders", "one")
     run = mq.loop.start(mq.inner.run_workers())
-    assert done.wait(10)
+    assert done.wait(PATIENCE_S)
     mq.inner.workers.stop()
-    assert run.result(10) is True
+    assert run.result(PATIENCE_S) is True
     assert threads == [mq.loop.thread.name, "mqlite handler 1"]
 
 
@@ -103,7 +103,7 @@ def test_one_failing_worker_stops_all_workers(world: World) -> None:
     workers.worker("there")(print)
     workers.worker("nowhere", on_error=lambda error, message: None)(print)
     with pytest.raises(NotFound):
-        start(workers.run, world.mq).result(10)
+        start(workers.run, world.mq).result(PATIENCE_S)
 
 
 @pytest.mark.parametrize("way", ["sync", "http", "async", "http_async"])
@@ -153,7 +153,7 @@ def test_calling_a_declared_handler_returns_its_declared_type(world: World) -> N
         else:
             answers.append(handler.call(mq, 3, timeout="20s"))
     workers.stop()
-    run.result(10)
+    run.result(PATIENCE_S)
     assert answers == [Fraction(3, 2), {"top": 3, "bottom": 2}]
 
 
@@ -212,7 +212,7 @@ def test_a_plain_function_that_returns_a_coroutine_has_failed(world: World) -> N
     run = start(receiver.run, lambda message: handle(message))
     eventually(lambda: world.mq.stats("q").dead_lettered == 1)
     receiver.stop()
-    run.result(10)
+    run.result(PATIENCE_S)
     assert "async def" in str(reports[0])
 
 

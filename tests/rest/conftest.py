@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager, nullcontext
 
 import pytest
 
@@ -11,27 +12,32 @@ from mqlite.broker.serve import serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from support import postgres
+from support.clock import IdleClock
 
 from .support import Rest
 
 STORES = (":memory:", "postgres")
 
 
-def located(store: str) -> str:
-    """A database of this kind that nobody has used."""
-    return postgres.fresh_schema() if store == "postgres" else store
+def located(store: str) -> AbstractContextManager[str]:
+    """An empty database of this kind."""
+    return postgres.borrowed_schema(reuse=True) if store == "postgres" else nullcontext(store)
 
 
 @pytest.fixture(scope="package", params=STORES)
 def open_url(request: pytest.FixtureRequest) -> Iterator[str]:
     """A broker on the real clock, without authentication."""
-    with mqlite.open(located(request.param)) as mq, serving(mq, tokens="off") as url:
+    with (
+        located(request.param) as database,
+        mqlite.open(database) as mq,
+        serving(mq, tokens="off") as url,
+    ):
         yield url
 
 
 @pytest.fixture
 def clock() -> ManualClock:
-    return ManualClock()
+    return IdleClock()
 
 
 @pytest.fixture
@@ -42,7 +48,7 @@ def store() -> str:
 
 @pytest.fixture
 def mq(store: str, clock: ManualClock) -> Iterator[Embedded]:
-    with mqlite.open(located(store), clock=clock) as queue:
+    with located(store) as database, mqlite.open(database, clock=clock) as queue:
         yield queue
 
 

@@ -41,6 +41,7 @@ def test_a_request_of_many_small_values_is_refused_before_it_is_decoded(
     assert "split it" in refused.json["detail"]
 
 
+@pytest.mark.costly
 def test_texts_may_quote_as_much_json_as_they_like(rest: Rest) -> None:
     quoted = json.dumps([{"a": '\\"'}] * 40_000)
     batch = [{"message": quoted}] * 12

@@ -66,7 +66,8 @@ class InjectedTime(replay.RealTime):
 def test_responses_match_the_recordings(area, store):
     clock, differences = SkippingClock(START_MS), {}
     with (
-        mqlite.open(located(store), clock=clock) as clock.mq,
+        located(store) as database,
+        mqlite.open(database, clock=clock) as clock.mq,
         serving(clock.mq, tokens="off") as url,
     ):
         for scenario in SCENARIOS:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 import mqlite
 
 LATER = ["mqlite.engine.messages.receive", "mqlite.engine.admin.queues", "mqlite.cron", "hashlib"]
@@ -18,6 +20,7 @@ with mqlite.open(sys.argv[1]) as mq:
 """
 
 
+@pytest.mark.costly
 def test_a_sender_loads_little_and_background_threads_find_everything_loaded(tmp_path):
     with mqlite.open(tmp_path / "mq.db") as mq:
         mq.create_queue("q")

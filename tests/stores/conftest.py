@@ -9,6 +9,7 @@ import pytest
 
 from mqlite.clock import ManualClock
 from mqlite.stores.sqlite import SqliteStore
+from support.clock import IdleClock
 
 
 @pytest.fixture
@@ -18,7 +19,7 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def clock() -> ManualClock:
-    return ManualClock()
+    return IdleClock()
 
 
 @pytest.fixture

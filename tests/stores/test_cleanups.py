@@ -122,6 +122,7 @@ def test_until_empty_deletes_overdue_history_but_a_reading_command_does_not(loca
     assert count_jobs(location) == 0
 
 
+@pytest.mark.realtime
 def test_a_process_runs_an_overdue_cleanup_without_waiting_an_interval(location, monkeypatch):
     store_old_history(location)
     monkeypatch.setattr(maintenance, "FIRST_CLEANUP_MS", 1)

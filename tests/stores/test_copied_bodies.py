@@ -77,6 +77,7 @@ def play(location, seed):
     ("store", "seed"),
     [("file", 1), ("file", 2), pytest.param("postgres", 3, marks=pytest.mark.slow)],
 )
+@pytest.mark.costly
 def test_copied_and_shared_bodies_give_the_same_results(store, seed, tmp_path, monkeypatch):
     def location(name):
         return tmp_path / name if store == "file" else postgres.fresh_schema()

@@ -224,6 +224,7 @@ def joinable(database: str) -> Any:
     return psycopg.connect(**parse_location(database).parameters)
 
 
+@pytest.mark.costly
 def test_an_unfinished_copy_cannot_be_used_as_a_queue(
     file: Path, target: str, clock: ManualClock
 ) -> None:
@@ -251,6 +252,7 @@ def test_an_unfinished_copy_cannot_be_used_as_a_queue(
     mqlite.open(target).close()
 
 
+@pytest.mark.costly
 def test_a_resumed_copy_includes_changes_to_the_source(
     file: Path, target: str, clock: ManualClock
 ) -> None:

@@ -194,6 +194,7 @@ def test_signals_that_are_no_longer_kept_wake_every_caller(pair, server: HranaSe
         assert record(channels) == ({*channels} if number <= signals.MAX_KEPT_SIGNALS else None)
 
 
+@pytest.mark.realtime
 def test_work_of_a_process_that_has_ended_falls_due(process: Open):
     stays = process()
     for name in ("delayed", "leased", "expiring", "cron", "limited"):

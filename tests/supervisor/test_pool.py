@@ -66,6 +66,7 @@ def test_a_busy_queue_does_not_starve_another(site):
 
 
 @everywhere
+@pytest.mark.realtime
 def test_a_thousand_queues_need_no_more_threads_or_connections(site):
     queues = [f"q{number}" for number in range(1000)]
     site.declare(dict.fromkeys(queues, {}))  # noqa: RUF024

@@ -23,6 +23,12 @@ def program(name: str) -> str:
     return shutil.which(name) or shutil.which(name, path=_folders()) or missing(name)
 
 
+def optional_program(name: str) -> str:
+    """The path of a program that is never fetched, so that even CI skips its tests without it."""
+    require_slow(name)
+    return shutil.which(name) or pytest.skip(f"{name} is not installed")
+
+
 def require_slow(name: str) -> None:
     """Fail a test of `make test` that uses a program, even on a machine that has it."""
     if fast_test_running:

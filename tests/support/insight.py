@@ -8,10 +8,27 @@ from __future__ import annotations
 
 from typing import Any
 
+from mqlite.clock import ManualClock
+
+
+def _without_background_work(store: Any) -> Any:
+    assert isinstance(store.clock, ManualClock), "maintenance would be counted: pass a ManualClock"
+    return store
+
+
+def record_statements(store: Any, statements: list[str]) -> None:
+    """Appends each statement of the connection that writes, from now on."""
+    writing(_without_background_work(store)).set_trace_callback(statements.append)
+
 
 def in_line(store: Any) -> int:
     """Callers who wait for their turn to write to the file."""
-    return len(store._backlog.waiting)
+    return len(_without_background_work(store)._backlog.waiting)
+
+
+def has_waiting_writer(store: Any) -> bool:
+    """Whether a caller, or maintenance, waits to write to the file."""
+    return bool(store._backlog.waiting)
 
 
 def held_up(store: Any) -> bool:
@@ -22,7 +39,7 @@ def held_up(store: Any) -> bool:
 
 def gathered(store: Any) -> int:
     """Callers on a server whose operations will be merged."""
-    return len(store._thread_pool)
+    return len(_without_background_work(store)._thread_pool)
 
 
 def merging(store: Any) -> bool:
@@ -77,3 +94,8 @@ def hanging(receiver: Any) -> int:
 def held(receiver: Any) -> list[Any]:
     """The claims whose answers have arrived at a running receiver."""
     return receiver._dispatcher._inflight.held_claims()
+
+
+def is_stopping(receiver: Any) -> bool:
+    """Whether a running receiver has stopped taking messages."""
+    return receiver._dispatcher._claimer._sender.stopped

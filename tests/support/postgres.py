@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 import psutil
+import psycopg
 from psycopg.errors import LockNotAvailable
 
 from mqlite.engine.steps import Row
@@ -23,6 +25,7 @@ from support.patience import eventually
 
 _schemas = count(1)
 _emptied_schemas: list[str] = []
+_kept_connection: psycopg.Connection[Any] | None = None
 # In the role of a replica, the session checks no foreign key and runs no trigger.
 _EMPTY_SCHEMA = """
 SET LOCAL lock_timeout = 100; SET LOCAL session_replication_role = replica;
@@ -95,6 +98,7 @@ def _started() -> cluster.Cluster:
 
 def fresh_schema() -> str:
     """The URL of a schema that nobody has used."""
+    _close_cleaning_connection()  # Such a test may count or limit the server's connections.
     return f"{server()}&schema=test_{os.getpid()}_{next(_schemas)}"
 
 
@@ -108,10 +112,28 @@ def borrowed_schema(*, reuse: bool) -> Iterator[str]:
     script = (
         _EMPTY_SCHEMA if reuse else "SET LOCAL lock_timeout = 100; DROP SCHEMA IF EXISTS {} CASCADE"
     )
-    with connect(location) as connection, suppress(LockNotAvailable):
-        connection.execute(script.format(location.schema), prepare=False)
+    with suppress(LockNotAvailable):
+        _cleaning_connection().execute(script.format(location.schema), prepare=False)
         if reuse:
             _emptied_schemas.append(url)
+
+
+def _cleaning_connection() -> psycopg.Connection[Any]:
+    """It is kept between tests, because a new session takes long to load the server's catalog."""
+    global _kept_connection
+    if _kept_connection is not None:
+        with suppress(psycopg.OperationalError):  # A test may have restarted the server.
+            _kept_connection.execute("", prepare=False)
+            return _kept_connection
+    _close_cleaning_connection()
+    _kept_connection = psycopg.Connection.connect(server(), autocommit=True)
+    return _kept_connection
+
+
+@atexit.register
+def _close_cleaning_connection() -> None:
+    if _kept_connection is not None:
+        _kept_connection.close()
 
 
 def rows(url: str, sql: str, *parameters: Any) -> list[Row]:

@@ -1,11 +1,15 @@
-"""A pytest plugin that splits the suite: `make test` runs `-m "not slow"`, `make test-slow` the rest.
+"""A pytest plugin that decides which run each case belongs to, and marks it accordingly.
+
+| Marks | Run |
+|---|---|
+| none | `make test` |
+| `slow` and `landing` | `.ci/run`, which also runs the cases in `smoke.txt` |
+| `slow` | `.ci/run full`, which runs the `realtime` ones with fewer processes |
+| `slow` and `repeat` | `make test-release` |
 
 A case is slow if it is marked so, lies under one of `SLOW_PATHS`, has a parameter that names a
 database server, or repeats a case of the `sync` handle on another handle. Of a test whose cases each
-need a database or a broker, the fast tier runs only a sample.
-
-Two marks divide the slow cases. `realtime` ones run in a phase with fewer processes. `repeat` ones
-are left to `make test-release`, and the collection fails if that would leave out a whole test.
+need a database or a broker, `make test` runs the first, and `.ci/run` some more.
 """
 
 from __future__ import annotations
@@ -54,25 +58,38 @@ SLOW_PATHS = (
     "plans/test_cost.py",
     "rest/test_openapi.py",
 )
+_FAST_PATHS = ("supervisor/test_child_state.py",)
+"""The exceptions from `SLOW_PATHS`."""
+_LANDING_PATHS = ("plans/*", "released/test_databases.py", "released/test_surface.py")
+"""`.ci/run` runs all their cases."""
+_LANDING_WAYS = ("postgres", "http")
+"""`.ci/run` runs one case of each contract test in these ways."""
 _SERVERS = ("postgres", "libsql", "server")
 _COSTLY_FIXTURES = {"tmp_path", "gate", "open_gate", "stub_agent"}
-_FAST_CASES = 3
+_MEMORY_FIXTURES = {"app", "mq"}
+_LANDING_CASES = 3
 _FURTHER_HANDLES = ("async", "http_async", "processes")
 _TESTS = Path(__file__).parents[1]
 
 
 @cache
+def _files(patterns: tuple[str, ...]) -> set[Path]:
+    return {path for pattern in patterns for path in _TESTS.glob(pattern)}
+
+
+@cache
 def _slow_files() -> set[Path]:
-    return {path for pattern in SLOW_PATHS for path in _TESTS.glob(pattern)}
+    return _files(SLOW_PATHS) - _files(_FAST_PATHS)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
     """A phase does not spend seconds on importing files that it would deselect."""
     if config.option.markexpr.endswith("and realtime") and collection_path.match("test_*.py"):
         return None if _mentions_realtime(collection_path) else True
-    return (
-        True if config.option.markexpr == "not slow" and collection_path in _slow_files() else None
-    )
+    if config.option.markexpr == "landing" and collection_path in _files(_LANDING_PATHS):
+        return None
+    skips_slow_files = config.option.markexpr in ("not slow", "landing")
+    return True if skips_slow_files and collection_path in _slow_files() else None
 
 
 @cache
@@ -90,9 +107,36 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     _mark_servers_and_other_handles(items)
     _mark_all_but_a_sample(items)
     _mark_repeats_on_further_handles(items)
+    _move_costly_cases_to_landing(items)
+    _add_slow_cases_to_landing(items)
     in_ci = {_function(item) for item in items if not item.get_closest_marker("repeat")}
     if "not repeat" in config.option.markexpr and (left_out := {*map(_function, items)} - in_ci):
         raise pytest.UsageError(f"every case is marked as a repeat: {sorted(left_out)}")
+
+
+def _move_costly_cases_to_landing(items: list[pytest.Item]) -> None:
+    """Takes from `make test` what is marked `costly`, and further cases that open a database."""
+    fixtures, seen = _COSTLY_FIXTURES | _MEMORY_FIXTURES, set()
+    for item in items:
+        if item.get_closest_marker("slow"):
+            continue
+        is_variant = _function(item) in seen and fixtures.intersection(item.fixturenames)
+        seen.add(_function(item))
+        if is_variant or item.get_closest_marker("costly"):
+            item.add_marker("slow")
+            item.add_marker("landing")
+
+
+def _add_slow_cases_to_landing(items: list[pytest.Item]) -> None:
+    seen = set()
+    for item in items:
+        way = _parameters(item).get("way")
+        is_contract = item.path.parent.name == "contract" and way in _LANDING_WAYS
+        is_first = (_function(item), way) not in seen
+        seen.add((_function(item), way))
+        is_chosen = (is_contract and is_first) or item.path in _files(_LANDING_PATHS)
+        if is_chosen and item.get_closest_marker("slow"):
+            item.add_marker("landing")
 
 
 def _mark_repeats_on_further_handles(items: list[pytest.Item]) -> None:
@@ -116,20 +160,20 @@ def _depends_on_handle(item: pytest.Item) -> bool:
 
 
 def _mark_all_but_a_sample(items: list[pytest.Item]) -> None:
-    """Keeps `_FAST_CASES` evenly spaced cases of each costly test in the fast tier."""
+    """Leaves all but `_LANDING_CASES` evenly spaced cases of a costly test to `.ci/run full`."""
     cases_by_test: dict[str, list[pytest.Item]] = {}
     for item in items:
         if _COSTLY_FIXTURES.intersection(item.fixturenames) and not item.get_closest_marker("slow"):
             cases_by_test.setdefault(_function(item), []).append(item)
     for cases in cases_by_test.values():
-        sample = {index * len(cases) // _FAST_CASES for index in range(_FAST_CASES)}
+        sample = {index * len(cases) // _LANDING_CASES for index in range(_LANDING_CASES)}
         for index, item in enumerate(cases):
             if index not in sample:
                 item.add_marker("slow")
 
 
 def _mark_servers_and_other_handles(items: list[pytest.Item]) -> None:
-    """Of the repeats on other handles, the first case of each file and handle stays fast."""
+    """Of the repeats on other handles, `.ci/run` keeps the first of each file and handle."""
     on_sync = {_function(item) for item in items if _parameters(item).get("way") == "sync"}
     sampled: set[tuple[Path, object]] = set()
     for item in items:

@@ -40,8 +40,10 @@ def location(request, tmp_path):
         elif request.param == "libsql":
             url = stack.enter_context(libsql.sqlite_server(tmp_path / "mq.db")).url
             yield lambda: mqlite.open(url)
+        elif request.param == "postgres":
+            yield stack.enter_context(postgres.borrowed_schema(reuse=True))
         else:
-            yield postgres.fresh_schema() if request.param == "postgres" else path
+            yield path
 
 
 @pytest.fixture
@@ -217,6 +219,7 @@ def test_a_fast_task_waits_for_its_writes(live, monkeypatch):
 
 @only_file
 @pytest.mark.parametrize("end", ["commit", "rollback"])
+@pytest.mark.costly
 def test_emit_does_not_wait_for_the_tasks_own_transaction(live, location, end):
     @live.task(retries=0)
     def importing():

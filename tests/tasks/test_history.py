@@ -39,6 +39,7 @@ def test_starts_that_do_not_count_are_listed_but_are_no_failures(app):
     assert [each.outcome for each in earlier] == ["failed", "completed"]
 
 
+@pytest.mark.costly
 def test_endless_snoozes_do_not_push_out_a_failure(app):
     @app.task
     def poll() -> None:

@@ -45,6 +45,7 @@ def test_an_unknown_parameter_is_named_unless_it_may_be_part_of_a_password():
 
 @pytest.mark.parametrize("hook", ["include_name", "include_object"])
 @pytest.mark.parametrize("store", ["file", "postgres"])
+@pytest.mark.costly
 def test_alembic_drops_only_the_applications_tables(tmp_path, store, hook):
     url, options, schema = make_url(f"sqlite:///{tmp_path}/app.db"), {}, None
     if store == "postgres":

@@ -92,6 +92,7 @@ def test_a_failure_task_gets_all_failed_jobs_oldest_first(app):
     assert handler.result() == [*range(1, 1002)]
 
 
+@pytest.mark.costly
 def test_limits_have_keys_from_arguments(app):
     limit = mqlite.limit("customer:{customer}", rate=1, per="1m")
     export = app.task(name="export", limit=limit)(lambda customer: None)

@@ -17,6 +17,7 @@ from mqlite.requests.resumable import (
     SaveCheckpoint,
     SaveStepErrors,
 )
+from support.patience import PATIENCE_S
 from tasks.test_step_errors import Calls, run, throw
 
 
@@ -291,10 +292,10 @@ def test_an_immutable_exception_fails_its_job_in_a_worker():
         worker.start()
         try:
             with pytest.raises(mqlite.JobFailed, match="Frozen: 7"):
-                job.result(timeout=30)
+                job.result(timeout=PATIENCE_S)
         finally:
             app.stop()
-            worker.join(30)
+            worker.join(PATIENCE_S)
 
 
 @pytest.mark.parametrize("order", ["abc", "cba", "bca"])

@@ -100,6 +100,7 @@ def test_the_app_sets_defaults_and_plain_queues_keep_theirs():
 
 
 @pytest.mark.parametrize("old_has_it", [False, True])
+@pytest.mark.costly
 def test_a_new_task_or_parameter_waits_uncounted_for_a_newer_worker(app, old_has_it):
     app.task(name="new" if old_has_it else "old", retries=0)(lambda: None)
     newer = mqlite.App()

@@ -10,6 +10,7 @@ import mqlite
 from mqlite import current_task
 from mqlite.requests.activity import GetTimeline
 from mqlite.types.activity import StepTiming
+from support import insight
 from support.patience import PATIENCE_S, eventually, start
 
 
@@ -91,7 +92,7 @@ def test_a_step_costs_one_statement_and_a_report_is_bounded(mq):
     @app.task
     def loop():
         current_task().step("load", int)
-        mq.core.store._connection.set_trace_callback(statements.append)
+        insight.record_statements(mq.core.store, statements)
         for number in range(300):
             current_task().step(f"row {number}", int)
         done.set()

@@ -52,6 +52,7 @@ def ask(connection: socket.socket, request: bytes) -> HTTPResponse:
     return answer
 
 
+@pytest.mark.costly
 def test_a_receive_whose_client_has_left_before_it_is_read_is_undone(running: Running) -> None:
     process, url = running
     receive = post_bytes("Receive", b'{"queue": "q"}')
@@ -67,6 +68,7 @@ def test_a_receive_whose_client_has_left_before_it_is_read_is_undone(running: Ru
         eventually(lambda: mq.stats("q").active == 1)
 
 
+@pytest.mark.costly
 def test_a_send_during_a_sigterm_shutdown_gets_its_response(running: Running) -> None:
     process, url = running
     assert process.stdout is not None

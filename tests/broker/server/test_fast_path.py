@@ -209,6 +209,7 @@ def test_bodies_of_every_size_in_several_parts(queues: Api) -> None:
     assert queues.ok("Stats", queue="q")["active"] == 5
 
 
+@pytest.mark.costly
 def test_pipelined_sends_stay_in_order_while_the_client_reads_no_responses(
     queues: Api, made: list[HttpConnection]
 ) -> None:

@@ -90,6 +90,7 @@ def test_a_refused_client_that_keeps_its_connection_is_disconnected(
         eventually(is_cut_off)
 
 
+@pytest.mark.costly
 def test_many_offers_to_upgrade_are_declined_one_after_the_other(
     api: Api, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -113,6 +114,7 @@ def test_a_connection_refused_before_its_body_arrived_is_closed(mq: Embedded) ->
         assert not connection.recv(65536)
 
 
+@pytest.mark.costly
 def test_a_stalled_reader_is_dropped_even_with_little_unread_data(
     mq: Embedded, made: list[HttpConnection]
 ) -> None:

@@ -84,6 +84,7 @@ def test_pipelined_requests_are_handled_in_order(api: Api) -> None:
     assert subjects == [str(number) for number in range(50)]
 
 
+@pytest.mark.costly
 def test_pipelined_requests_are_parsed_no_faster_than_they_are_handled(api: Api) -> None:
     """Parsed, a request takes sixty times its size, and to send one takes no token."""
 
@@ -132,6 +133,7 @@ def test_a_request_that_arrives_byte_by_byte(api: Api) -> None:
         assert parse(read_all(connection))[0] == 200
 
 
+@pytest.mark.costly
 def test_a_chunked_request_is_bounded_while_it_is_read(api: Api) -> None:
     chunk = b"100000\r\n" + b" " * MIB + b"\r\n"
     sent = post_bytes("Stats", chunk * 33 + b"0\r\n\r\n", "Transfer-Encoding: chunked")

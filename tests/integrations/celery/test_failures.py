@@ -36,7 +36,7 @@ def test_other_pools_run_tasks_and_stop_cleanly(make_site, pool, kind):
     worker = site.worker("-P", pool)
     header = [site.task("add").s(n, n) for n in range(20)]
     assert chord(header, site.task("total").s()).delay().get(**WAIT) == 380
-    until(lambda: site.app.control.ping(["one@test"], timeout=2))
+    assert site.app.control.ping(["one@test"], **WAIT)
     worker.terminate()
     assert worker.wait(PATIENCE_S) == 0
     assert site.mq.stats("celery").total == 0
@@ -55,6 +55,7 @@ def test_beat_sends_periodic_tasks(make_site, tmp_path, command):
 
 
 @pytest.mark.parametrize(("pool", "kind"), [("solo", "file"), ("prefork", "postgres")])
+@pytest.mark.realtime
 def test_a_long_task_keeps_its_lease(make_site, tmp_path, pool, kind):
     site = make_site(kind, **SHORT_LEASE)
     site.worker("-P", pool)

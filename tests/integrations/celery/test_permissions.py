@@ -64,6 +64,7 @@ def keyed(make_site):
 
 
 @pytest.mark.parametrize("prefix", PREFIXES, ids=lambda prefix: repr(prefix)[:24])
+@pytest.mark.costly
 def test_only_workers_write_results_and_producers_forget_them(keyed, prefix):
     broker = keyed(prefix)
     backend, listener = broker.site.app.backend, broker.client("listen")

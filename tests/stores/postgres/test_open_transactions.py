@@ -388,6 +388,7 @@ def test_a_bulk_cancel_waits_for_a_busy_message_last_and_without_its_limit(mq, o
     assert (seen, canceling.result()) == ([(0,)], 4)
 
 
+@pytest.mark.realtime
 def test_closing_writes_the_buffered_messages_whose_keys_are_not_held(mq, own, url, monkeypatch):
     monkeypatch.setattr(publish_buffer, "_CLOSE_TIMEOUT_S", 2)
     mq.subscribe("t", "s")

@@ -44,6 +44,7 @@ def other(path: Path) -> Path:
 
 
 @linux
+@pytest.mark.costly
 def test_a_file_has_one_owner_under_all_its_names(path: Path, other: Path) -> None:
     with mqlite.open(path) as mq:
         with pytest.raises(mqlite.DatabaseLocked, match="another name"):
@@ -67,6 +68,7 @@ def test_a_moved_file_stays_locked_by_its_owner(path: Path) -> None:
 
 
 @linux
+@pytest.mark.costly
 def test_a_file_is_refused_while_a_crash_log_exists_under_its_other_name(
     path: Path, other: Path
 ) -> None:
@@ -133,6 +135,7 @@ def test_the_locks_of_other_connections_outlive_the_owner(path: Path) -> None:
 
 
 @linux
+@pytest.mark.costly
 def test_a_program_may_copy_its_own_database(path: Path, tmp_path: Path) -> None:
     """Which drops the locks that SQLite has on it; the next to close it would delete the log."""
     with mqlite.open(path) as mq:
@@ -159,6 +162,7 @@ def open_files() -> list[str]:
 
 
 @forks
+@pytest.mark.costly
 def test_a_forked_child_does_not_keep_the_file(path: Path) -> None:
     text = f"""{OPEN}
 import os
@@ -185,6 +189,7 @@ os.read(0, 1)
         owner.communicate()
 
 
+@pytest.mark.costly
 def test_writes_to_closed_standard_streams_do_not_reach_the_file(path: Path) -> None:
     with mqlite.open(path) as mq:
         mq.create_queue("q")

@@ -14,7 +14,7 @@ import pytest
 import mqlite
 from mqlite.engine.maintenance import janitor
 from mqlite.types.limits import MAX_SEND_MESSAGES
-from support.patience import eventually
+from support.patience import PATIENCE_S, eventually
 
 SECOND = 1000
 SLOW = "WITH RECURSIVE c(x) AS (SELECT 1 UNION ALL SELECT x+1 FROM c WHERE x<300000) SELECT count(*) FROM c"
@@ -68,7 +68,7 @@ def test_a_clock_that_is_set_back_does_not_prolong_a_long_poll() -> None:
         eventually(lambda: clock.waiting == 1)
         clock.advance(-3600 * SECOND)
         clock.advance(2 * SECOND)
-        poll.join(5)
+        poll.join(PATIENCE_S)
         assert answers == [[]]
 
 

@@ -116,6 +116,7 @@ def test_foreign_keys_of_the_application_that_make_no_sense_are_named(
     assert "foreign key mismatch" in problem
 
 
+@pytest.mark.costly
 def test_no_damaged_page_goes_unnoticed(mq: mqlite.Embedded, path: Path) -> None:
     """Every page that SQLite misses is missed by us."""
     mq.close()

@@ -34,7 +34,7 @@ from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.wal_reset_bug import has_wal_reset_bug
 from stores.toys import bodies, foreign, put
 from support.forking import forks
-from support.patience import eventually, start
+from support.patience import PATIENCE_S, eventually, start
 
 
 def files(folder: Path) -> dict[str, bytes]:
@@ -202,6 +202,7 @@ def test_a_file_with_the_applications_tables_is_fine(path: Path) -> None:
     other.close()
 
 
+@pytest.mark.costly
 def test_much_unreclaimed_space_gives_a_warning_that_suggests_vacuum(path: Path) -> None:
     other = foreign(path)
     other.execute("CREATE TABLE big (x)")
@@ -486,7 +487,7 @@ def test_close_works_while_an_interrupted_logging_handler_holds_its_lock(path: P
     root.addHandler(handler)
     root.setLevel(logging.DEBUG)
     try:
-        start(interrupted).result(10)
+        start(interrupted).result(PATIENCE_S)
     finally:
         root.setLevel(level)
         root.removeHandler(handler)

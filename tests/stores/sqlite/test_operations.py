@@ -281,7 +281,7 @@ def test_a_big_operation_runs_alone(any_store: SqliteStore) -> None:
                 for size in (1, 9_000_000, 1, 5_000_000, 5_000_000)
             ]
             await asyncio.sleep(0)
-            insight.writing(any_store).set_trace_callback(statements.append)
+            insight.record_statements(any_store, statements)
             gate.opened.set()
             await asyncio.gather(*calls)
         # The gate's own; then 1 | 9 MB, which fills its group | 1 and 5 MB | 5 MB.

@@ -191,8 +191,9 @@ def test_a_long_transaction_is_logged_and_shown_in_the_status(
     assert caplog.text.count("transaction has been open") == 1
 
 
-def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(path: Path) -> None:
-    store = SqliteStore(path)
+def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(
+    path: Path, store: SqliteStore
+) -> None:
     place = store.waiters.register_thread(1)
     poll = start(place.wait, 2**62)
     with held(store) as gate:
@@ -243,7 +244,7 @@ def test_close_waits_for_a_transaction_but_not_for_ever(path: Path) -> None:
 
 
 def test_close_is_safe_from_many_threads(path: Path) -> None:
-    before = {*threading.enumerate()}  # Threads of earlier tests may still end.
+    before = {*threading.enumerate()}
     store = SqliteStore(path)
     asyncio.run(store.run_async(put(b"x")))
     closings = [start(store.close) for _ in range(8)]
