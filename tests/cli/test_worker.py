@@ -128,8 +128,9 @@ def test_an_app_that_cannot_be_run_is_a_one_line_error(cli: Run, app: str, compl
 
 
 def test_a_worker_finishes_its_running_handler_on_sigterm(
-    start: Callable[..., Any], mq: mqlite.Embedded
+    start: Callable[..., Any], mq: mqlite.Embedded, project: Path
 ) -> None:
+    (project / "tasks.py").write_text(TASKS.replace('"3s"', str(PATIENCE_S)))
     mq.create_queue("jobs", max_delivery_count=1)
     mq.send_batch("jobs", ["quick", "bad", "slow"])
     mq.close()

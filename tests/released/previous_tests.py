@@ -29,16 +29,8 @@ def main(arguments):
         (folder / name).symlink_to(history.ROOT / name)
     environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     # The release's secret guard patches internal functions, which may have changed since.
-    command = [
-        sys.executable,
-        "-m",
-        "pytest",
-        "-p",
-        "differences",
-        "-p",
-        "no:support.guard",
-        *arguments,
-    ]
+    plugins = ["-p", "differences", "-p", "no:support.guard"]
+    command = [sys.executable, "-m", "pytest", *plugins, *arguments]
     return subprocess.call(command, cwd=folder, env=environment)
 
 

@@ -10,13 +10,22 @@ import threading
 from traceback import walk_stack
 
 from mqlite.clock import ManualClock
+from mqlite.receiver.dispatcher.broker_hints import _PollerThread
 from mqlite.receiver.dispatcher.receive_requests import ReceiveSender
 from mqlite.receiver.dispatcher.timers import ThreadWakeupEvent, TimerScheduler
 from support.patience import eventually
 
 _RUNS_TIMERS = TimerScheduler.run_until.__code__
 _RECEIVES = ReceiveSender._send_request.__code__
+_POLLS = _PollerThread._run.__code__
 _SLEEPS = ThreadWakeupEvent.sleep.__code__
+_STARTING_MODULES = {
+    "threading",
+    "mqlite.runtime.threads",
+    "mqlite.runtime.forks",
+    TimerScheduler.__module__,
+}
+"""A thread that runs only in these modules has not reached its work yet."""
 
 
 class IdleClock(ManualClock):
@@ -45,14 +54,15 @@ class IdleClock(ManualClock):
         sleeps = set()
         for top in sys._current_frames().values():
             frames = {frame.f_code: frame for frame, _ in walk_stack(top)}
+            modules = {frame.f_globals.get("__name__") for frame in frames.values()}
             scheduler = _RUNS_TIMERS in frames and frames[_RUNS_TIMERS].f_locals["self"]
-            if not scheduler or scheduler._clock is not self:
-                continue
-            if _SLEEPS in frames and not scheduler.wake_event.is_set():
+            if "mqlite.client.sync" in modules and (_RECEIVES in frames or _POLLS in frames):
+                long_polls -= 1  # Unless the broker holds the request, it is still on its way.
+                sleeps.add(frames.get(_RECEIVES) or frames[_POLLS])
+            elif scheduler and scheduler._clock is self:
+                if _SLEEPS not in frames or scheduler.wake_event.is_set():
+                    return None
                 sleeps.add(frames[_SLEEPS])
-            elif _RECEIVES in frames and long_polls:
-                sleeps.add(frames[_RECEIVES])
-                long_polls -= 1
-            else:
+            elif modules <= _STARTING_MODULES and top.f_code.co_name != "wait":
                 return None
-        return sleeps
+        return sleeps if long_polls >= 0 else None
