@@ -6,17 +6,17 @@ repos:
         name: formatting, lint and import rules
         entry: make --silent check-python
         language: system
-        files: \.(py|md|toml)$
+        files: \.(py|md|toml|lock)$
         pass_filenames: false
       - id: check-types
         name: types
         entry: make --silent check-types
         language: system
-        files: ^(src/.*\.py|pyproject\.toml)$
+        files: ^(src/.*\.py|pyproject\.toml|requirements-dev\.lock)$
         pass_filenames: false
       - id: check-console
         name: the console's JavaScript
         entry: make --silent check-console
         language: system
-        files: ^(src/.*\.js|biome\.json)$
+        files: ^(src/.*\.js|biome\.json|tools/package\.json)$
         pass_filenames: false

@@ -30,7 +30,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     env:
-      PYTHON: python # that of the matrix; make would look for the newest
+      PYTHON: python # that of the matrix; make would look for others first
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0, persist-credentials: false}
