@@ -77,6 +77,8 @@ class HranaServer:
         self.token = ""
         self.shutting_down = self.read_only = False
         self.transaction_s = _BUSY_S
+        self.times_out_before: Callable[[int], bool] = lambda changed_rows: False
+        """Whether a transaction on SQLite is rolled back before its next statement."""
         self._began: dict[Session, float] = {}
         self.base_url: str | None = None
         self.interfere: Callable[[bytes], bytes | None] = lambda answer: None
@@ -185,7 +187,7 @@ class HranaServer:
             old = self._began.get(session, math.inf) <= time.monotonic() - self.transaction_s
             if old and self._streams.pop(baton, None):
                 session.close()
-                self._streams[baton] = _TimedOut()
+                self._streams[baton] = _TimedOut(self._connect)
 
     def expire(self) -> None:
         """Every stream has been idle for too long."""
@@ -198,13 +200,24 @@ class HranaServer:
 
 
 class _TimedOut:
-    """What is left of a session whose transaction the server has rolled back."""
+    """A session whose transaction the server has rolled back. Only its next request fails, and the
+    statements of later ones commit singly."""
+
+    def __init__(self, connect: Callable[[], Session]) -> None:
+        self._connect = connect
+        self._is_reported = False
+        self._session: Session | None = None
 
     def batch(self, steps: list[Json]) -> Json:
-        return {"step_results": [None] * len(steps), "step_errors": [_TIMED_OUT] * len(steps)}
+        if not self._is_reported:
+            self._is_reported = True
+            return {"step_results": [None] * len(steps), "step_errors": [_TIMED_OUT] * len(steps)}
+        self._session = self._session or self._connect()
+        return self._session.batch(steps)
 
     def close(self) -> None:
-        pass
+        if self._session is not None:
+            self._session.close()
 
 
 def _is_valid(value: Json) -> bool:
@@ -220,7 +233,8 @@ class _InvalidArgumentsError(Exception):
 class SqliteSession:
     """A stream's connection to a SQLite file."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, times_out: Callable[[int], bool]) -> None:
+        self._times_out = times_out
         self._connection = sqlite3.connect(
             path, timeout=_BUSY_S, isolation_level=None, check_same_thread=False
         )
@@ -232,10 +246,14 @@ class SqliteSession:
     def batch(self, steps: list[Json]) -> Json:
         results: list[Json | None] = []
         errors: list[Json | None] = []
-        size = 0
+        size, connection = 0, self._connection
         for step in steps:
             result = error = None
-            if _holds(step.get("condition"), results, errors):
+            runs = _holds(step.get("condition"), results, errors)
+            if runs and connection.in_transaction and self._times_out(connection.total_changes):
+                connection.rollback()
+                error = _TIMED_OUT
+            elif runs:
                 try:
                     result = self._run(step["stmt"])
                     size += len(json.dumps(result, ensure_ascii=False).encode())
@@ -375,7 +393,7 @@ class TursoSession:
 @contextmanager
 def sqlite_server(path: Path) -> Iterator[HranaServer]:
     """A server on a SQLite file."""
-    server = HranaServer(lambda: SqliteSession(path))
+    server = HranaServer(lambda: SqliteSession(path, lambda rows: server.times_out_before(rows)))
     try:
         yield server
     finally:

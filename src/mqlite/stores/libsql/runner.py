@@ -125,19 +125,22 @@ class LibsqlRunner(Driver):
         if self.catalog_cache.needs_version_check and has_written_nothing:
             self._send(queries=[], close_stream=True)  # sends only the version check
 
-    def probe_transaction_ended(self) -> bool:
-        """Returns whether the server has ended the transaction.
+    def find_cause_of_rollback(self, error: sqlite3.Error) -> sqlite3.Error | None:
+        """After a statement's `error`, returns the error for which the server has rolled back the
+        transaction, or None if the transaction is still open.
 
         Some errors roll back the whole transaction, and others only the failed statement. To find
         out which happened, this method sends BEGIN, which fails if a transaction is still open.
         """
         try:
             self._stream.execute([_BEGIN_READ], self._deadline)
-        except sqlite3.Error:
-            return False
+        except sqlite3.Error as begin_error:
+            # SQLite has no error code for an open transaction. BEGIN can also get the server's only
+            # report that the transaction has timed out since `error`.
+            return None if "within a transaction" in str(begin_error) else begin_error
         except TRANSACTION_LOST_ERRORS:  # the session is gone, and the transaction with it
             pass
-        return True
+        return error
 
     def set_deadline(self, deadline: float) -> None:
         """Sets the deadline for retrying requests that do not reach the server."""

@@ -135,8 +135,11 @@ class LibsqlTransaction(BackendTransaction):
         """Raises the translated error. If the error has ended the transaction on the server, this
         first ends it on our side too. Otherwise the next statement would run outside a transaction,
         and commit immediately."""
-        if isinstance(error, TRANSACTION_LOST_ERRORS) or (
-            isinstance(error, sqlite3.Error) and self._runner.probe_transaction_ended()
-        ):
+        if isinstance(error, TRANSACTION_LOST_ERRORS):
             self.rollback()
+        elif isinstance(error, sqlite3.Error):
+            cause = self._runner.find_cause_of_rollback(error)
+            if cause is not None:
+                self.rollback()
+                error = cause
         raise_translated(error, is_application_sql=is_application_sql)
