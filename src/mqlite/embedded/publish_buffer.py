@@ -106,6 +106,17 @@ class BufferEntry(msgspec.Struct, eq=False):
         ]
 
 
+class _SplitNeeded(NamedTuple):
+    """A transient error has kept a batch of several requests from being written."""
+
+    outcome_unknown: bool
+    """Whether a commit with a lost response may still take effect."""
+
+
+def _split_by_request(batch: Sequence[BufferEntry]) -> list[BufferEntry]:
+    return [part for entry in batch for part in entry.split_by_request()]
+
+
 def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
     """Returns a key for grouping entries. Entries with equal keys can be published together.
 
@@ -319,16 +330,37 @@ class BackgroundPublisher:
                 entry = self._entries.get()
 
     def _write(self, batch: Sequence[BufferEntry]) -> None:
-        """Writes a batch, and drops the requests that cannot be written.
+        """Writes a batch in order, and drops the requests that cannot be written.
 
-        One bad request can make the whole batch fail. After a permanent error, this method
-        therefore writes each request separately, and drops only the requests that fail again. A
-        request that has become too large, because its topic has grown, is written in parts.
+        A transient error can mean that the batch outlasts a time limit of the server, which would
+        end every retry too. So the first request is then retried alone, which also waits out an
+        outage, and the others follow in parts of half the size.
         """
-        error = self._write_with_retries(batch)
-        if error is None:
-            return
-        parts = [part for entry in batch for part in entry.split_by_request()]
+        size = next_size = len(batch)
+        outcome_unknown = False
+        while batch:
+            part, batch = batch[:next_size], batch[next_size:]
+            failure = self._write_with_retries(part, outcome_unknown=outcome_unknown)
+            if isinstance(failure, _SplitNeeded):
+                requests = _split_by_request(part)
+                batch = [*requests, *batch]
+                size, next_size = len(requests) // 2, 1
+                outcome_unknown = failure.outcome_unknown
+                continue
+            if failure is not None:
+                self._write_separately(part, failure)
+            if monotonic() >= self._give_up_at:
+                return
+            next_size = size
+
+    def _write_separately(self, batch: Sequence[BufferEntry], error: Exception) -> None:
+        """Writes each request of a batch that has failed with a permanent error.
+
+        One bad request can make the whole batch fail, so this method drops only the requests that
+        fail again. A request that has become too large, because its topic has grown, is written in
+        parts.
+        """
+        parts = _split_by_request(batch)
         if len(parts) == 1 and isinstance(error, MessageTooLarge):
             parts = parts[0].split(math.ceil(len(parts[0].messages) / 2))
         if len(parts) == 1:
@@ -337,14 +369,16 @@ class BackgroundPublisher:
             for part in parts:
                 self._write([part])
 
-    def _write_with_retries(self, batch: Sequence[BufferEntry]) -> Exception | None:
-        """Writes a batch, and retries transient errors until `_give_up_at`.
+    def _write_with_retries(
+        self, batch: Sequence[BufferEntry], *, outcome_unknown: bool = False
+    ) -> Exception | _SplitNeeded | None:
+        """Writes a batch. If it has only one request, retries transient errors until `_give_up_at`.
 
         Returns a permanent error instead of raising it. None means that the caller has nothing left
         to do: the batch was written, or time has run out.
         """
         failures = 0
-        outcome_unknown = False
+        can_split = len(batch) > 1 or (batch[0].separate_requests and len(batch[0].messages) > 1)
         message_count = sum(len(each.messages) for each in batch)
         self.meter.oldest_accepted_at_s = batch[0].accepted_at
         while True:
@@ -356,6 +390,8 @@ class BackgroundPublisher:
                 elif outcome_unknown and self._is_written(batch):
                     # An earlier try has committed, and the batch must not be written twice.
                     self._remove_from_pending(batch, persisted=message_count)
+                elif failures and can_split:
+                    return _SplitNeeded(outcome_unknown)
                 else:
                     batch = self._with_current_routes(batch)
                     self._record_results(batch, self._store.run(self._build_operation(batch)))
@@ -374,7 +410,8 @@ class BackgroundPublisher:
                     self._drops_held_messages = True
                     self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
                     return error
-                if is_late:
+                # The server's time limit may exceed ours, so a smaller part always gets one try.
+                if is_late and (failures or not can_split):
                     # The batch stays in `pending_messages`, which `flush_and_close` logs as lost.
                     return None
                 failures += 1
