@@ -296,3 +296,11 @@ def test_help_begins_with_the_most_used_commands(cli: Run) -> None:
 )
 def test_a_mistyped_command_gets_a_suggestion(cli: Run, typed: str, meant: str) -> None:
     assert f"did you mean '{meant}'?" in cli(*typed.split()).err
+
+
+@pytest.mark.costly
+def test_a_broken_standard_error_does_not_change_the_exit_code() -> None:
+    reading, writing = os.pipe()
+    os.close(reading)
+    with open(writing) as broken:
+        assert subprocess.call([sys.executable, "-m", "mqlite", "unknown"], stderr=broken) == 2

@@ -98,10 +98,10 @@ def flush() -> None:
         raise OutputLost(_write_error_text(error)) from None
 
 
-def discard_output() -> None:
-    """Discards what standard output still buffers, because flushing it at exit would fail again."""
+def discard_output(stream: TextIO) -> None:
+    """Discards what a broken stream still buffers, because flushing it at exit would fail again."""
     null = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(null, sys.stdout.fileno())
+    os.dup2(null, stream.fileno())
     os.close(null)
 
 
