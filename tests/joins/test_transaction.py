@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sqlite3
+import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, suppress
@@ -17,7 +18,7 @@ import pytest
 import mqlite
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.transactions import explicit
-from support.patience import start
+from support.patience import eventually, start
 
 from . import servers
 from .helpers import Undo, bodies, waiting_receiver
@@ -345,3 +346,15 @@ def test_executemany_takes_composed_sql_on_postgresql(mq: mqlite.Embedded) -> No
         insert = sql.SQL("INSERT INTO {} VALUES (%s)").format(sql.Identifier("numbers"))
         tx.executemany(insert, [(1,), (2,)])
         assert tx.execute("SELECT count(*) FROM numbers").fetchone() == (2,)
+
+
+def test_an_ended_async_transaction_keeps_no_thread_and_refuses_calls(path: Path | str) -> None:
+    async def commit() -> mqlite.AsyncTransaction:
+        async with await mqlite.open_async(path) as mq, mq.transaction() as tx:
+            return tx
+
+    before = {*threading.enumerate()}
+    ended = asyncio.run(commit())
+    eventually(lambda: {*threading.enumerate()} <= before)
+    with pytest.raises(mqlite.TransactionClosed):
+        asyncio.run(ended.send("q", "late"))

@@ -22,6 +22,7 @@ def world(way: str, tmp_path: Path) -> Iterator[World]:
     world = World(way, tmp_path / "queue.db")
     yield world
     world.close()
+    world.end()
 
 
 @pytest.fixture

@@ -306,5 +306,5 @@ class OpenDatabase:
         for stop_plan in list(self._stop_callbacks):
             stop_plan()
         self.publish_buffer.flush_and_close()
-        self.send_builder.filter_threads.close()
+        self.send_builder.filter_threads.end_when_idle()
         self.store.close()

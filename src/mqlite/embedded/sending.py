@@ -155,10 +155,6 @@ class SendOperationBuilder:
         )
 
 
-def _new_filter_executor() -> ExitSafeExecutor:
-    return ExitSafeExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
-
-
 class FilterThreads:
     """Runs filters in threads, one evaluation at a time for each topic.
 
@@ -167,23 +163,27 @@ class FilterThreads:
     """
 
     def __init__(self) -> None:
-        self._executor = _new_filter_executor()
+        self._executor: ExitSafeExecutor | None = None
         self._lock = new_lock()
         self._evaluations: dict[str, deque[_Evaluation]] = {}
         """The pending evaluations by topic. The first in each deque is running or runs next."""
-        self._is_closed = False
+        self._keeps_idle_threads = True
 
-    def close(self) -> None:
-        """Lets the threads end once the pending evaluations are done, without waiting for that."""
+    def end_when_idle(self) -> None:
+        """From now on, the threads end whenever no evaluation is pending. Does not wait."""
         with self._lock:
-            self._is_closed = True
-            self._shut_down_if_finished()
+            self._keeps_idle_threads = False
+            self._end_idle_threads()
 
-    def _shut_down_if_finished(self) -> None:
-        if self._is_closed and not self._evaluations:
+    def _end_idle_threads(self) -> None:
+        if self._executor is not None and not (self._keeps_idle_threads or self._evaluations):
             self._executor.shutdown(wait=False)
-            # An open transaction may still send. An executor has no thread until it gets work.
-            self._executor = _new_filter_executor()
+            self._executor = None
+
+    def _schedule(self, topic: str) -> None:
+        if self._executor is None:
+            self._executor = ExitSafeExecutor(_FILTER_THREADS, thread_name_prefix="mqlite-filters")
+        self._executor.submit(self._run_next, topic)
 
     async def run(self, topic: str, router: TopicRouter) -> Routes:
         """Runs the router in a thread and returns its result. If this call is canceled, no further
@@ -194,7 +194,7 @@ class FilterThreads:
                 self._evaluations[topic].append(evaluation)
             else:
                 self._evaluations[topic] = deque([evaluation])
-                self._executor.submit(self._run_next, topic)
+                self._schedule(topic)
         async_future = asyncio.wrap_future(evaluation.routes)
         try:
             done, _ = await asyncio.wait([async_future], timeout=DEFAULT_LOCK_TIMEOUT_S)
@@ -220,7 +220,7 @@ class FilterThreads:
             if not is_finished:
                 pending.append(evaluation)
             if pending:
-                self._executor.submit(self._run_next, topic)
+                self._schedule(topic)
             else:
                 del self._evaluations[topic]
-                self._shut_down_if_finished()
+                self._end_idle_threads()

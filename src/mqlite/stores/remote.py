@@ -161,7 +161,7 @@ class RemoteStore(Store):
     async def begin_async(self) -> HeldAsyncTransaction:
         self.check_usable()
         executor = ThreadPoolExecutor(1, thread_name_prefix="mqlite-transaction")
-        async_wrapper = await HeldAsyncTransaction.begin(executor, self._begin)
+        async_wrapper = await HeldAsyncTransaction.begin(executor, self._begin, owns_executor=True)
         async_wrapper.transaction.attach_to_context()
         return async_wrapper
 

@@ -220,32 +220,53 @@ class BackendTransaction(HeldTransaction):
 
 class HeldAsyncTransaction:
     """Wraps a `HeldTransaction` for an asyncio task. All calls to the database run in order on the
-    one thread of `executor`."""
+    one thread of `executor`. With `owns_executor`, that thread ends with the transaction."""
 
-    def __init__(self, transaction: HeldTransaction, executor: Executor) -> None:
+    def __init__(
+        self, transaction: HeldTransaction, executor: Executor, owns_executor: bool
+    ) -> None:
         self.transaction = transaction
         self._executor = executor
+        self._owns_executor = owns_executor
         self._pid = forks.last_seen_pid
 
     @classmethod
     async def begin(
-        cls, executor: Executor, open_transaction: Callable[[], HeldTransaction]
+        cls,
+        executor: Executor,
+        open_transaction: Callable[[], HeldTransaction],
+        *,
+        owns_executor: bool = False,
     ) -> Self:
         """Calls `open_transaction` on the executor's thread. If the task is canceled, the
         transaction is rolled back as soon as it has opened."""
         opening = executor.submit(open_transaction)
         try:
-            return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor)
-        except asyncio.CancelledError:
+            return cls(await asyncio.shield(asyncio.wrap_future(opening)), executor, owns_executor)
+        except BaseException:
             opening.add_done_callback(_roll_back_if_opened)
+            if owns_executor:
+                executor.shutdown(wait=False)
             raise
 
     async def call(self, function: Callable[..., T], *arguments: Any) -> T:
         """Calls a function on the transaction's thread. The function runs even if the asyncio task
         is canceled, because a skipped commit or rollback would block all writers forever."""
         check_same_process(self._pid)
-        running = self._executor.submit(function, *arguments)
-        return await asyncio.shield(asyncio.wrap_future(running))
+        try:
+            running = self._executor.submit(function, *arguments)
+        except RuntimeError:
+            if self.transaction.is_open:
+                raise
+        else:
+            if self._owns_executor:
+                running.add_done_callback(self._end_thread_if_finished)
+            return await asyncio.shield(asyncio.wrap_future(running))
+        return function(*arguments)  # A transaction that has ended does not wait for the database.
+
+    def _end_thread_if_finished(self, _: object) -> None:
+        if not self.transaction.is_open:
+            self._executor.shutdown(wait=False)
 
     async def commit(self) -> None:
         """See `HeldTransaction.commit`. It might commit even if the task is canceled."""
