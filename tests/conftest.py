@@ -35,6 +35,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_UNCAPTURED_STDERR] = os.dup(2)
+    # Hypothesis looks for the owner of its generator, which `gc.freeze` below can hide.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random`")
     # Children inherit ignored signals: Ctrl-C in a shell's background, SIGHUP under `nohup`.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if hasattr(signal, "SIGHUP") and signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:

@@ -112,6 +112,9 @@ class Database:
 
     def analyze(self) -> None:
         self.connection.execute("ANALYZE")
+        # Some builds also keep sample values, and would plan for the tests' dummy parameters.
+        self.connection.execute("DROP TABLE IF EXISTS sqlite_stat4")
+        self.connection.execute("ANALYZE sqlite_schema")  # This reloads the statistics.
 
     def cost(self, prepare: Callable[[Database], T], act: Callable[[T], Operation[Any]]) -> int:
         """Steps of SQLite's virtual machine that an operation takes; whatever was written is
