@@ -263,6 +263,9 @@ CASES: dict[str, tuple[Prepare, Act]] = {
 def test_the_cost_does_not_grow_with_the_number_of_messages(
     case: str, beside_many: Database, nearly_empty: Database
 ) -> None:
+    # Newer versions of SQLite also count the compilation, unless an earlier test has cached it.
+    for database in (nearly_empty, beside_many):
+        database.cost(*CASES[case])
     few, many = (database.cost(*CASES[case]) for database in (nearly_empty, beside_many))
     assert few > 0
     assert many <= few * FACTOR + SLACK, f"{many} steps instead of {few}"
