@@ -66,6 +66,6 @@ if [ $# -gt 0 ]; then
 fi
 pytest tests/test_platforms.py # includes the README's programs, workers and the broker
 # One test needs a connection reset; see Wine's gaps in docs/platforms.md.
-pytest -m 'not slow' -k 'not drops_the_response' \
+pytest -m 'not slow or landing' -k 'not drops_the_response and not postgres' \
     tests/broker/test_polls.py tests/client/test_retries.py tests/contract/test_lifecycle.py \
     tests/stores/sqlite/test_maintenance.py tests/tasks/test_retries.py
