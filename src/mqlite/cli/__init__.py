@@ -296,15 +296,10 @@ def main(argv: Sequence[str] | None = None) -> int:
             failure = streams.CommandError(f"{type(error).__name__}: {error}; {hint}")
     # Report the failure outside the block, where SIGTERM no longer raises an exception.
     if isinstance(failure, streams.OutputLost):
-        streams.discard_output(sys.stdout)
+        streams.discard_output()
     if failure is not None:
         code = _report_failure(str(failure), failure.detail)
-    try:
-        sys.stderr.flush()
-    except OSError:  # Python would replace the exit code with 120.
-        streams.discard_output(sys.stderr)
-    except ValueError:  # A worker's application has closed the stream.
-        pass
+    streams.flush_or_discard_stderr()
     if argv is None and sys.argv[1:2] != ["worker"]:
         # Without `argv`, this function runs as the program, so the process is about to exit. Skip
         # the garbage collections at exit, which take a tenth of a short command's time. A worker

@@ -98,8 +98,22 @@ def flush() -> None:
         raise OutputLost(_write_error_text(error)) from None
 
 
-def discard_output(stream: TextIO) -> None:
-    """Discards what a broken stream still buffers, because flushing it at exit would fail again."""
+def discard_output() -> None:
+    """Discards what standard output still buffers, because flushing it at exit would fail again."""
+    _redirect_to_null(sys.stdout)
+
+
+def flush_or_discard_stderr() -> None:
+    """If flushing standard error failed at exit, Python would replace the exit code with 120."""
+    try:
+        sys.stderr.flush()
+    except OSError:
+        _redirect_to_null(sys.stderr)
+    except ValueError:  # A worker's application has closed the stream.
+        pass
+
+
+def _redirect_to_null(stream: TextIO) -> None:
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, stream.fileno())
     os.close(null)
