@@ -140,6 +140,7 @@ class MQ(BaseMQ, Handle):
         - `prefetch`: how many messages may be received before a handler is free for them. By
           default, as many as are handled in 50 ms, up to 512.
         - `batch`: the handler takes a list of up to this many messages.
+        - `batch_per_group`: the most messages of one FIFO group in a batch, 1 by default.
         - `batch_wait`: how long the first message of a batch waits for the others, 0 by default.
         - `type`: the type that the JSON body is decoded to before the handler gets it. A message
           whose body does not match is dead-lettered.

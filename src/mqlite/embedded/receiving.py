@@ -233,6 +233,7 @@ class MessageClaimer:
             max_last_deliveries=max_last_deliveries,
             prefetch_tasks=request.prefetch_tasks,
             max_starts=request.idle_handlers if isinstance(request, WorkerReceive) else 0,
+            per_group=request.max_per_group,
             served_queues=request.served_queues,
             strict_order=request.strict_order,
         )

@@ -80,6 +80,7 @@ from mqlite.requests import (
 )
 from mqlite.requests.base import CheckName, Request
 from mqlite.types.limits import ReserveMemory
+from mqlite.types.messages import is_follower_token
 from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
 
 _OperationBuilders = dict[type[Request[Any]], Callable[[Any], Operation[Any]]]
@@ -218,7 +219,8 @@ def operation_builders(merges_operations: bool, max_result_bytes: int) -> _Opera
     """
 
     def complete(request: settling.Complete) -> Operation[Any]:
-        if merges_operations and request.result is None and request.attempt is None:
+        is_plain = merges_operations and request.result is None and request.attempt is None
+        if is_plain and not is_follower_token(request.lock_token):
             return batching.mergeable_complete(
                 request.queue, request.seq_number, request.lock_token
             )

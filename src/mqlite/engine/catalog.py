@@ -43,10 +43,7 @@ def blocks_sql(queue_id: str) -> str:
 
 _QUEUE_COLUMNS: Final = ", ".join(
     (
-        "id",
-        "name",
-        "kind",
-        "paused",
+        *(f"mqlite_queues.{name}" for name in ("id", "name", "kind", "paused")),
         _IS_TOPIC_PAUSED,
         *SETTING_COLUMNS,
         blocks_sql("mqlite_queues.id"),
@@ -68,14 +65,14 @@ SELECT_QUEUES: Final = Sql.no_lock(
 )
 TOPIC_RETAIN_SQL: Final = """
     coalesce((SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = mqlite_topics.id), 0)"""
-SELECT_TOPIC: Final = Sql.no_lock(
-    f"SELECT id, uuid, name, paused, created_at, {TOPIC_RETAIN_SQL} FROM mqlite_topics WHERE name = ?"
-)
-SELECT_SUBSCRIPTIONS_OF: Final = Sql.no_lock("""
-    SELECT s.name, s.queue_id, s.expr,
-           (SELECT q.ordering_mode FROM mqlite_queues AS q WHERE q.id = s.queue_id)
-      FROM mqlite_subscriptions AS s WHERE s.topic = ? ORDER BY s.name
+SELECT_TOPIC: Final = Sql.no_lock(f"""
+    SELECT mqlite_topics.id, uuid, mqlite_topics.paused, mqlite_topics.created_at, {TOPIC_RETAIN_SQL},
+           s.name, s.expr, {_QUEUE_COLUMNS.replace(_IS_TOPIC_PAUSED, "mqlite_topics.paused")}
+      FROM mqlite_topics LEFT JOIN mqlite_subscriptions AS s ON s.topic = mqlite_topics.name
+      LEFT JOIN mqlite_queues ON mqlite_queues.id = s.queue_id
+     WHERE mqlite_topics.name = ? ORDER BY s.name
 """)
+"""Selects a topic, with a row for each subscription and its queue."""
 SELECT_TOPIC_OF_QUEUE: Final = Sql.no_lock(
     "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
 )
@@ -177,18 +174,31 @@ def queue_from_row(row: Row) -> Queue:
     )
 
 
-def load_queue_or_topic(name: str) -> OperationSteps[Queue | Topic | None]:
-    """Reads the queue or topic of this name from the database, bypassing the cache."""
-    queue_rows = yield Statement(SELECT_QUEUE, (name,))
-    if queue_rows:
-        return queue_from_row(queue_rows[0])
-    topic_rows = yield Statement(SELECT_TOPIC, (name,))
-    if not topic_rows:
-        return None
-    id_, uuid, _, paused, created_at, retain_ms = topic_rows[0]
-    subscription_rows = yield Statement(SELECT_SUBSCRIPTIONS_OF, (name,))
-    subscriptions = tuple(Subscription(*row) for row in subscription_rows)
-    return Topic(id_, uuid, name, bool(paused), created_at, subscriptions, retain_ms)
+def load_queue_or_topic(
+    name: str, *, expects_topic: bool = False
+) -> OperationSteps[list[Queue | Topic]]:
+    """Reads the queue or topic of this name, bypassing the cache. It is the last item of the result,
+    which is empty for an unknown name. A topic's queues precede it, so that a publish need not read each."""
+    first, second = (_load_topic, _load_queue) if expects_topic else (_load_queue, _load_topic)
+    return (yield from first(name)) or (yield from second(name))
+
+
+def _load_queue(name: str) -> OperationSteps[list[Queue | Topic]]:
+    return [*map(queue_from_row, (yield Statement(SELECT_QUEUE, (name,))))]
+
+
+def _load_topic(name: str) -> OperationSteps[list[Queue | Topic]]:
+    if not (rows := (yield Statement(SELECT_TOPIC, (name,)))):
+        return []
+    queues, subscriptions = [], []
+    for row in rows:
+        id_, uuid, paused, created_at, retain_ms, subscription, expr, queue_id, *others = row
+        if queue_id is not None:
+            queues.append(queue := queue_from_row((queue_id, *others)))
+            subscriptions.append(
+                Subscription(subscription, queue_id, expr, queue.config.ordering_mode)
+            )
+    return [*queues, Topic(id_, uuid, name, bool(paused), created_at, (*subscriptions,), retain_ms)]
 
 
 def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:
@@ -226,10 +236,18 @@ def resolve_queue(name: str) -> OperationSteps[Queue | None]:
 def require_topic(name: str) -> OperationSteps[Topic]:
     """Returns the topic of this name. Raises InvalidArgument for an invalid name, and NotFound."""
     check_nonempty_text(name, "topic")
-    target: Queue | Topic | None = yield ResolveName(name)
+    target: Queue | Topic | None = yield ResolveName(name, expects_topic=True)
     if not isinstance(target, Topic):
         raise topic_not_found_error(name, target)
     return target
+
+
+def get_queues_of(topic: Topic) -> OperationSteps[list[Queue]]:
+    queues: list[Queue] = []
+    for subscription in topic.subscriptions:
+        queue: Queue = yield GetQueueById(subscription.queue_id)
+        queues.append(queue)
+    return queues
 
 
 def topic_not_found_error(name: str, queue: Queue | None) -> NotFound:

@@ -44,6 +44,7 @@ LockKind = Literal[
     "unique",  # a job's unique key
     "dedup",  # a deduplication key
     "group_send",  # a FIFO group (messages that are delivered in order), while sending to it
+    "group_order",  # the same group, but only against other senders
     # Only mqlite's own transactions take locks of the following kinds. These transactions are
     # short, so it is harmless if several names share one lock.
     "engine",  # a name built from the statement's parameters

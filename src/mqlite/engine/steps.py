@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Hashable, Sequence
 from functools import partial, wraps
-from itertools import starmap
+from itertools import chain, islice, starmap
 from typing import Any, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
 import msgspec
@@ -102,6 +102,27 @@ MAX_ROWS_PER_INSERT: Final = 64
 """An `Insert` of up to this many rows is a single statement on every store."""
 
 
+class CombinedInsert(_Step, frozen=True):
+    """Runs an `Insert` and related statements in one round trip. The result is the new keys, and the
+    rows of each statement in `then`. It requires `SupportsCombinedWrites`."""
+
+    insert: Insert
+    along_with: Sequence[ExecuteMany]
+    """Plain inserts into other tables, which become part of the same statement."""
+    then: tuple[Statement, ...]
+
+
+class CompleteMessages(_Step, frozen=True):
+    """Completes messages without jobs, with all that follows from that, in one round trip. The result
+    is their number. It requires `SupportsCombinedWrites`, and may commit as `DeleteWithReceipts` does."""
+
+    queue_id: int
+    count: int
+    delete_simple: DeleteWithReceipts
+    """The cheaper step for simple messages. Its parameters name all the leases."""
+    may_be_simple: bool
+
+
 class InsertSingleMessage(_Step, frozen=True):
     """Inserts one message with a single statement. The result is the message's sequence number.
 
@@ -143,6 +164,8 @@ class ResolveName(_Step, frozen=True):
     """Looks up a queue or topic by name. The result is a `Queue`, a `Topic` or None."""
 
     name: str
+    expects_topic: bool = False
+    """Saves a query if the name is a topic's and is not cached."""
 
 
 class GetQueueById(_Step, frozen=True):
@@ -264,6 +287,8 @@ Step = (
     | ExecuteAndCount
     | DeleteWithReceipts
     | Insert
+    | CombinedInsert
+    | CompleteMessages
     | InsertSingleMessage
     | RunsWithoutWriteLock
     | SupportsCombinedWrites
@@ -282,7 +307,8 @@ Step = (
     | FinalStatement
 )
 """Anything that an operation can yield. For a tuple of statements, the result is a list with the
-rows of each. They run in order, and a store that talks to a server sends them together."""
+rows of each. They run in order, and a store that talks to a server sends them together. The
+advisory locks of consecutive statements are all taken before the first of them."""
 OperationSteps = Generator[Step, Any, T]
 """The generator of an operation, or of a part of one, which returns a `T`."""
 
@@ -302,6 +328,25 @@ def fetch_first(
     """Like `fetch`, but returns only the first row, or None."""
     rows = yield from fetch(row_type, sql, *values, **named)
     return rows[0] if rows else None
+
+
+def fetch_together(*parts: Sequence[Statement]) -> OperationSteps[list[list[list[Row]]]]:
+    """Runs all statements in one round trip. Returns for each part the rows of its statements."""
+    statements = tuple(chain(*parts))
+    results = iter((yield statements) if statements else ())
+    return [[*islice(results, len(part))] for part in parts]
+
+
+def without_early_commit(steps: OperationSteps[T]) -> OperationSteps[T]:
+    """Runs another operation's steps, but keeps the transaction open after its `FinalStatement`."""
+    result = None
+    while True:
+        try:
+            step = steps.send(result)
+        except StopIteration as stop:
+            value: T = stop.value
+            return value
+        result = yield (step.step if isinstance(step, FinalStatement) else step)
 
 
 class MergeSpec(msgspec.Struct, frozen=True, gc=False):

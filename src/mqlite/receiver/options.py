@@ -51,6 +51,7 @@ class RunOptions(TypedDict, total=False):
     concurrency: int
     prefetch: int | None
     batch_wait: Duration
+    batch_per_group: int
     timeout: Duration | None
     auto_renew: bool
     retry_delay: RetryDelay
@@ -77,6 +78,8 @@ class ReceiverSettings(msgspec.Struct, frozen=True, kw_only=True):
     """The type to which message bodies are decoded; None if the handler takes the message."""
     batch: int
     """The most messages in one handler call; 0 if the handler takes single messages."""
+    batch_per_group: int = 0
+    """The most messages of one FIFO group in a batch, if that is more than one; otherwise 0."""
     batch_wait_ms: int
     """How long a partial batch waits for more messages."""
     concurrency: int
@@ -141,8 +144,11 @@ def validate_receiver_options(queue: str, options: ReceiverOptions) -> ReceiverS
     batch = options.get("batch")
     if batch is not None:
         checks.validate_integer(batch, "batch", 1, MAX_HANDLER_BATCH_MESSAGES)
-    elif "batch_wait" in options:
-        raise InvalidArgument("batch_wait requires batch")
+    elif needing_batch := options.keys() & {"batch_wait", "batch_per_group"}:
+        raise InvalidArgument(f"{min(needing_batch)} requires batch")
+    per_group = checks.validate_integer(
+        options.get("batch_per_group", 1), "batch_per_group", 1, MAX_HANDLER_BATCH_MESSAGES
+    )
     prefetch = options.get("prefetch")
     if prefetch is None:
         prefetch = 0 if batch else MAX_PREFETCH
@@ -160,6 +166,7 @@ def validate_receiver_options(queue: str, options: ReceiverOptions) -> ReceiverS
         queue=checks.validate_text(queue, "queue"),
         type=options.get("type"),
         batch=batch or 0,
+        batch_per_group=per_group if per_group > 1 else 0,
         batch_wait_ms=to_ms(options.get("batch_wait", 0), "batch_wait"),
         concurrency=concurrency,
         prefetch=checks.validate_integer(prefetch, "prefetch", 0, MAX_PREFETCH),

@@ -49,6 +49,8 @@ class Receive(Request[Received]):
     prefetch_tasks: list[str] | None = None
     """Tasks that have more than one attempt, which only their workers know. If this is given, a
     batch exceeds `max_last_deliveries` only as far as it consists of their first attempts."""
+    max_per_group: Int64 = 0
+    """How many consecutive messages of one FIFO group may be leased. The default is one."""
 
 
 class WorkerReceive(Receive):

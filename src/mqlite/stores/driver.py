@@ -222,8 +222,8 @@ class Driver(ABC):
         """Looks up a queue or topic by name, in the cache and then in the database."""
         target = self._name_cache.get_by_name(step.name)
         if target is None:
-            target = self._drive_on_any_schema(catalog.load_queue_or_topic(step.name))
-            if target is not None:
+            load = catalog.load_queue_or_topic(step.name, expects_topic=step.expects_topic)
+            for target in self._drive_on_any_schema(load):
                 self._name_cache.remember(target)
         return target
 

@@ -22,6 +22,7 @@ from mqlite.receiver.outcomes import Complete, HandlerResult, InvalidPayload, Ou
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
+from mqlite.requests.receiving import Receive
 from mqlite.testing.cancellations import CancellationWatch
 from mqlite.types.activity import AttemptReport
 from mqlite.types.limits import MAX_RECEIVE_BATCH
@@ -69,7 +70,7 @@ class InlineRunner:
         elif asyncio._get_running_loop() is None:
             results = asyncio.run(self._call_async(batch))
         else:
-            self._mq.release(self.queue, *batch.claims[0].lease)
+            self._mq.release_batch(self.queue, [claim.lease for claim in batch.claims])
             raise InvalidArgument("an event loop is running; await work_async or aresult")
         self._settle_batch(batch, results)
         return True
@@ -103,11 +104,14 @@ class InlineRunner:
         """Returns the next batch, or None if no message is due."""
         lane = self._handler.lane
         batch_size = min(lane.settings.batch or 1, MAX_RECEIVE_BATCH)
-        messages = self._mq.receive(self.queue, max_messages=batch_size)
+        request = Receive(
+            queue=self.queue, max_messages=batch_size, max_per_group=lane.settings.batch_per_group
+        )
+        messages = self._mq._receive(request)
         if not messages and isinstance(self._mq, Embedded):
             # A test must not depend on whether or when background maintenance runs.
             self._mq.core.run_plan(cancel_call_enqueueing.catch_up())
-            messages = self._mq.receive(self.queue, max_messages=batch_size)
+            messages = self._mq._receive(request)
         claims = self._handler.make_claims(messages, self._mq, self._async_mq)
         return Batch(lane, claims, claimed_at=_UNTIMED) if claims else None
 

@@ -358,3 +358,13 @@ class MoveResult(msgspec.Struct, frozen=True):
     count: int
     complete: bool = True
     still_canceled: tuple[str, ...] = ()
+
+
+FOLLOWER_MARK: Final = "n"
+FOLLOWER_POSITION: Final = 23
+"""Where a lock token has that mark, counted from 1. The mark of a worker's lease comes next."""
+
+
+def is_follower_token(token: str) -> bool:
+    """Whether the message was leased together with an earlier one of its FIFO group."""
+    return token[FOLLOWER_POSITION - 1 : FOLLOWER_POSITION] == FOLLOWER_MARK

@@ -18,12 +18,12 @@ from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.delivery_lookup import HAS_UUID_LENGTH
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
-    FinalStatement,
     Operation,
     OperationSteps,
     TransactionPlan,
     bind,
     operation,
+    without_early_commit,
 )
 from mqlite.errors import NotFound, PermissionDenied
 from mqlite.runtime.quoting import quote_name
@@ -72,15 +72,9 @@ def claim_without_jobs(claim: Operation[ClaimedMessages]) -> Operation[ClaimedMe
     commits early, and it is not merged with the claims of other clients."""
 
     def claim_and_check() -> OperationSteps[ClaimedMessages]:
-        steps, result = claim.create_steps(), None
-        while True:
-            try:
-                step = steps.send(result)
-            except StopIteration as stop:
-                claimed: ClaimedMessages = stop.value
-                refuse_jobs(claimed)
-                return claimed
-            result = yield (step.step if isinstance(step, FinalStatement) else step)
+        claimed = yield from without_early_commit(claim.create_steps())
+        refuse_jobs(claimed)
+        return claimed
 
     return replace(
         claim, create_steps=claim_and_check, try_without_write_lock=False, merge_spec=None

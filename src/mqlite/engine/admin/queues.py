@@ -211,10 +211,25 @@ def _describe_new_cutoffs(queue: Queue, config: QueueConfig) -> str | None:
 
 def insert_queue(name: str, kind: str, config: QueueConfig) -> OperationSteps[str | None]:
     """Creates a queue. Returns a warning if running workers would ignore one of its settings."""
+    _, warning = yield from insert_queues(kind, {name: config})
+    return warning
+
+
+def insert_queues(
+    kind: str, configs: Mapping[str, QueueConfig]
+) -> OperationSteps[tuple[list[int], str | None]]:
+    """Like `insert_queue` for several names. Also returns the new ids."""
     now: int = yield GET_TIME
-    [(queue_id,)] = yield Statement(INSERT_QUEUE, (name, kind, now, now, *_column_values(config)))
-    yield CatalogChanged(name)
-    return (yield from _start_blocking(queue_id, name)) if config.block_on_dead_letter else None
+    results = yield tuple(
+        Statement(INSERT_QUEUE, (name, kind, now, now, *_column_values(config)))
+        for name, config in configs.items()
+    )
+    ids, warning = [id_ for [(id_,)] in results], None
+    for queue_id, (name, config) in zip(ids, configs.items(), strict=True):
+        yield CatalogChanged(name)
+        if config.block_on_dead_letter:
+            warning = yield from _start_blocking(queue_id, name)
+    return ids, warning
 
 
 def _column_values(config: QueueConfig) -> list[Any]:
@@ -281,7 +296,7 @@ def set_paused(name: str, paused: bool) -> OperationSteps[str | None]:
         return None if paused else delay
     now: int = yield GET_TIME
     yield Statement(SET_PAUSED, (paused, now, queue.id))
-    yield from announce_pause(queue, paused)
+    yield from announce_pause(queue, paused=paused)
     return None if paused else (yield from describe_if_unattached(queue))
 
 
@@ -295,13 +310,14 @@ def describe_if_unattached(queue: Queue) -> OperationSteps[str | None]:
     )
 
 
-def announce_pause(queue: Queue, paused: bool) -> OperationSteps[None]:
-    """Notifies waiting receivers that the queue, or its topic, was paused or resumed."""
-    yield CatalogChanged(queue.name)
-    if paused:
-        yield QueuePaused(queue.id)
-    else:
-        yield from fifo.wake_receivers(queue.id)
+def announce_pause(*queues: Queue, paused: bool) -> OperationSteps[None]:
+    """Notifies waiting receivers that the queues, or their topic, were paused or resumed."""
+    for queue in queues:
+        yield CatalogChanged(queue.name)
+        if paused:
+            yield QueuePaused(queue.id)
+    if not paused:
+        yield from fifo.wake_receivers(*(queue.id for queue in queues))
 
 
 @operation()
@@ -334,7 +350,7 @@ def check_and_mark_deleted(
         )
     if not discard_messages:
         yield from _check_empty(queue)
-    yield from mark_deleted(queue, sql)
+    yield from mark_deleted(queue, sql=sql)
 
 
 def _check_empty(queue: Queue) -> OperationSteps[None]:
@@ -351,15 +367,18 @@ def _check_empty(queue: Queue) -> OperationSteps[None]:
         raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(descriptions)}")
 
 
-def mark_deleted(queue: Queue, sql: Sql = MARK_DELETED) -> OperationSteps[None]:
+def mark_deleted(*queues: Queue, sql: Sql = MARK_DELETED) -> OperationSteps[None]:
     now: int = yield GET_TIME
-    yield Statement(RELEASE_ALL_LEASES, (queue.id,))
-    yield Statement(sql, (now, queue.id))
-    if queue.config.block_on_dead_letter:
-        yield Statement(STOP_BLOCKING, (queue.id,))
-    yield from schedules.delete_schedules_of_target(queue.name)
-    yield CatalogChanged(queue.name)
-    yield QueueDeleted(queue.id, queue.name)
+    statements: list[Statement] = []
+    for queue in queues:
+        statements += Statement(RELEASE_ALL_LEASES, (queue.id,)), Statement(sql, (now, queue.id))
+        if queue.config.block_on_dead_letter:
+            statements.append(Statement(STOP_BLOCKING, (queue.id,)))
+        statements += schedules.deletion_statements(queue.name)
+    yield tuple(statements)
+    for queue in queues:
+        yield CatalogChanged(queue.name)
+        yield QueueDeleted(queue.id, queue.name)
 
 
 def _describe_count(state: str, count: int) -> str:

@@ -128,7 +128,7 @@ def end(replay: ReplayRecord, queue: Queue | None) -> OperationSteps[ReplayRecor
     now: int = yield GET_TIME
     if queue and replay.state == "copying" and not replay.stays_paused:
         yield Statement(queues.SET_PAUSED, (False, now, queue.id))
-        yield from queues.announce_pause(queue, False)
+        yield from queues.announce_pause(queue, paused=False)
     # No caller can read the replay of a deleted queue, so maintenance may delete it immediately.
     return (yield from save(replace(replay, state="done", ended_at=now if queue else 0)))
 
@@ -144,5 +144,5 @@ def attach(replay: ReplayRecord) -> OperationSteps[Queue | None]:
         if topic:
             yield from topics.attach(queue, topic, replay.expr)
             return queue
-    yield from queues.mark_deleted(queue, queues.MARK_UNATTACHED_DELETED)
+    yield from queues.mark_deleted(queue, sql=queues.MARK_UNATTACHED_DELETED)
     return None

@@ -11,6 +11,7 @@ uses the subscription's name within its topic, such as "billing".
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import compress
 from typing import Any, Final, NamedTuple
 from uuid import uuid4
 
@@ -18,10 +19,13 @@ import msgspec
 
 from mqlite.engine.admin import queues, sql_senders
 from mqlite.engine.catalog import (
+    SELECT_QUEUE,
+    SELECT_TOPIC,
     TOPIC_RETAIN_SQL,
     Queue,
     Topic,
     find_topic_of_queue,
+    get_queues_of,
     require_backing_queue,
     require_topic,
     resolve_queue,
@@ -36,7 +40,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
-    GetQueueById,
+    ExecuteMany,
     OperationSteps,
     ResolveName,
     Statement,
@@ -118,9 +122,8 @@ def ensure_topic(name: str, *, permanent: bool) -> OperationSteps[None]:
 def delete_topic(name: str) -> OperationSteps[None]:
     """Deletes a topic with its subscriptions and all their messages. Raises NotFound."""
     topic = yield from require_topic(name)
-    for subscription in topic.subscriptions:
-        yield from queues.mark_deleted((yield GetQueueById(subscription.queue_id)))
-        yield Statement(DELETE_SUBSCRIPTION, (subscription.queue_id,))
+    yield from queues.mark_deleted(*(yield from get_queues_of(topic)))
+    yield ExecuteMany(DELETE_SUBSCRIPTION, [(each.queue_id,) for each in topic.subscriptions])
     yield Statement(DELETE_TOPIC, (name,))
     yield from schedules.delete_schedules_of_target(name)
     yield CatalogChanged(name)
@@ -131,11 +134,10 @@ def set_topic_paused(name: str, paused: bool) -> OperationSteps[None]:
     """Pauses or resumes delivery from all subscriptions of a topic. Each subscription's own pause
     flag is unchanged. Raises NotFound."""
     yield MARK_SAFE_TO_RETRY
-    topic = yield from require_topic(name)
+    subscribed = yield from get_queues_of((yield from require_topic(name)))
     yield Statement(SET_TOPIC_PAUSED, (paused, name))
     yield CatalogChanged(name)
-    for subscription in topic.subscriptions:
-        yield from queues.announce_pause((yield GetQueueById(subscription.queue_id)), paused)
+    yield from queues.announce_pause(*subscribed, paused=paused)
 
 
 @operation(read_only=True)
@@ -318,21 +320,19 @@ def _create_subscriptions(
     stored_topic = yield from require_topic(topic)
     _check_subscription_limit(stored_topic, additional=len(config_by_subscription))
     now: int = yield GET_TIME
-    for name, config in config_by_subscription.items():
-        queue_name = f"{topic}/{name}"
-        if (yield ResolveName(queue_name)) is not None:
-            raise NameConflict(f"the name {queue_name!r} is taken")
-        queue = yield from _create_backing_queue(queue_name, config)
-        yield bind(
-            INSERT_SUBSCRIPTION,
-            queue_id=queue.id,
-            topic=topic,
-            name=name,
-            expr="",
-            created_at=now,
-            updated_at=now,
+    configs = {f"{topic}/{name}": config for name, config in config_by_subscription.items()}
+    for sql in SELECT_QUEUE, SELECT_TOPIC:
+        found = yield tuple(Statement(sql, (name,)) for name in configs)
+        if taken := [*compress(configs, found)]:
+            raise NameConflict(f"the name {taken[0]!r} is taken")
+    ids, _ = yield from queues.insert_queues("subscription", configs)
+    rows = [
+        INSERT_SUBSCRIPTION.bind(
+            queue_id=id_, topic=topic, name=name, expr="", created_at=now, updated_at=now
         )
-        yield CatalogChanged(queue_name)
+        for id_, name in zip(ids, config_by_subscription, strict=True)
+    ]
+    yield ExecuteMany(INSERT_SUBSCRIPTION, rows)
     yield CatalogChanged(topic)
 
 
@@ -374,9 +374,9 @@ def list_subscriptions_of(
 ) -> OperationSteps[list[SubscriptionBacklog]]:
     """Returns a page of a topic's subscriptions, with their message counts. Raises NotFound."""
     stored_topic = yield from require_topic(topic)
-    remaining = [each for each in stored_topic.subscriptions if each.name > after_name]
-    page = []
-    for subscription in remaining[:limit]:
-        [(waiting, locked)] = yield bind(COUNT_UNFINISHED, queue_id=subscription.queue_id)
-        page.append(SubscriptionBacklog(subscription.name, subscription.queue_id, waiting, locked))
-    return page
+    page = [each for each in stored_topic.subscriptions if each.name > after_name][:limit]
+    counts = yield tuple(bind(COUNT_UNFINISHED, queue_id=each.queue_id) for each in page)
+    return [
+        SubscriptionBacklog(each.name, each.queue_id, waiting, locked)
+        for each, [(waiting, locked)] in zip(page, counts, strict=True)
+    ]

@@ -17,6 +17,7 @@ if not TYPE_CHECKING:
         "delivery_status",
         "dropped",
         "dependents",
+        "fan_out",
         "job_results",
         "publishing",
         "receive",

@@ -91,49 +91,33 @@ class _JobBatch(msgspec.Struct):
     """The `head` column of each of these messages."""
 
 
-def insert_messages(
+def insert_ungrouped(
     queue: Queue,
     messages: Sequence[OutMessage],
     contents: Sequence[ContentColumns],
     times: SendTimes,
-    *,
-    is_last_statement: bool = False,
 ) -> OperationSteps[list[int]]:
-    """Inserts messages into one queue, and returns their sequence numbers.
-
-    `contents` has each message's body and properties, or the id of the row that holds them. Pass
-    `is_last_statement` if the operation ends here, so that the store can commit with the insert.
-    """
+    """Inserts messages without FIFO groups into one queue, and returns their sequence numbers. The
+    operation must end here, because the store may commit with the insert."""
     if not messages:
         return []
     state_and_times = state_and_time_values(queue, times, for_job=False)
     rows: list[Row] = []
-    has_fifo_groups = queue.is_strict_fifo
     for index, message in enumerate(messages):
         rows.append(state_and_times + columns.sender_column_values(message, contents[index]))
-        if message.group_id:
-            has_fifo_groups = True
-    head_count = len(rows)
-    if has_fifo_groups:
-        groups = [queue.fifo_group_of(message.group_id) for message in messages]
-        head_flags = yield from fifo.compute_head_flags(queue.id, groups)
-        head_count = sum(head_flags)
-        fifo_columns = zip(groups, head_flags, strict=True)
-        rows = [
-            row + group_and_head for row, group_and_head in zip(rows, fifo_columns, strict=True)
-        ]
-    expires_at = state_and_times[EXPIRES_AT_INDEX]
-    yield from effects_of_insert(queue, times, expires_at, len(rows), head_count)
-    placeholders = GROUPED_PLACEHOLDERS if has_fifo_groups else UNGROUPED_PLACEHOLDERS
-    statement = Insert(INSERT_MESSAGES_PREFIX, placeholders, rows)
-    seqs: list[int] = yield (FinalStatement(statement) if is_last_statement else statement)
+    yield from effects_of_insert(
+        queue, times, state_and_times[EXPIRES_AT_INDEX], len(rows), len(rows)
+    )
+    seqs: list[int] = yield FinalStatement(
+        Insert(INSERT_MESSAGES_PREFIX, UNGROUPED_PLACEHOLDERS, rows)
+    )
     return seqs
 
 
 def insert_job_messages(
     jobs: Sequence[JobMessage], contents: Sequence[ContentColumns]
 ) -> OperationSteps[list[int]]:
-    """Like `insert_messages` for the messages of jobs, which may differ in queue and time. It uses
+    """Inserts the messages of jobs, which may differ in queue and time. It uses
     one statement for all."""
     # Compute `line` and `head`, queue by queue. Each queue gets an iterator over these pairs, in
     # the order of its jobs.

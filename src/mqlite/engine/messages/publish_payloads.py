@@ -102,7 +102,7 @@ def store_published_contents(
     *,
     for_history: bool = False,
 ) -> OperationSteps[dict[int, ContentColumns]]:
-    """Stores the body and properties of each message that has at least one copy.
+    """Stores the body and properties of each message in `copy_counts`.
 
     A message is identified by its index in `messages`. For the message at index `i`:
 
@@ -112,7 +112,7 @@ def store_published_contents(
 
     With `for_history`, every message gets a payload, and their ids ascend with the index.
     """
-    indexes = [index for index, count in copy_counts.items() if count]
+    indexes = [*copy_counts]
     without_options = [
         index for index in indexes if publish_options_of(messages[index]) == NO_PUBLISH_OPTIONS
     ]

@@ -13,12 +13,9 @@ from functools import partial
 from types import MappingProxyType
 
 from mqlite.durations import MAX_MS
-from mqlite.engine import content
-from mqlite.engine.catalog import Queue, Topic, require_topic
-from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.catalog import Topic, require_topic
 from mqlite.engine.ids import message_id_for_idempotency_key
-from mqlite.engine.messages import send
-from mqlite.engine.messages.insertion import SendTimes, insert_messages
+from mqlite.engine.messages import fan_out, send
 from mqlite.engine.messages.publish_payloads import (
     COUNT_CONFLICT,
     NO_PUBLISH_OPTIONS,
@@ -29,9 +26,16 @@ from mqlite.engine.messages.publish_payloads import (
 )
 from mqlite.engine.messages.routing import Routes, update_routes
 from mqlite.engine.sizes import check_fan_out, check_text
-from mqlite.engine.state import dedup, topic_history
+from mqlite.engine.state import topic_history
 from mqlite.engine.state.finished import IDEMPOTENCY_KEY_RETENTION_MS
-from mqlite.engine.steps import GET_TIME, GetQueueById, Operation, OperationSteps, Statement, bind
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    Operation,
+    OperationSteps,
+    Row,
+    Statement,
+)
 from mqlite.errors import DedupConflict, InvalidArgument, NoSubscription
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.messages import Publication, Published
@@ -143,57 +147,40 @@ def _publish(
     )
     visible_times = [each.scheduled_at_ms for each in results]
 
-    fast_path_queues = yield from _fast_path_queues(topic, messages)
-    if fast_path_queues:
-        copy_counts = [len(fast_path_queues)] * len(messages)
-        if topic.retain_ms:
-            yield from topic_history.lock_order(topic, messages)
-        contents = yield from content.store_contents(
-            messages, copy_counts, force_payloads=bool(topic.retain_ms)
-        )
-        if topic.retain_ms:
-            by_index = dict(enumerate(contents))
-            yield from topic_history.record(topic, messages, by_index, now, visible_times)
-        times = SendTimes(now, visible_at=now, ttl_ms=0)
-        for queue in fast_path_queues:
-            yield from insert_messages(queue, messages, contents, times)
-        return results
-
-    new_indexes = yield from _check_idempotency_keys(
-        messages, results, all_or_none=all_or_none, is_acknowledged=is_acknowledged
+    routes = update_routes(
+        routes, topic, messages, now, visible_times, is_acknowledged=is_acknowledged
     )
-    if new_indexes:
-        routes = update_routes(
-            routes, topic, messages, now, visible_times, is_acknowledged=is_acknowledged
+    copies = fan_out.FanOut(topic, (yield from fan_out.get_targets(routes)), messages, now)
+    # The order of the ids is that of their locks.
+    ids = sorted({each.message_id for each in messages if each.idempotency_key})
+    found = yield from copies.read([Statement(SELECT_EARLIER_PUBLICATION, (id_,)) for id_ in ids])
+    new_indexes = yield from _check_idempotency_keys(
+        messages,
+        dict(zip(ids, found, strict=True)),
+        results,
+        all_or_none=all_or_none,
+        is_acknowledged=is_acknowledged,
+    )
+    if not new_indexes:
+        return results
+    yield from fan_out.report_filter_failures(routes)
+    if len(new_indexes) < len(messages) or not topic.takes_every_message:
+        copies.targets, results.missed = _choose_deliveries(
+            copies.targets, messages, {*new_indexes}, is_acknowledged
         )
-        results.missed = yield from _insert_deliveries(
-            routes, messages, new_indexes, visible_times, now, is_acknowledged
-        )
+    copy_counts = yield from copies.count_copies(new_indexes)
+    if topic.retain_ms and ids:
+        yield from _drop_unmatched_repeats(topic, messages, copy_counts, now)
+    contents = yield from store_published_contents(
+        messages, copy_counts, visible_times, for_history=bool(topic.retain_ms)
+    )
+    yield from copies.insert(contents, visible_times)
     return results
-
-
-def _fast_path_queues(topic: Topic, messages: Sequence[Publication]) -> OperationSteps[list[Queue]]:
-    """Returns the subscriptions' queues if every message can simply be inserted into every queue.
-
-    Returns an empty list if the publish needs more work: a subscription has a filter or requires a
-    group, a queue has a deduplication window (it drops recently seen messages), or a message has an
-    idempotency key, a delay or a scheduled time.
-    """
-    if not topic.takes_every_message or set(map(publish_options_of, messages)) != {
-        NO_PUBLISH_OPTIONS
-    }:
-        return []
-    queues: list[Queue] = []
-    for subscription in topic.subscriptions:
-        queue: Queue = yield GetQueueById(subscription.queue_id)
-        if queue.config.dedup_window_ms:
-            return []
-        queues.append(queue)
-    return queues
 
 
 def _check_idempotency_keys(
     messages: Sequence[Publication],
+    stored_by_id: Mapping[str, list[Row]],
     results: PublishResults,
     *,
     all_or_none: bool,
@@ -221,7 +208,7 @@ def _check_idempotency_keys(
         if is_repeated_in_call:
             earlier_fingerprint, earlier_visible_at = new_in_call[message.message_id]
         else:
-            rows = yield bind(SELECT_EARLIER_PUBLICATION, message_id=message.message_id)
+            rows = stored_by_id[message.message_id]
             if not rows:
                 new_in_call[message.message_id] = fingerprint, results[index].scheduled_at_ms
                 new_indexes.append(index)
@@ -239,7 +226,7 @@ def _check_idempotency_keys(
             raise _conflict_error()
         else:
             if is_acknowledged and not is_repeated_in_call:
-                yield Statement(COUNT_CONFLICT, (payload_id,))
+                yield ExecuteMany(COUNT_CONFLICT, [(payload_id,)])
             conflicts[index] = _conflict_error()
     results.conflicts = conflicts
     return new_indexes
@@ -249,89 +236,37 @@ def _conflict_error() -> DedupConflict:
     return DedupConflict("the idempotency key was already used with another message")
 
 
-def _insert_deliveries(
-    routes: Routes,
+def _choose_deliveries(
+    targets: fan_out.Targets,
     messages: Sequence[Publication],
-    new_indexes: Sequence[int],
-    visible_times: list[int],
-    now: int,
+    new_indexes: set[int],
     is_acknowledged: bool,
-) -> OperationSteps[dict[int, str]]:
-    """Inserts the new messages into the queues that `routes` selects, and reports filter errors.
-    Returns the value of `PublishResults.missed`."""
-    for failure in routes.failures:
-        yield failure  # a subscription's filter raised an error, which the store will log
-        event = send.FILTER_FAILURE_EVENTS[failure.stage]
-        yield CountMessageEvent(event, failure.queue_id, failure.count)
-
-    # Decide which messages each queue gets. A queue with a deduplication window can drop some.
+) -> tuple[fan_out.Targets, dict[int, str]]:
+    """Returns the targets of the new messages, and `PublishResults.missed`. Raises GroupRequired."""
+    chosen: fan_out.Targets = []
     missed: dict[int, str] = {}
-    new_index_set = set(new_indexes)
-    copy_counts = dict.fromkeys(new_indexes, 0)
-    dedup_results: list[tuple[Queue, dedup.DedupResult]] = []
-    for subscription, matching_indexes in routes.indexes_by_subscription:
-        queue: Queue = yield GetQueueById(subscription.queue_id)
-        indexes = [index for index in matching_indexes if index in new_index_set]
+    for queue, matching_indexes in targets:
+        indexes = [index for index in matching_indexes if index in new_indexes]
         if is_acknowledged and queue.config.ordering_mode == "group_fifo":
             missed |= {index: queue.name for index in indexes if not messages[index].group_id}
             indexes = [index for index in indexes if messages[index].group_id]
-        send.check_group_ids(queue, [messages[index] for index in indexes])
-        dedup_result = yield from dedup.find_duplicates(queue, messages, indexes, now)
-        dedup_results.append((queue, dedup_result))
-        for index in dedup_result.new_indexes:
-            copy_counts[index] += 1
+        send.check_group_ids(queue, map(messages.__getitem__, indexes))
+        chosen.append((queue, indexes))
+    return chosen, missed
 
-    topic = routes.topic
-    if topic.retain_ms:
-        for index in [index for index, count in copy_counts.items() if not count]:
-            if (yield from _repeats_unmatched(topic, messages[index], now)):
+
+def _drop_unmatched_repeats(
+    topic: Topic, messages: Sequence[Publication], copy_counts: dict[int, int], now: int
+) -> OperationSteps[None]:
+    """Removes each retry of a message that no subscription has matched. No delivery remembers its key,
+    so the publisher does not see a duplicate, but the history must not get it twice."""
+    unmatched = [i for i, count in copy_counts.items() if not count and messages[i].idempotency_key]
+    if unmatched:
+        after = now - IDEMPOTENCY_KEY_RETENTION_MS
+        found = yield tuple(
+            topic_history.select_fingerprints(topic, messages[i].message_id, after)
+            for i in unmatched
+        )
+        for index, rows in zip(unmatched, found, strict=True):
+            if (compute_fingerprint(messages[index]),) in rows:
                 del copy_counts[index]
-        yield from send.reserve_for_history(topic, messages, copy_counts, dedup_results)
-    content_by_index = yield from store_published_contents(
-        messages, copy_counts, visible_times, for_history=bool(topic.retain_ms)
-    )
-    if topic.retain_ms:
-        yield from topic_history.record(topic, messages, content_by_index, now, visible_times)
-    for queue, dedup_result in dedup_results:
-        seq_by_index: dict[int, int] = {}
-        for visible_at, indexes in _split_by_time(
-            queue, messages, dedup_result.new_indexes, visible_times
-        ):
-            new_seqs = yield from insert_messages(
-                queue,
-                [messages[index] for index in indexes],
-                [content_by_index[index] for index in indexes],
-                SendTimes(now, visible_at, ttl_ms=0),
-            )
-            seq_by_index.update(zip(indexes, new_seqs, strict=True))
-        yield from dedup.record_keys(queue, dedup_result, seq_by_index, now)
-    return missed
-
-
-def _split_by_time(
-    queue: Queue, messages: Sequence[Publication], indexes: Sequence[int], visible_times: list[int]
-) -> list[tuple[int, list[int]]]:
-    """Returns batches of indexes with their common time, as `insert_messages` needs them. A message
-    joins an earlier batch only if that keeps its FIFO group in order."""
-    batches: list[tuple[int, list[int]]] = []
-    last_of_time: dict[int, int] = {}
-    last_of_group: dict[str | None, int] = {}
-    for index in indexes:
-        visible_at, group = visible_times[index], queue.fifo_group_of(messages[index].group_id)
-        if last_of_time.get(visible_at, -1) < last_of_group.get(group, 0):
-            last_of_time[visible_at] = len(batches)
-            batches.append((visible_at, []))
-        _, batch = batches[last_of_time[visible_at]]
-        batch.append(index)
-        if group is not None:
-            last_of_group[group] = last_of_time[visible_at]
-    return batches
-
-
-def _repeats_unmatched(topic: Topic, message: Publication, now: int) -> OperationSteps[bool]:
-    """Whether the message is the retry of one that no subscription has matched. No delivery remembers
-    its key, so the publisher does not see a duplicate, but the history must not get it twice."""
-    if not message.idempotency_key:
-        return False
-    fingerprint, after = compute_fingerprint(message), now - IDEMPOTENCY_KEY_RETENTION_MS
-    return (yield from topic_history.has_publication(topic, message.message_id, fingerprint, after))

@@ -17,6 +17,7 @@ from mqlite.engine.messages import receive_attempts
 from mqlite.engine.messages.claim_sql import ANY_READY
 from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages
 from mqlite.engine.messages.claiming.claim_obstacles import remove_obstacles
+from mqlite.engine.messages.claiming.followers import lease_followers
 from mqlite.engine.messages.claiming.last_deliveries import (
     release_excess_last_deliveries,
 )
@@ -33,6 +34,7 @@ from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
     RUNS_WITHOUT_WRITE_LOCK,
+    SUPPORTS_COMBINED_WRITES,
     GetEarliestDueTime,
     OperationSteps,
     bind,
@@ -69,6 +71,7 @@ def claim(
     max_starts: int = 0,
     served_queues: Sequence[str] = (),
     strict_order: bool = False,
+    per_group: int = 1,
 ) -> OperationSteps[ClaimedMessages]:
     """Claims up to `limit` messages. The batch ends at 32 MiB, but has at least one message if any
     is ready.
@@ -89,6 +92,7 @@ def claim(
     - `served_queues`: all the queues that the receiver reads, if it reads several. When jobs in
       different queues share a concurrency or rate limit, the claim uses this list to choose a job.
     - `strict_order`: the receiver always tries `served_queues` in the given order.
+    - `per_group`: the most messages of one FIFO group; see `claiming/followers.py`.
 
     Raises NotFound, InvalidArgument, and any error from `reserve_memory`; then nothing is claimed.
     """
@@ -143,7 +147,14 @@ def claim(
     deadline = now + (lease_ms or queue.config.lock_duration_ms)
     # The helpers in the loop can save a round trip by committing together with their SQL. They must
     # not do so with `attempt_id` or `max_last_deliveries`, which may need more SQL after the loop.
-    may_commit = not attempt_id and max_last_deliveries is None
+    takes_followers = per_group > 1 and mode == "peek_lock"
+    may_commit = not (attempt_id or takes_followers) and max_last_deliveries is None
+    # Last deliveries are rare, so on PostgreSQL the first try assumes that there are none.
+    unless_last = (
+        not (may_commit or attempt_id or takes_followers or prefetch_rule)
+        and mode == "peek_lock"
+        and (yield SUPPORTS_COMBINED_WRITES)
+    )
 
     # Take the messages. A try can find nothing although the queue is not empty, for example if it
     # is still undecided whether a job's concurrency limit lets it run. `remove_obstacles` deals
@@ -154,7 +165,7 @@ def claim(
             yield from delete_ready_messages(
                 queue, claimed, limit, MAX_RESPONSE_BYTES, now, reserve_memory
             )
-        elif limit == 1 and not prefetch_rule:
+        elif limit == 1 and not (prefetch_rule or unless_last):
             yield from lease_one(queue, claimed, now, deadline, token, reserve_memory, may_commit)
         else:
             yield from lease_batch(
@@ -166,8 +177,9 @@ def claim(
                 deadline,
                 token,
                 reserve_memory,
-                may_commit,
+                may_commit or unless_last,
                 prefetch_rule,
+                unless_last=unless_last,
             )
         if claimed:
             break
@@ -179,8 +191,9 @@ def claim(
             claimant,
             counting_starts,
             is_first_try=try_number == 0,
-            may_commit=may_commit,
+            may_commit=may_commit or unless_last,
         )
+        unless_last = False
         if counting_starts:
             # The claim counts as the start, so the job must not wait in the worker.
             limit, may_commit = min(limit, max(max_starts, idle_handlers)), False
@@ -192,6 +205,8 @@ def claim(
         # The tries are used up, but ready messages might remain.
         claimed.has_more = True
 
+    if takes_followers:
+        yield from lease_followers(queue, claimed, limit, per_group, now, reserve_memory)
     if max_last_deliveries is not None and mode == "peek_lock":
         yield from release_excess_last_deliveries(queue, claimed, max_last_deliveries, now)
     if counting_starts:

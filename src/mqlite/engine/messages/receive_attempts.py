@@ -20,7 +20,7 @@ from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.restoring import DeletedMessage
 from mqlite.engine.names import possible_index_keys
 from mqlite.engine.statements import LockKeySpec, Sql, in_list
-from mqlite.engine.steps import OperationSteps, Row, Statement, bind
+from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease, MessageData, ReceiveMode
 
@@ -151,14 +151,14 @@ def record_attempt(
     if not claimed.deleted_messages:
         attempt.locked = claimed.leases()
     expires_at = now + max(queue.config.lock_duration_ms, MIN_RECORD_LIFETIME_MS)
-    yield bind(
-        UPSERT_ATTEMPT,
+    row = UPSERT_ATTEMPT.bind(
         queue_id=queue.id,
         attempt_id=claimed.attempt_id,
         mode=mode,
         answer=_encode(attempt),
         expires_at=expires_at,
     )
+    yield ExecuteMany(UPSERT_ATTEMPT, [row])
 
 
 def find_attempt(queue: Queue, attempt_id: str, now: int) -> OperationSteps[ReceiveAttempt | None]:

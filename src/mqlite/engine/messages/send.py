@@ -7,7 +7,7 @@ A send has these stages:
   is called the *routes*. Each subscription is a queue, and gets its own copy of the message.
 - If a queue has a deduplication window, drop the messages that the queue has already accepted
   within that period.
-- Insert the rows. `insertion.py` does this.
+- Insert the rows. `insertion.py` does this for a plain queue, and otherwise `fan_out.py`.
 
 A send that needs only one SQL statement is atomic without a transaction. mqlite may then run it
 without first taking the database's write lock, which is faster. If the send turns out to need more
@@ -18,29 +18,29 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from types import MappingProxyType
 from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.catalog import Queue, Topic, require_queue
-from mqlite.engine.effects import CountMessageEvent, FilterFailureStage
+from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.messages import fan_out
 from mqlite.engine.messages.insertion import (
     SendTimes,
-    insert_messages,
+    insert_ungrouped,
     insert_without_write_lock,
 )
 from mqlite.engine.messages.routing import Routes, update_routes
 from mqlite.engine.names import check_nonempty_text, queue_not_found_error
 from mqlite.engine.sizes import check_metadata, metadata_length
-from mqlite.engine.state import dedup, removal, topic_history
-from mqlite.engine.state.dedup import DedupResult
+from mqlite.engine.state import removal, topic_history
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     MAX_ROWS_PER_INSERT,
     RUNS_WITHOUT_WRITE_LOCK,
-    GetQueueById,
     MarkSafeToRetry,
     Operation,
     OperationSteps,
@@ -64,12 +64,7 @@ _SHORT_METADATA_CHARS: Final = MAX_TEXT_BYTES // 4
 """Metadata of this many characters is within every size limit, even at four bytes per character."""
 ESTIMATED_ROW_BYTES: Final = 512
 """The estimated bytes of a message's row, without its content."""
-FILTER_FAILURE_EVENTS: Final[dict[FilterFailureStage, str]] = {
-    "compile": "filter_uncompiled",
-    "evaluate": "filter_failed",
-}
-"""The metric that counts the errors of subscription filters. The key says whether the filter failed
-to compile, or failed while it was evaluated for a message."""
+_get_group_id: Final = attrgetter("group_id")
 
 SELECT_CANCELABLE: Final = Sql.for_update(f"""
     SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
@@ -173,9 +168,11 @@ def _send(
         if needs_several_statements and (yield RUNS_WITHOUT_WRITE_LOCK):
             seq = yield from insert_without_write_lock(queue, messages[0], times)
             return SequenceNumbers([seq])
+    if queue.is_strict_fifo or any(map(_get_group_id, messages)):
+        return (yield from _insert_copies(None, [(queue, range(len(messages)))], messages, times))
     if not contents:
         contents = yield from content.store_contents(messages)
-    seqs = yield from insert_messages(queue, messages, contents, times, is_last_statement=True)
+    seqs = yield from insert_ungrouped(queue, messages, contents, times)
     return SequenceNumbers(seqs)
 
 
@@ -186,137 +183,46 @@ def _send_with_deduplication(
         # If a commit's outcome is unknown, the store may run this send again, because the queue
         # would drop a second copy. The other half of the window is for the retry's own duration.
         yield MarkSafeToRetry(queue.config.dedup_window_ms / 1000 / 2)
-    all_indexes = range(len(messages))
-    dedup_result = yield from dedup.find_duplicates(queue, messages, all_indexes, times.now)
-    return (yield from _insert_new_messages([(queue, dedup_result)], messages, times))
+    return (yield from _insert_copies(None, [(queue, range(len(messages)))], messages, times))
 
 
 def _send_to_topic(
     topic: Topic, messages: Sequence[OutMessage], times: SendTimes, routes: Routes | None
 ) -> OperationSteps[SequenceNumbers]:
     routes = update_routes(routes, topic, messages, times.now, [times.visible_at] * len(messages))
-    for failure in routes.failures:
-        yield failure  # the store logs the filter's error after the commit
-        event = FILTER_FAILURE_EVENTS[failure.stage]
-        yield CountMessageEvent(event, failure.queue_id, failure.count)
-    dedup_results: list[tuple[Queue, DedupResult]] = []
-    for subscription, indexes in routes.indexes_by_subscription:
-        queue: Queue = yield GetQueueById(subscription.queue_id)
-        check_group_ids(queue, [messages[index] for index in indexes])
-        dedup_result = yield from dedup.find_duplicates(queue, messages, indexes, times.now)
-        dedup_results.append((queue, dedup_result))
-    retaining_topic = topic if topic.retain_ms else None
-    return (yield from _insert_new_messages(dedup_results, messages, times, retaining_topic))
+    yield from fan_out.report_filter_failures(routes)
+    targets = yield from fan_out.get_targets(routes)
+    for queue, indexes in targets:
+        check_group_ids(queue, map(messages.__getitem__, indexes))
+    return (yield from _insert_copies(topic, targets, messages, times))
 
 
-def _insert_new_messages(
-    dedup_results: Sequence[tuple[Queue, DedupResult]],
-    messages: Sequence[OutMessage],
-    times: SendTimes,
-    retaining_topic: Topic | None = None,
+def _insert_copies(
+    topic: Topic | None, targets: fan_out.Targets, messages: Sequence[OutMessage], times: SendTimes
 ) -> OperationSteps[SequenceNumbers]:
-    """Inserts into each queue the messages that its `DedupResult` lists as new, and adds them to the
-    history of `retaining_topic`.
-
-    If `messages` has just one message, a conflict is raised as DedupConflict. Otherwise the
-    conflicts are returned in the result.
-    """
-    copy_counts = dict.fromkeys(range(len(messages)), 0)
-    for _, dedup_result in dedup_results:
-        for index in dedup_result.new_indexes:
-            copy_counts[index] += 1
-    if retaining_topic is not None:
-        yield from reserve_for_history(retaining_topic, messages, copy_counts, dedup_results)
-    content_by_index = yield from _store_contents_once(
-        copy_counts, messages, for_history=retaining_topic is not None
+    """Raises the conflict of a single message as DedupConflict, and returns those of a batch."""
+    copies = fan_out.FanOut(topic, targets, messages, times.now)
+    yield from copies.read()
+    counts = yield from copies.count_copies(range(len(messages)))
+    contents = yield from content.store_contents(
+        [messages[index] for index in counts],
+        [*counts.values()],
+        force_payloads=bool(copies.history),
     )
-    if retaining_topic is not None:
-        visible_times = [times.visible_at] * len(messages)
-        yield from topic_history.record(
-            retaining_topic, messages, content_by_index, times.now, visible_times, times.ttl_ms
-        )
-
-    # Insert the copies. If several queues get a message, the last queue's number is returned.
-    seqs = SequenceNumbers([0] * len(messages))
-    for queue, dedup_result in dedup_results:
-        seq_by_index = yield from _insert_into_queue(
-            queue, dedup_result, messages, content_by_index, times
-        )
-        for index, seq in seq_by_index.items():
-            seqs[index] = seq
-
-    # Report a conflict only if no queue has accepted the message. Its number is then still 0.
+    seq_by_index = yield from copies.insert(
+        dict(zip(counts, contents, strict=True)), [times.visible_at] * len(messages), times.ttl_ms
+    )
+    seqs = SequenceNumbers([seq_by_index.get(index, 0) for index in range(len(messages))])
+    # Report a conflict only if no queue has accepted the message. Its number is then 0.
     seqs.conflicts = {
         index: _conflict_error(messages[index])
-        for _, dedup_result in dedup_results
-        for index in dedup_result.conflicts
+        for result in copies.dedup_results.values()
+        for index in result.conflicts
         if not seqs[index]
     }
     if seqs.conflicts and len(messages) == 1:
         raise seqs.conflicts[0]
     return seqs
-
-
-def reserve_for_history(
-    topic: Topic,
-    messages: Sequence[OutMessage],
-    copy_counts: dict[int, int],
-    dedup_results: Sequence[tuple[Queue, DedupResult]],
-) -> OperationSteps[None]:
-    """Raises the count of each message that the history keeps, so that it is stored. The
-    history leaves out only a message that every matching subscription has dropped as a duplicate."""
-    dropped = {
-        index
-        for _, result in dedup_results
-        for index in (
-            *result.duplicates_of_stored,
-            *result.duplicates_within_call,
-            *result.conflicts,
-        )
-    }
-    kept = [index for index, count in copy_counts.items() if count or index not in dropped]
-    for index in kept:
-        copy_counts[index] += 1
-    yield from topic_history.lock_order(topic, [messages[index] for index in kept])
-
-
-def _store_contents_once(
-    copy_counts: Mapping[int, int], messages: Sequence[OutMessage], *, for_history: bool
-) -> OperationSteps[dict[int, content.ContentColumns]]:
-    """Stores each new message's content once, for all queues that get a copy. Returns the contents
-    by index in `messages`."""
-    stored_indexes = [index for index, count in copy_counts.items() if count]
-    stored_contents = yield from content.store_contents(
-        [messages[index] for index in stored_indexes],
-        [copy_counts[index] for index in stored_indexes],
-        force_payloads=for_history,
-    )
-    return dict(zip(stored_indexes, stored_contents, strict=True))
-
-
-def _insert_into_queue(
-    queue: Queue,
-    dedup_result: DedupResult,
-    messages: Sequence[OutMessage],
-    content_by_index: Mapping[int, content.ContentColumns],
-    times: SendTimes,
-) -> OperationSteps[dict[int, int]]:
-    """Inserts the messages that are new to this queue. Returns sequence numbers by index in
-    `messages`. A duplicate gets the number of its original."""
-    seq_by_index = dict(dedup_result.duplicates_of_stored)
-    new_indexes = dedup_result.new_indexes
-    if new_indexes:
-        new_seqs = yield from insert_messages(
-            queue,
-            [messages[index] for index in new_indexes],
-            [content_by_index[index] for index in new_indexes],
-            times,
-        )
-        seq_by_index.update(zip(new_indexes, new_seqs, strict=True))
-        yield from dedup.record_keys(queue, dedup_result, seq_by_index, times.now)
-    for index, original_index in dedup_result.duplicates_within_call.items():
-        seq_by_index[index] = seq_by_index[original_index]
-    return seq_by_index
 
 
 def _conflict_error(message: OutMessage) -> DedupConflict:

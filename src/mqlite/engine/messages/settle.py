@@ -7,6 +7,7 @@ from typing import Final
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import job_results
+from mqlite.engine.messages.claiming import followers
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import (
     failure_history,
@@ -31,7 +32,7 @@ from mqlite.engine.steps import (
     bind,
     operation,
 )
-from mqlite.errors import LockLost
+from mqlite.errors import InvalidArgument, LockLost
 from mqlite.types.activity import AttemptReport
 from mqlite.types.limits import MAX_TEXT_BYTES
 
@@ -91,6 +92,11 @@ def complete(
                 return  # a retry of a request that has succeeded
             raise lock_lost_error(seq)
         ref = message_refs.message_ref_from_row(rows[0])
+        if not ref.is_head and (yield from followers.find_out_of_order(queue, {(seq, token): ref})):
+            raise InvalidArgument(
+                f"message {seq} cannot be completed ahead of an earlier message of its group; with"
+                " batch_per_group, skip the rest of a group after a failure"
+            )
         short_results = None
         if result:
             # `store_long_results` stores the result only if it is long. A short result is returned

@@ -7,6 +7,7 @@ A message is completed in one of three ways:
 1. A fast path for messages that carry a job and need no cleanup of other rows (`plain_jobs`).
 2. A fast path for *simple* messages, which have no FIFO group, separately stored body, failure
    history or job. One DELETE completes them, and may be committed before the rest of the batch.
+   PostgreSQL extends this path to all messages without a job (`CompleteMessages`).
 3. The general path, for all other messages.
 """
 
@@ -19,6 +20,7 @@ from typing import Final
 from mqlite.engine.catalog import Queue, resolve_queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import job_results, plain_jobs
+from mqlite.engine.messages.claiming import followers
 from mqlite.engine.messages.settle import IS_SIMPLE_MESSAGE
 from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.state import receipts, removal
@@ -30,6 +32,9 @@ from mqlite.engine.state.worker_leases import lease_is_live_sql
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
+    IN_APP_TRANSACTION,
+    SUPPORTS_COMBINED_WRITES,
+    CompleteMessages,
     DeleteWithReceipts,
     ExecuteMany,
     FinalStatement,
@@ -147,20 +152,15 @@ def _complete_chunk(
 ) -> OperationSteps[tuple[list[Lease], set[Lease]]]:
     """Tries the fast paths, and then the general path if messages remain. Returns the leases that
     the general path completed, and the leases that are lost."""
-    remaining_count = len(leases)
-    # The fast paths neither keep copies of completed messages nor advance FIFO groups.
-    if not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard":
-        completed_jobs, fast_path_count = yield from _complete_by_fast_paths(
-            queue, leases, job_return_values, reports, now
-        )
-        remaining_count -= fast_path_count
-        if remaining_count <= 0:
-            return [], set()
-        # Remove the completed jobs. The completed simple messages stay in the list, because their
-        # DELETE returns only a count. The general path will not find them, and their receipts keep
-        # `_find_lost_leases` from reporting them as lost.
-        leases = [lease for lease in leases if lease not in completed_jobs]
-
+    completed_jobs, fast_path_count = yield from _complete_by_fast_paths(
+        queue, leases, job_return_values, reports, now
+    )
+    remaining_count = len(leases) - fast_path_count
+    if remaining_count <= 0:
+        return [], set()
+    # The other completed messages stay in the list, because their step returns only a count. The general
+    # path will not find them, and their receipts keep `_find_lost_leases` from reporting them as lost.
+    leases = [lease for lease in leases if lease not in completed_jobs]
     completed = yield from _complete_by_general_path(queue, leases, job_return_values, reports, now)
     lost: set[Lease] = set()
     if len(completed) < remaining_count:
@@ -181,22 +181,30 @@ def _complete_by_fast_paths(
     job_leases = [
         lease for lease in leases if lease[_SEQ] in reports or job_return_values.get(lease)
     ]
+    may_be_simple = (
+        not queue.config.retain_completed_ms and queue.config.ordering_mode == "standard"
+    )
     completed_jobs = yield from plain_jobs.complete(
-        queue, job_leases, job_return_values, reports, now
+        queue, job_leases if may_be_simple else [], job_return_values, reports, now
     )
     completed_count = len(completed_jobs)
-    may_have_simple_messages = len(job_leases) < len(leases)
-    if may_have_simple_messages:
+    if other_count := len(leases) - len(job_leases):
         # If the request lists one message with several tokens, the dict keeps only the last token.
         # The general path checks the other tokens.
         token_by_seq = dict(leases)
-        completed_count += yield DeleteWithReceipts(
+        delete_simple = DeleteWithReceipts(
             DELETE_SIMPLE_MESSAGES,
             INSERT_COMPLETION_RECEIPTS,
             DELETE_SIMPLE_MESSAGES.bind(
                 leases=json.dumps(token_by_seq), queue_id=queue.id, now=now
             ),
         )
+        if (yield SUPPORTS_COMBINED_WRITES) and not (yield IN_APP_TRANSACTION):
+            completed_count += yield CompleteMessages(
+                queue.id, other_count, delete_simple, may_be_simple
+            )
+        elif may_be_simple:
+            completed_count += yield delete_simple
     if completed_count:
         yield CountMessageEvent("completed", queue.id, completed_count)
     return set(completed_jobs), completed_count
@@ -219,6 +227,11 @@ def _complete_by_general_path(
         ref_by_stored_lease[ref.seq, token] = ref
     # Keep the messages whose stored token matches the token in the request.
     refs = {lease: ref_by_stored_lease[lease] for lease in leases if lease in ref_by_stored_lease}
+    if out_of_order := (yield from followers.find_out_of_order(queue, refs)):
+        # The caller regards them as lost, so their leases would block the group until they expire.
+        yield from release(queue, out_of_order, now)
+        for lease in out_of_order:
+            del refs[lease]
 
     values_and_refs = [
         (job_return_values[lease], ref)

@@ -38,6 +38,7 @@ from mqlite.engine.steps import (
     TransactionPlan,
     bind,
     operation,
+    without_early_commit,
 )
 from mqlite.errors import (
     DedupConflict,
@@ -385,9 +386,8 @@ def _record_and_send(
         publication = Publication(**fields, idempotency_key=idempotency_key)
         # The schedule may have got another message since the filters ran.
         routes = routed.routes if routed and routed.message == OutMessage(**fields) else None
-        yield from publishing.publish(
-            target.name, [publication], max_bytes=None, routes=routes
-        ).create_steps()
+        publish = publishing.publish(target.name, [publication], max_bytes=None, routes=routes)
+        yield from without_early_commit(publish.create_steps())
     elif schedule.job is not None:
         job = schedule._build_job(schedule.queue, OutMessage(**fields))
         [enqueued] = yield from job_enqueueing.enqueue([job], max_bytes=MAX_INT64).create_steps()
@@ -399,7 +399,8 @@ def _record_and_send(
                 )
             )
     else:
-        yield from send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None).create_steps()
+        sending = send.send(schedule.queue, [OutMessage(**fields)], max_bytes=None)
+        yield from without_early_commit(sending.create_steps())
     return (
         yield from run_history.record_run(
             schedule, scheduled_for, now, "running", message_id=message_id

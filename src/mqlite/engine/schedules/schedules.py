@@ -209,9 +209,14 @@ def delete(ref: ScheduleRef) -> OperationSteps[None]:
 def delete_schedules_of_target(target: str, name: str | None = None) -> OperationSteps[None]:
     """Deletes one schedule of a queue or topic, or all of them if `name` is None. Runs that are
     queued (waiting to start) are deleted too; maintenance deletes the other runs later."""
-    yield Statement(DELETE_QUEUED_RUNS, (target, name))
-    yield Statement(DELETE_LIMIT_OPTIONS, (target, name))
-    yield Statement(DELETE_SCHEDULES, (target, name))
+    yield deletion_statements(target, name)
+
+
+def deletion_statements(target: str, name: str | None = None) -> tuple[Statement, ...]:
+    return tuple(
+        Statement(sql, (target, name))
+        for sql in (DELETE_QUEUED_RUNS, DELETE_LIMIT_OPTIONS, DELETE_SCHEDULES)
+    )
 
 
 @operation(read_only=True)

@@ -7,8 +7,7 @@ body is a *conflict*. Only the body is compared, as in the Go implementation of 
 
 from __future__ import annotations
 
-import json
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -16,9 +15,9 @@ import msgspec
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.names import MAX_INDEXED_CHARS, index_key_of
-from mqlite.engine.state.json_batches import split_into_json_safe_batches
+from mqlite.engine.state.json_batches import statements_by_queue
 from mqlite.engine.statements import LockKeySpec, Sql, in_list
-from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
+from mqlite.engine.steps import OperationSteps, Row, Statement
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.types.messages import OutMessage
 
@@ -61,22 +60,55 @@ class DedupResult(msgspec.Struct):
     """The key and body digest of the first message with each key. Conflicts are left out."""
 
 
-def find_duplicates(
-    queue: Queue, messages: Sequence[OutMessage], indexes: Sequence[int], now: int
-) -> OperationSteps[DedupResult]:
-    """Sorts the messages at `indexes` into new ones, duplicates and conflicts."""
-    window_ms = queue.config.dedup_window_ms
-    if not window_ms:
-        return DedupResult(new_indexes=list(indexes))
-    keys_and_digests = {index: key_and_body_digest(messages[index]) for index in indexes}
-    keys = {key for key, _ in keys_and_digests.values()}
-    long_ids = {
-        messages[index].message_id
-        for index in indexes
-        if len(messages[index].message_id) > MAX_INDEXED_CHARS
-    }
-    stored = yield from _load_stored_keys(queue, keys, long_ids, since=now - window_ms)
+class DedupCheck:
+    """Finds one call's duplicates in all its queues. Run `lookups`, and pass their rows to `load`."""
 
+    def __init__(
+        self,
+        targets: Sequence[tuple[Queue, Sequence[int]]],
+        messages: Sequence[OutMessage],
+        now: int,
+    ) -> None:
+        """`targets` has the queues with a deduplication window, and the indexes of their messages."""
+        self._keys_and_digests = [*map(key_and_body_digest, messages)]
+        # Schema version 2 stored a long id itself as the key, and not its digest.
+        self._long_ids = {
+            each.message_id for each in messages if len(each.message_id) > MAX_INDEXED_CHARS
+        }
+        keys = [key for key, _ in self._keys_and_digests]
+        wanted = {
+            queue.id: {keys[index] for index in indexes} | self._long_ids
+            for queue, indexes in targets
+        }
+        since = {queue.id: now - queue.config.dedup_window_ms for queue, _ in targets}
+        self.lookups = [
+            Statement(sql, (id_, listed, since[id_]))
+            for sql, id_, listed in statements_by_queue(
+                SELECT_STORED_KEY, SELECT_STORED_KEYS, wanted
+            )
+        ]
+        self._stored: dict[int, dict[str, tuple[bytes, int]]] = {id_: {} for id_ in wanted}
+
+    def load(self, results: Sequence[list[Row]]) -> None:
+        for lookup, rows in zip(self.lookups, results, strict=True):
+            queue_id, _, _ = lookup.params
+            stored = self._stored[queue_id]
+            stored.update({key: (digest, seq) for key, digest, seq in rows})
+            for long_id in self._long_ids & stored.keys():
+                stored.setdefault(index_key_of(long_id), stored[long_id])
+
+    def find_duplicates(self, queue: Queue, indexes: Sequence[int]) -> OperationSteps[DedupResult]:
+        """Sorts the messages at `indexes` into new ones, duplicates and conflicts."""
+        result = _classify(
+            {index: self._keys_and_digests[index] for index in indexes}, self._stored[queue.id]
+        )
+        yield from _update_metrics(queue, result)
+        return result
+
+
+def _classify(
+    keys_and_digests: dict[int, tuple[str, bytes]], stored: dict[str, tuple[bytes, int]]
+) -> DedupResult:
     result = DedupResult()
     first_index_by_key: dict[str, int] = {}  # a conflict does not count as the first
     for index, (key, digest) in keys_and_digests.items():
@@ -101,7 +133,6 @@ def find_duplicates(
             result.new_indexes.append(index)
         first_index_by_key[key] = index
         result.key_and_digest_by_index[index] = key, digest
-    yield from _update_metrics(queue, result)
     return result
 
 
@@ -112,44 +143,15 @@ def key_and_body_digest(message: OutMessage) -> tuple[str, bytes]:
     return index_key_of(message.message_id) or digest.hexdigest(), digest.digest()
 
 
-def _load_stored_keys(
-    queue: Queue, keys: set[str], long_ids: set[str], since: int
-) -> OperationSteps[dict[str, tuple[bytes, int]]]:
-    """Returns the body digest and sequence number of each key that was sent after `since`.
-
-    The key of a long message id is a digest of that id. Rows that were written under schema version
-    2 or earlier have the id itself as their key, so this looks for the `long_ids` too.
-    """
-    rows: list[Row] = []
-    for batch in split_into_json_safe_batches(keys | long_ids):
-        if len(batch) == 1:
-            rows += yield Statement(SELECT_STORED_KEY, (queue.id, batch[0], since))
-        else:
-            rows += yield Statement(SELECT_STORED_KEYS, (queue.id, json.dumps(batch), since))
-    stored = {key: (digest, seq) for key, digest, seq in rows}
-    for long_id in long_ids & stored.keys():
-        stored.setdefault(index_key_of(long_id), stored[long_id])
-    return stored
-
-
-def record_keys(
+def key_rows(
     queue: Queue, result: DedupResult, seq_by_index: dict[int, int], now: int
-) -> OperationSteps[None]:
-    """Records the keys of the new messages. Call it in the transaction that stores them."""
-    if result.key_and_digest_by_index and result.new_indexes:
-        rows = []
-        for index in result.new_indexes:
-            key, digest = result.key_and_digest_by_index[index]
-            rows.append(
-                UPSERT_KEY.bind(
-                    queue_id=queue.id,
-                    key=key,
-                    body_digest=digest,
-                    seq=seq_by_index[index],
-                    seen_at=now,
-                )
-            )
-        yield ExecuteMany(UPSERT_KEY, rows)
+) -> Iterator[Row]:
+    """Yields the parameters of `UPSERT_KEY` for each new message."""
+    for index in result.new_indexes:
+        key, digest = result.key_and_digest_by_index[index]
+        yield UPSERT_KEY.bind(
+            queue_id=queue.id, key=key, body_digest=digest, seq=seq_by_index[index], seen_at=now
+        )
 
 
 def _update_metrics(queue: Queue, result: DedupResult) -> OperationSteps[None]:

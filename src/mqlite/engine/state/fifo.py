@@ -31,18 +31,20 @@ if an application's long transaction may hold the lock, and "engine" if only mql
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final
+
+from msgspec.structs import replace
 
 from mqlite.engine.effects import MessagesReady
 from mqlite.engine.state import follow_ups
-from mqlite.engine.state.json_batches import split_into_json_safe_batches
+from mqlite.engine.state.json_batches import split_into_json_safe_batches, statements_by_queue
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.state.state_ranges import (
     INDEX_RANGE_CONDITIONS,
 )
 from mqlite.engine.statements import LockKeySpec, Sql, no_text_index
-from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
+from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Row, Statement
 
 
 def overtaken_seq_sql(message: str) -> str:
@@ -80,7 +82,7 @@ def is_claimable_sql(message: str) -> str:
     return f"state = 'active' AND head = 1 AND CASE WHEN {overtaken_seq_sql(message)} IS NULL THEN 1 END IS NOT NULL"
 
 
-_PG_PROMOTE: Final = """
+PG_PROMOTE_TABLES: Final = """
     WITH first AS MATERIALIZED (
         SELECT found.seq AS place, left_by.name FROM {groups} AS left_by (name)
          CROSS JOIN LATERAL (
@@ -93,8 +95,10 @@ _PG_PROMOTE: Final = """
     promoted AS (
         UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(SELECT place FROM next))
         RETURNING seq AS place, state)
-    SELECT state, name FROM first LEFT JOIN promoted USING (place)
 """
+_PG_PROMOTE: Final = (
+    f"{PG_PROMOTE_TABLES} SELECT state, name FROM first LEFT JOIN promoted USING (place)"
+)
 """PostgreSQL's statement for promoting the first message of each of the given groups.
 
 `{groups}` is replaced with SQL that lists the group names. In the statement, `left_by.name` is a
@@ -174,19 +178,28 @@ SELECT_NONEMPTY_GROUP: Final = Sql.with_advisory_lock(
 """Returns the group's name if it has any message. Parameters: the queue id and the group."""
 SELECT_NONEMPTY_GROUPS: Final = Sql.with_advisory_lock(
     """
-    SELECT value FROM json_each(?) WHERE (
-        SELECT seq FROM mqlite_messages WHERE queue_id = ? AND line = value
+    SELECT value FROM json_each(:groups) WHERE (
+        SELECT seq FROM mqlite_messages WHERE queue_id = :queue_id AND line = value
          ORDER BY seq LIMIT 1) IS NOT NULL
     """,
     key=LockKeySpec(parameter_indexes=(1,), json_list_index=0, kind="group_send"),
     postgres="""
-    SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
+    SELECT place.name FROM unnest(ARRAY(SELECT jsonb_array_elements_text($groups::text::jsonb))) AS place (name)
      CROSS JOIN LATERAL (
-        SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND line = place.name LIMIT 1) AS taken
+        SELECT 1 FROM mqlite_messages WHERE queue_id = $queue_id AND line = place.name
+         ORDER BY seq LIMIT 1) AS taken
     """,
 )
 """Like `SELECT_NONEMPTY_GROUP`, for a JSON list of groups. The PostgreSQL version avoids EXISTS,
 because EXISTS can make the query planner scan all messages."""
+RESERVE_GROUP: Final = replace(
+    SELECT_NONEMPTY_GROUP, advisory_key=LockKeySpec((0, 1), kind="group_order")
+)
+RESERVE_GROUPS: Final = replace(
+    SELECT_NONEMPTY_GROUPS, advisory_key=LockKeySpec((1,), 0, kind="group_order")
+)
+"""The same queries, but their locks keep out only other senders. An empty group then stays empty. Any
+other group can lose its last message meanwhile, so the sender must promote it after the insert."""
 LOCK_HEADS: Final = Sql.with_advisory_lock(
     "SELECT ?, ?",
     key=LockKeySpec(parameter_indexes=(0,), json_list_index=1, kind="engine"),
@@ -261,22 +274,38 @@ def make_group_heads_claimable(queue_id: int, groups: Iterable[str | None]) -> O
         # lock them until the application commits, which can take long. So record a follow-up.
         yield from follow_ups.record(follow_ups.PROMOTE_GROUP_HEAD, group_names, queue_id)
         return
-    claimable_count = 0
-    for batch in split_into_json_safe_batches(group_names):
-        # A batch of one name needs no JSON list. The plain statement is five times as fast, and
-        # also works for a name that contains a NUL character.
-        if len(batch) == 1:
-            promoted = yield Statement(PROMOTE, (queue_id, batch[0]))
-        else:
-            promoted = yield Statement(PROMOTE_SEVERAL, (queue_id, json.dumps(batch)))
-        claimable_count += sum([state == "active" for state, _ in promoted])
+    if group_names:
+        statements = promotions({queue_id: group_names})
+        yield from finish_promotions(statements, (yield statements))
+
+
+def promotions(groups_by_queue: Mapping[int, Collection[str]]) -> tuple[Statement, ...]:
+    """Returns the statements that promote these groups. Pass their rows to `finish_promotions`."""
+    parts = statements_by_queue(PROMOTE, PROMOTE_SEVERAL, groups_by_queue)
+    return tuple([Statement(sql, (queue_id, groups)) for sql, queue_id, groups in parts])
+
+
+def finish_promotions(
+    statements: Sequence[Statement], results: Sequence[list[Row]]
+) -> OperationSteps[None]:
+    for statement, promoted in zip(statements, results, strict=True):
+        queue_id, _ = statement.params
         if skipped_groups := [group for state, group in promoted if state is None]:
             # Another transaction has locked their first messages, so try again shortly.
             yield from follow_ups.record_retry(
                 follow_ups.PROMOTE_GROUP_HEAD, skipped_groups, queue_id
             )
-    if claimable_count:
-        yield MessagesReady(queue_id, claimable_count)
+        if claimable_count := sum([state == "active" for state, _ in promoted]):
+            yield MessagesReady(queue_id, claimable_count)
+
+
+def reservations(groups_by_queue: Mapping[int, Collection[str]]) -> list[tuple[int, Statement]]:
+    """Returns the statements that lock these groups against other senders, and select those that have
+    messages. Each comes with its queue's id."""
+    return [
+        (id_, Statement(sql, (id_, groups) if sql is RESERVE_GROUP else (groups, id_)))
+        for sql, id_, groups in statements_by_queue(RESERVE_GROUP, RESERVE_GROUPS, groups_by_queue)
+    ]
 
 
 def advance_groups(queue_id: int, removed: Sequence[MessageRef]) -> OperationSteps[None]:
@@ -346,8 +375,11 @@ def release_blocked_groups(queue_id: int) -> OperationSteps[None]:
     yield from wake_receivers(queue_id)
 
 
-def wake_receivers(queue_id: int) -> OperationSteps[None]:
+def wake_receivers(*queue_ids: int) -> OperationSteps[None]:
     """Wakes as many receivers as there are claimable messages."""
-    [(claimable_count,)] = yield Statement(COUNT_CLAIMABLE, (queue_id, _MAX_RECEIVERS_TO_WAKE))
-    if claimable_count:
-        yield MessagesReady(queue_id, claimable_count)
+    counts = yield tuple(
+        Statement(COUNT_CLAIMABLE, (id_, _MAX_RECEIVERS_TO_WAKE)) for id_ in queue_ids
+    )
+    for queue_id, [(claimable_count,)] in zip(queue_ids, counts, strict=True):
+        if claimable_count:
+            yield MessagesReady(queue_id, claimable_count)

@@ -14,7 +14,7 @@ do. Running a follow-up twice is therefore harmless.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Final, Literal
 
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
@@ -75,6 +75,16 @@ def record(
     ]:
         yield ExecuteMany(INSERT_FOLLOW_UP, rows)
         yield WorkDue(FOLLOW_UP_DUE, due_at_ms or (yield GET_TIME))
+
+
+def insert_promotions(groups_by_queue: Mapping[int, Iterable[str]]) -> ExecuteMany:
+    """Like `record`, for groups of several queues. The caller yields this step, and `WorkDue`."""
+    rows = [
+        INSERT_FOLLOW_UP.bind(kind=PROMOTE_GROUP_HEAD, queue_id=queue_id, name=group, due_at=0)
+        for queue_id, groups in groups_by_queue.items()
+        for group in groups
+    ]
+    return ExecuteMany(INSERT_FOLLOW_UP, rows)
 
 
 def record_retry(

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+import json
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from mqlite.engine.statements import Sql
 
 
 def split_into_json_safe_batches(texts: Collection[str]) -> Iterable[list[str]]:
@@ -17,3 +20,17 @@ def split_into_json_safe_batches(texts: Collection[str]) -> Iterable[list[str]]:
             [text for text in texts if "\0" not in text],
         ]
     return [[*texts]] if texts else []
+
+
+def statements_by_queue(
+    for_one: Sql, for_several: Sql, texts_by_queue: Mapping[int, Collection[str]]
+) -> Iterator[tuple[Sql, int, str]]:
+    """Yields a statement, a queue's id, and one text or a JSON list of them. If possible, all queues
+    get the same statement, because a store can then combine them. `for_one` is five times as fast."""
+    has_several = max(map(len, texts_by_queue.values()), default=0) > 1
+    for queue_id, texts in texts_by_queue.items():
+        for batch in filter(None, split_into_json_safe_batches(texts)):
+            if has_several and "\0" not in batch[0]:
+                yield for_several, queue_id, json.dumps(batch)
+            else:
+                yield for_one, queue_id, batch[0]

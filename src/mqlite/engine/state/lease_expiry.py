@@ -13,6 +13,7 @@ from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import LEASE_EXPIRY_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.state import (
     follow_ups,
+    lease_release,
     removal,
     retries,
 )
@@ -33,6 +34,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.types.activity import LEASE_EXPIRED_ERROR
+from mqlite.types.messages import is_follower_token
 
 CHUNK_ROWS: Final = 500
 """The most messages that one transaction handles, so that other writers never wait long."""
@@ -41,14 +43,14 @@ _POSTPONED_RECHECK_MS: Final = 100
 
 SELECT_EXPIRED: Final = Sql.skip_locked(
     f"""
-    SELECT queue_id, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
+    SELECT queue_id, lock_token, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= ? ORDER BY locked_until LIMIT ?
     """,
     lock_fifo_groups=True,
 )
 SELECT_EXPIRED_EXCEPT_WORKERS: Final = Sql.skip_locked(
     f"""
-    SELECT queue_id, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
+    SELECT queue_id, lock_token, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= ? AND NOT {held_by_worker_sql()}
      ORDER BY locked_until LIMIT ?
     """,
@@ -62,7 +64,7 @@ _QUALIFIED_COLUMNS: Final = ", ".join(
     f"m.{column}" for column in retries.FAILED_MESSAGE_COLUMNS.split(", ")
 )
 SELECT_ORPHANED: Final = Sql.no_lock(f"""
-    SELECT m.queue_id, {_QUALIFIED_COLUMNS}
+    SELECT m.queue_id, m.lock_token, {_QUALIFIED_COLUMNS}
       FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
      WHERE m.state = 'locked' AND m.lock_token LIKE ? AND q.keep_leases = 0
      LIMIT ?
@@ -112,14 +114,17 @@ def recover(process_mark: str = "", limit: int = CHUNK_ROWS) -> OperationSteps[i
 
 
 def _reclaim(rows: list[Row], now: int, metric_event: str) -> OperationSteps[None]:
-    """Retries or dead-letters each message. Each row is a queue id followed by
+    """Retries or dead-letters each message. Each row is a queue id, a lock token and
     `retries.FAILED_MESSAGE_COLUMNS`."""
     # The store may rerun the operation if the outcome of its commit is unknown. That is harmless,
     # because a rerun selects only the leases that are still held.
     yield MARK_SAFE_TO_RETRY
     rows_by_queue: dict[int, list[Row]] = defaultdict(list)
-    for queue_id, *message_columns in rows:
-        rows_by_queue[queue_id].append(tuple(message_columns))
+    follower_tokens: dict[int, str] = {}
+    for queue_id, token, *message_columns in rows:
+        rows_by_queue[queue_id].append(row := tuple(message_columns))
+        if is_follower_token(token) and not (ref := message_ref_from_row(row)).is_head:
+            follower_tokens[ref.seq] = token
     for queue_id, message_rows in rows_by_queue.items():
         queue: Queue | None = yield GetQueueById(queue_id)
         if queue is None:
@@ -127,5 +132,11 @@ def _reclaim(rows: list[Row], now: int, metric_event: str) -> OperationSteps[Non
                 [message_ref_from_row(row) for row in message_rows]
             )
             continue
-        yield from retries.retry_or_dead_letter(queue, message_rows, now, error=LEASE_EXPIRED_ERROR)
+        if leases := [
+            (seq, follower_tokens[seq]) for seq, *_ in message_rows if seq in follower_tokens
+        ]:
+            # Only a group's first unfinished message uses an attempt. At time 0, every lease is live.
+            yield from lease_release.release(queue, leases, now=0)
+        failed = [(seq, *others) for seq, *others in message_rows if seq not in follower_tokens]
+        yield from retries.retry_or_dead_letter(queue, failed, now, error=LEASE_EXPIRED_ERROR)
         yield CountMessageEvent(metric_event, queue_id, len(message_rows))

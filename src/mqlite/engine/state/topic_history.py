@@ -23,12 +23,11 @@ from mqlite.engine.sizes import (
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state import chunks, fifo
+from mqlite.engine.state import chunks
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
-    SUPPORTS_COMBINED_WRITES,
     ExecuteMany,
     OperationSteps,
     Row,
@@ -130,24 +129,23 @@ def seqs_json(numbers: Iterable[int]) -> str:
     return json.dumps([seq_of(number) for number in numbers])
 
 
-def lock_order(topic: Topic, messages: Iterable[OutMessage]) -> OperationSteps[None]:
-    """Makes concurrent publishers to one FIFO group number their messages in the order in which the
-    subscriptions get them. Call it before storing the payloads. Only PostgreSQL needs it."""
-    groups = [message.group_id for message in messages if message.group_id]
+def groups_to_lock(topic: Topic, messages: Iterable[OutMessage]) -> set[str]:
+    """Returns the groups to lock in the history before the payloads are stored. Concurrent publishers
+    to one group then number their messages in the order in which the subscriptions get them."""
+    groups = {message.group_id for message in messages if message.group_id}
     if any(each.ordering_mode == "strict_fifo" for each in topic.subscriptions):
-        groups.append("")
-    if groups and (yield SUPPORTS_COMBINED_WRITES):
-        yield from fifo.compute_head_flags(history_id(topic.id), groups)
+        groups.add("")
+    return groups
 
 
-def record(
+def insert_step(
     topic: Topic,
     messages: Sequence[OutMessage],
     content_by_index: Mapping[int, content.ContentColumns],
     now: int,
     visible_times: Sequence[int],
-    ttl_ms: int = 0,
-) -> OperationSteps[None]:
+    ttl_ms: int,
+) -> ExecuteMany:
     """Adds the messages at the indexes of `content_by_index`, each of which must have a payload."""
     rows = []
     for index, stored in content_by_index.items():
@@ -156,16 +154,12 @@ def record(
         keys = (seq_of(payload_id), history_id(topic.id))
         times = (now, now, visible_times[index], ttl_ms)
         rows.append((*keys, *times, *columns.sender_column_values(messages[index], stored)))
-    if rows:
-        yield ExecuteMany(INSERT, rows)
+    return ExecuteMany(INSERT, rows)
 
 
-def has_publication(
-    topic: Topic, message_id: str, fingerprint: bytes, after: int
-) -> OperationSteps[bool]:
-    """Whether a message with this id and fingerprint was published after the given time."""
-    rows = yield Statement(SELECT_FINGERPRINTS, (message_id, history_id(topic.id), after))
-    return (fingerprint,) in rows
+def select_fingerprints(topic: Topic, message_id: str, after: int) -> Statement:
+    """Selects the fingerprint of each message with this id that was published after the given time."""
+    return Statement(SELECT_FINGERPRINTS, (message_id, history_id(topic.id), after))
 
 
 def find_page(

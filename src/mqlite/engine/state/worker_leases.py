@@ -9,16 +9,25 @@ ways:
   locked.
 - A job that is canceled while it runs still counts toward its concurrency limit, until the worker
   has stopped it.
+
+A second mark is for the lease of a follower; see `messages/claiming/followers.py`.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
+from mqlite.types.messages import FOLLOWER_MARK, FOLLOWER_POSITION
+
 _MARK_POSITION: Final = 24
 """The position of the mark in a token, counted from 1 as in SQL. It lies between the prefix that
 identifies the process and the suffix that differs within a batch."""
 _MARK: Final = "w"
+IS_FOLLOWER_SQL: Final = f"substr(lock_token, {FOLLOWER_POSITION}, 1) = '{FOLLOWER_MARK}'"
+
+
+def add_follower_mark(token: str) -> str:
+    return token[: FOLLOWER_POSITION - 1] + FOLLOWER_MARK + token[FOLLOWER_POSITION:]
 
 
 def add_worker_mark(token: str) -> str:

@@ -23,6 +23,7 @@ from mqlite.receiver.dispatcher.timers import TimerScheduler
 from mqlite.receiver.state import Batch, Claim
 from mqlite.requests.receiving import HasSuccessors
 from mqlite.runtime.threads import new_daemon_thread
+from mqlite.types.limits import MAX_RECEIVE_BATCH
 
 if TYPE_CHECKING:
     from mqlite.api.operations import BaseMQ
@@ -157,11 +158,16 @@ class Claimer:
     def _holds_back_messages(self, batch: Batch, new_claims: list[Claim]) -> bool:
         """Whether messages wait behind the new claims in their FIFO groups. They cannot arrive
         while the batch is held, so waiting would limit each group to one message a batch_wait."""
+        if batch.lane.settings.batch_per_group:
+            # A full response of followers was not checked, and the next response is then empty.
+            new_claims = new_claims or batch.claims[-MAX_RECEIVE_BATCH:]
         # A strict FIFO queue has an order without group ids, and delivers one message at a time.
         seqs = [
             claim.message.seq_number
             for claim in new_claims
-            if claim.message.group_id or len(batch.claims) == 1
+            if claim.message.group_id
+            or len(batch.claims) == 1
+            or batch.lane.settings.batch_per_group
         ]
         if not seqs or self._is_go_broker:
             return False

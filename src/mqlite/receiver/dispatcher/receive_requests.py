@@ -94,6 +94,7 @@ class ReceiveSender:
         several queues share a concurrency limit, the database uses the list to choose a job."""
         self._is_old_broker = False
         """Whether this is the Go broker, which rejects some fields of `Receive`."""
+        self._broker_lacks_followers = False
         self._in_outage = False
         """Whether a failed request was reported, and no request has succeeded since."""
         self.stopped = False
@@ -177,6 +178,11 @@ class ReceiveSender:
         )
         if isinstance(request, WorkerReceive):
             request.idle_handlers = idle_handlers
+        if lane.settings.batch_per_group and not self._broker_lacks_followers:
+            held = pending.partial_batch.claims if pending.partial_batch else ()
+            # As within one claim, a redelivery does not share its batch with followers.
+            if all(claim.message.delivery_count == 1 for claim in held):
+                request.max_per_group = lane.settings.batch_per_group
         if not self._is_old_broker:
             request.report_due = True  # include when each message became due
             request.served_queues = self._served_queues
@@ -188,9 +194,18 @@ class ReceiveSender:
         try:
             return self._queue_hints.claim_handle._receive(request)
         except Unsupported:
-            if self._is_old_broker:
+            if request.max_per_group:
+                self._broker_lacks_followers = True
+                lane.reporter.write_log(
+                    logging.WARNING,
+                    "the broker does not support batch_per_group, so a batch of %r has one message"
+                    " of each group; upgrade the broker, and then restart this worker",
+                    lane.queue,
+                )
+            elif self._is_old_broker:
                 raise
-            self._is_old_broker = True
+            else:
+                self._is_old_broker = True
             return self._send_request(pending)
 
     def _schedule_retry_or_raise(self, pending: PendingReceive, error: MqliteError) -> None:

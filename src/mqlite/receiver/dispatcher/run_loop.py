@@ -47,6 +47,7 @@ from mqlite.receiver.dispatcher.timers import ThreadWakeupEvent, TimerScheduler
 from mqlite.receiver.dispatcher.until_empty import stop_when_empty
 from mqlite.receiver.dispatcher.watchdog import PREFETCH_WAIT_MS, DeadlineWatch
 from mqlite.receiver.execution.tracing import trace_unfinished
+from mqlite.receiver.followers import release_behind_failures
 from mqlite.receiver.logins import LoginRefusalTracker
 from mqlite.receiver.outcomes import (
     COMPLETE,
@@ -283,6 +284,8 @@ class Dispatcher:
         If the handler has settled a message itself, as with `message.complete()`, the outcome given
         here is ignored.
         """
+        if batch.lane.settings.batch_per_group:  # The outcomes of a crash have not passed this yet.
+            outcomes = [*release_behind_failures(outcomes)]
         to_settle = []
         for claim, outcome in outcomes:
             if claim.settled:  # by the handler, whose attempt still counts in the statistics

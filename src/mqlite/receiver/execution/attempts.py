@@ -21,6 +21,7 @@ from mqlite.receiver.execution.parking import park
 from mqlite.receiver.execution.payloads import make_call_preparer
 from mqlite.receiver.execution.single_starts import flush_lease_to_disk
 from mqlite.receiver.execution.tracing import prepare_with_tracing
+from mqlite.receiver.followers import release_behind_failures
 from mqlite.receiver.job_log_attributes import set_current_job
 from mqlite.receiver.outcomes import Handler, HandlerResult, Outcome, Parked, ParkOutcome, Reject
 from mqlite.receiver.reports import log
@@ -232,6 +233,11 @@ class QueueHandler:
     ) -> list[tuple[Claim, Outcome]]:
         """Turns the results of `call` or `call_async` into an outcome for each message. Reports
         failures, and logs the end of the attempt."""
+        if self.lane.settings.batch_per_group:
+            results = [
+                each
+                for _, each in release_behind_failures(zip(batch.claims, results, strict=False))
+            ]
         outcomes = self._outcome_resolver.resolve(batch.claims, results)
         if batch.began_at is not None and outcomes and _should_log_attempt(batch):
             duration_ms = batch.claims[0].now() - batch.began_at

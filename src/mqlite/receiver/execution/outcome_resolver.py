@@ -21,6 +21,7 @@ from mqlite.errors import Unavailable
 from mqlite.receiver.execution.results import encode_result
 from mqlite.receiver.execution.tracing import trace_failure
 from mqlite.receiver.outcomes import (
+    RELEASE,
     Abandon,
     Complete,
     HandlerResult,
@@ -61,7 +62,8 @@ class OutcomeResolver:
             # object as their result. Report it only for the first message.
             outcome = self._resolve_one(claim, result, already_reported=result is previous_result)
             outcomes.append((claim, outcome))
-            previous_result = result
+            if result is not RELEASE:  # Released followers lie between the failures of one call.
+                previous_result = result
 
         # Free the tracebacks. An `Outcome` has one too, if the handler raised it.
         for result in results:

@@ -16,7 +16,13 @@ import msgspec
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.outcomes import Handler, HandlerResult, InvalidPayload, to_handler_result
+from mqlite.receiver.outcomes import (
+    RELEASE,
+    Handler,
+    HandlerResult,
+    InvalidPayload,
+    to_handler_result,
+)
 from mqlite.receiver.signatures import (
     POSITIONAL_KINDS,
     effective_signature,
@@ -29,6 +35,7 @@ from mqlite.receiver.signatures import (
 from mqlite.runtime.text_input import to_utf8_without_bom
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
 from mqlite.serialization.tagged_unions import union_members
+from mqlite.types.messages import is_follower_token
 
 HandlerArgs = tuple[Any, ...]
 """The positional arguments of a handler call. Empty if no message could be decoded; the handler
@@ -80,6 +87,9 @@ def _make_decoding_preparer(handler: Handler, payload_type: Any, *, is_batch: bo
         valid_messages: list[BaseMessage] = []
         decode_errors: dict[int, HandlerResult] = {}
         for index, message in enumerate(messages):
+            if index - 1 in decode_errors and is_follower_token(message.lock_token):
+                decode_errors[index] = RELEASE
+                continue
             try:
                 payloads.append(decode_body(decode, message))
                 valid_messages.append(message)

@@ -21,7 +21,9 @@ from typing import Any, Final, NamedTuple
 from mqlite.runtime.lazy_regex import lazy_regex
 
 _SQL_TYPES: Final = {int: "bigint", str: "text", bytes: "bytea"}
-_VALUES_OF_PLACEHOLDERS: Final = lazy_regex(r"\bVALUES \((\?(?:, \?)*)\)")
+_VALUES_OF_PLACEHOLDERS: Final = lazy_regex(
+    r"\bVALUES (\(\?(?:, (?:\?|nullif\(\?, \S+?\)|'\w+'|0))*\))"
+)
 
 
 class ColumnType(NamedTuple):
@@ -176,7 +178,7 @@ def build_insert_sql(
     types: ColumnTypes,
     *,
     guard_subquery: str = "",
-    guard_parameter_count: int = 0,
+    preceding_parameter_count: int = 0,
     is_single_row: bool = False,
 ) -> str:
     """Returns an INSERT ... SELECT that takes the parameters of `Columns` with these types.
@@ -184,11 +186,11 @@ def build_insert_sql(
     `insert_prefix` is like "INSERT INTO t (a, b) VALUES", and `row_template` is like "(?, ?)".
 
     `guard_subquery` makes the INSERT conditional: if the subquery returns no row, nothing is
-    inserted. The subquery uses the statement's first `guard_parameter_count` parameters.
+    inserted. The subquery uses the statement's first `preceding_parameter_count` parameters.
 
     `is_single_row` says that the `Columns` hold exactly one row.
     """
-    column_sql = _build_column_sql(types, preceding_parameter_count=guard_parameter_count)
+    column_sql = _build_column_sql(types, preceding_parameter_count=preceding_parameter_count)
     # Replace each `?` of the template with its column's expression.
     select_list, *texts_after = row_template.strip().removeprefix("(").removesuffix(")").split("?")
     for expression, text_after in zip(column_sql.expressions, texts_after, strict=True):

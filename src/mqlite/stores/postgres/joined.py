@@ -75,6 +75,9 @@ _SELECT_SCHEMA_STATUS: Final = f"""
       FROM mqlite_ledger
 """
 """Selects the fields of `_SchemaStatus`."""
+_LOCK_AND_SELECT_STATUS: Final = f"""{_SELECT_SCHEMA_STATUS}
+    HAVING (SELECT count(*) FROM ({catalog_lock.LOCK_SHARED_WITH_ROW_FALLBACK}) AS locked) >= 0"""
+"""Also keeps queues from being deleted until the transaction ends."""
 _SET_ENCODING: Final = "SELECT FROM set_config('client_encoding', $1, true)"
 
 
@@ -199,9 +202,7 @@ class PostgresJoinedTransaction:
 
     def _lock_and_check_schema(self, runner: PostgresRunner, *, writes: bool) -> None:
         """Raises if mqlite cannot work with the connection's settings or with the schema."""
-        if writes:  # keep queues from being deleted until the transaction ends
-            runner.execute(catalog_lock.LOCK_SHARED_WITH_ROW_FALLBACK)
-        [row] = runner.execute(_SELECT_SCHEMA_STATUS)
+        [row] = runner.execute(_LOCK_AND_SELECT_STATUS if writes else _SELECT_SCHEMA_STATUS)
         status = _SchemaStatus(*row)
         if status.is_unfinished_copy:
             raise unfinished_copy_error(f"the schema {self._schema!r}")

@@ -25,8 +25,11 @@ from mqlite.clock import Clock
 from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.content import DELETE_PAYLOAD_IF_UNREFERENCED
 from mqlite.engine.effects import CatalogChanged, Effect
+from mqlite.engine.state import follow_ups
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
+    CombinedInsert,
+    CompleteMessages,
     DeleteWithReceipts,
     ExecuteMany,
     FinalStatement,
@@ -42,6 +45,7 @@ from mqlite.stores.postgres import (
     autocommit_send,
     catalog_version,
     columns,
+    completions,
     settings,
     silent_clients,
     statements,
@@ -127,6 +131,10 @@ class PostgresRunner(Driver):
         self._leases_wait_for_disk = synchronous not in ("NORMAL", "OFF")
         super().__init__(clock, self.catalog, get_due_time)
         self._handlers[InsertSingleMessage] = self._insert_single_message
+        self._handlers[CombinedInsert] = self._insert_combined
+        self._handlers[CompleteMessages] = self._complete_messages
+        self._queues_without_simple_messages: set[int] = set()
+        """The queues whose last completion needed more than a DELETE, so that the next skips that try."""
         self.reset()
 
     # Running an operation.
@@ -219,7 +227,7 @@ class PostgresRunner(Driver):
         status = self._connection.pgconn.transaction_status
         return self._is_begin_unsent or status != TransactionStatus.IDLE
 
-    def begin_transaction(self) -> None:
+    def begin_transaction(self, *, checks_cache: bool = True) -> None:
         """Begins the transaction. The round trip that carries the BEGIN raises RestartOperation if
         the operation has already used the cache, and the cache turns out to be stale."""
         if self._has_unpublished_autocommit:
@@ -242,13 +250,15 @@ class PostgresRunner(Driver):
         error = CatalogLockBusy if self._exclusive_wait_ms else None
         for command in commands:
             self._sender.add(PipelinedQuery(mark + command, (), error, may_prepare=False))
-        self._sender.add(PipelinedQuery(mark + select_version, (), error, self._on_begin))
+        on_begin = partial(self._on_begin, checks_cache)
+        self._sender.add(PipelinedQuery(mark + select_version, (), error, on_begin))
         if self.in_application_transaction or self._exclusive_wait_ms:
             self._sender.flush()
 
-    def _on_begin(self, version_rows: list[Row]) -> None:
+    def _on_begin(self, checks_cache: bool, version_rows: list[Row]) -> None:
         self._is_begin_unsent = False
-        self.catalog.on_begin(int(catalog_version.only_row(version_rows)[0]))
+        if checks_cache:
+            self.catalog.on_begin(int(catalog_version.only_row(version_rows)[0]))
 
     # Detecting a stale cache without a transaction, whose BEGIN would have read the version.
 
@@ -352,24 +362,31 @@ class PostgresRunner(Driver):
         super()._handle_catalog_change(step)
 
     def _execute_statement(self, step: Statement) -> list[Row]:
+        if key := step.sql.advisory_key:
+            self._locker.lock_keys([(key, [step.params])])
         rows = self._add_statement(step)
         self._sender.flush()
         return rows
 
     def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         results = []
-        for sql, repeats in groupby(step, lambda each: each.sql):
-            results += self._add_repeats(sql, [*repeats])
+        for _, neighbors in groupby(step, lambda each: each.sql.advisory_key is None):
+            part = [*neighbors]
+            if keys := [
+                (each.sql.advisory_key, [each.params]) for each in part if each.sql.advisory_key
+            ]:
+                self._locker.lock_keys(keys)
+            for sql, repeats in groupby(part, lambda each: each.sql):
+                results += self._add_repeats(sql, [*repeats])
         self._sender.flush()
         return results
 
     def _add_statement(self, step: Statement) -> list[Row]:
-        """Returns a list that has the statement's rows after the next round trip."""
+        """Returns a list that has the statement's rows after the next round trip. The caller has
+        locked its keys."""
         rendered = render(self._schema, step.sql, self._lease_commit_skips_disk_wait)
         if rendered.is_exclusive and not self._exclusive_wait_ms:
             raise NeedsExclusiveLock  # the operation must run again, with other writers locked out
-        if rendered.advisory_key is not None:  # some of the parameters are keys to lock first
-            self._locker.lock_keys(rendered.advisory_key, [step.params])
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
         parameters = self._adapt_to_encoding(step.sql, step.params)
         error = _MESSAGE_IS_HELD if self._locker.gives_up_after_timeout else None
@@ -381,9 +398,9 @@ class PostgresRunner(Driver):
         return rows
 
     def _add_repeats(self, sql: Sql, step: Sequence[Statement]) -> list[list[Row]]:
-        """Like `_add_statement`, for statements that differ only in their parameters. If they take
-        no locks, they are combined into a single query."""
-        if len(step) == 1 or sql.lock_mode != "no_lock":
+        """Like `_add_statement`, for statements that differ only in their parameters. If they only
+        read, they are combined into a single query."""
+        if len(step) == 1 or not render(self._schema, sql).only_reads:
             return [*map(self._add_statement, step)]
         parameter_rows = [self._adapt_to_encoding(sql, each.params) for each in step]
         column_types, parameters = Columns.from_rows(parameter_rows)
@@ -424,7 +441,11 @@ class PostgresRunner(Driver):
 
     def _autocommit_insert(self, step: Insert) -> list[int]:
         """Inserts the rows without a transaction, and returns their ids."""
-        ids = self._insert_rows(step, step.rows, autocommit=True)
+        sql, parameters = self._render_insert(step, step.rows, self._insert_guard_query)
+        ids = [
+            id_
+            for (id_,) in self._query_autocommit(sql, [self.catalog.cached_version, *parameters])
+        ]
         if not ids:
             # `_insert_guard_query` has stopped the INSERT: the cache is stale, or the isolation
             # level is too strict. `_check_version` replaces the cache or turns autocommit off, so
@@ -483,7 +504,7 @@ class PostgresRunner(Driver):
             self.released_payload_ids += [id_ for (id_,) in step.rows]
         rendered = render(self._schema, step.sql)
         if rendered.advisory_key is not None:
-            self._locker.lock_keys(rendered.advisory_key, step.rows)
+            self._locker.lock_keys([(rendered.advisory_key, step.rows)])
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
         insert = columns.split_insert(step.sql.text)
         rows = [self._adapt_to_encoding(step.sql, row) for row in step.rows]
@@ -515,28 +536,61 @@ class PostgresRunner(Driver):
                 self._has_unpublished_autocommit = True
         return int(deleted_count)
 
+    def _complete_messages(self, step: CompleteMessages) -> int:
+        count = 0
+        if step.may_be_simple and step.queue_id not in self._queues_without_simple_messages:
+            count = self._delete_with_receipts(step.delete_simple)
+            if count == step.count:
+                return count
+        if commits := not self.in_transaction:
+            # The statements read the queue's settings themselves, so a stale cache does no harm.
+            self.begin_transaction(checks_cache=False)
+        completed = self._add_statement(Statement(completions.COMPLETE, step.delete_simple.params))
+        self._execute_later(completions.LOCK_GROUPS)
+        retry_at = self._clock.now() + follow_ups.LOCKED_ROW_RETRY_MS
+        promoted = self._add_statement(Statement(completions.PROMOTE, (step.queue_id, retry_at)))
+        if commits:
+            self.commit()
+            self._has_unpublished_autocommit = True
+        self._sender.flush()
+        result = completions.Result(*completed[0], *promoted[0])
+        (self.recheck_payloads if commits else self.released_payload_ids.extend)(result.payload_ids)
+        self.effects += result.effects(step.queue_id, retry_at)
+        if result.simple_count < result.completed_count:
+            self._queues_without_simple_messages.add(step.queue_id)
+        else:
+            self._queues_without_simple_messages.discard(step.queue_id)
+        return count + result.completed_count
+
     def _insert(self, step: Insert) -> list[int]:
-        ids: list[int] = []
-        for start in range(0, len(step.rows), _MAX_INSERT_ROWS):
-            ids += self._insert_rows(step, step.rows[start : start + _MAX_INSERT_ROWS])
+        ids, _ = self._insert_combined(CombinedInsert(step, (), ()))
         return ids
 
-    def _insert_rows(
-        self, step: Insert, rows: Sequence[Sequence[Any]], *, autocommit: bool = False
-    ) -> list[int]:
-        """Inserts the rows, and returns their generated ids. With `autocommit`, the statement
-        checks the catalog version itself, and inserts nothing if that has changed."""
+    def _insert_combined(self, step: CombinedInsert) -> tuple[list[int], list[list[Row]]]:
+        rows = step.insert.rows
+        id_rows: list[Row] = []
+        for start in range(0, len(rows), _MAX_INSERT_ROWS):
+            sql, parameters = self._render_insert(
+                step.insert, rows[start : start + _MAX_INSERT_ROWS]
+            )
+            if start:
+                self._sender.flush()  # This bounds the memory for the parameters.
+            else:
+                sql = statements.add_inserts(self._schema, sql, parameters, step.along_with)
+            self._add(sql, parameters, on_rows=id_rows.extend)
+        results = self._execute_statements(step.then)
+        return [id_ for (id_,) in id_rows], results
+
+    def _render_insert(
+        self, step: Insert, rows: Sequence[Sequence[Any]], guard_query: str = ""
+    ) -> tuple[str, list[Any]]:
         column_types, parameters = Columns.from_rows(rows)
         sql = render_insert(
             self._schema,
             insert_prefix=step.into.text,
             row_template=step.values,
             column_types=column_types,
-            guard_query=self._insert_guard_query if autocommit else "",
+            guard_query=guard_query,
             is_single_row=len(rows) == 1,
         )
-        if autocommit:
-            id_rows = self._query_autocommit(sql, [self.catalog.cached_version, *parameters])
-        else:
-            id_rows = self._query_in_transaction(sql, parameters)
-        return [id_ for (id_,) in id_rows]
+        return sql, parameters

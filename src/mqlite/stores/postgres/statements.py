@@ -10,11 +10,12 @@ lock* is a lock on a name that mqlite chooses, such as the name of a FIFO group.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from mqlite.engine.statements import LockKeySpec, LockMode, Sql
-from mqlite.engine.steps import key_column
+from mqlite.engine.steps import ExecuteMany, key_column
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.stores.postgres import columns, translation
 from mqlite.stores.postgres.locking import key_locks
@@ -48,6 +49,8 @@ class RenderedStatement(NamedTuple):
     """Whether the statement might have to wait for a row that an application's own transaction has
     locked. Such a transaction can stay open for a long time."""
     uses_jobs_table: bool
+    only_reads: bool
+    """Whether it neither changes nor locks rows."""
 
 
 def translate_with_locks(sql: Sql, *, async_lease_commit: bool = False) -> str:
@@ -91,6 +94,8 @@ def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedS
         is_exclusive=sql.lock_mode == "exclusive",
         may_wait_for_row_lock=not never_waits,
         uses_jobs_table="mqlite_jobs" in text,
+        only_reads=sql.lock_mode == "no_lock"
+        or (sql.lock_mode == "advisory" and text.lstrip().startswith("SELECT")),
     )
 
 
@@ -120,7 +125,28 @@ def render_insert(
         column_types,
         # PostgreSQL requires a name for the subquery, here `same`.
         guard_subquery=f"({guard_query} LIMIT 1) AS same" if guard_query else "",
-        guard_parameter_count=1 if guard_query else 0,
+        preceding_parameter_count=1 if guard_query else 0,
         is_single_row=is_single_row,
     )
     return qualify_tables(schema, f"{insert} RETURNING {key_column(insert_prefix)}")
+
+
+def add_inserts(
+    schema: str, sql: str, parameters: list[Any], inserts: Sequence[ExecuteMany]
+) -> str:
+    """Returns an INSERT that also runs `inserts`, and appends their values to `parameters`."""
+    tables = []
+    for number, step in enumerate(inserts):
+        parts = columns.split_insert(step.sql.text)
+        assert parts is not None
+        types, values = columns.Columns.from_rows(step.rows)
+        insert = columns.build_insert_sql(
+            parts.before_values,
+            parts.placeholders,
+            types,
+            preceding_parameter_count=len(parameters),
+            is_single_row=len(step.rows) == 1,
+        )
+        tables.append(f"insert_{number} AS ({qualify_tables(schema, insert)})")
+        parameters += values
+    return f"WITH {', '.join(tables)} {sql}" if tables else sql

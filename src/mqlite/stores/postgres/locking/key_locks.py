@@ -18,10 +18,11 @@ and the installed function `mqlite_send` also run, so remove it only from all of
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from mqlite.engine.statements import LockKind
+from mqlite.stores.postgres.columns import format_array_literal
 
 
 class KeyLocks(NamedTuple):
@@ -50,19 +51,20 @@ class KeyLocks(NamedTuple):
         # All other keys, such as deduplication ids, or FIFO groups in an application's transaction.
         return cls(legacy_lock_keys=key_set, row_lock_keys=row_keys)
 
-    def plus(self, other: KeyLocks) -> KeyLocks:
-        return KeyLocks(*(own | added for own, added in zip(self, other, strict=True)))
+    def plus(self, *others: KeyLocks) -> KeyLocks:
+        return KeyLocks(*(own.union(*added) for own, *added in zip(self, *others, strict=True)))
 
     def minus(self, other: KeyLocks) -> KeyLocks:
         return KeyLocks(*(own - held for own, held in zip(self, other, strict=True)))
 
-    def build_statement(self) -> tuple[str, Sequence[Any]]:
-        """Returns the SQL and parameters that take these locks. All transactions take them in the
-        same order, to avoid deadlocks."""
-        advisory_parameters = [[*self.legacy_lock_keys], [*self.coarse_lock_keys]]
-        if self.row_lock_keys:
-            return LOCK_ROWS_THEN_ADVISORY, [*advisory_parameters, [*self.row_lock_keys]]
-        return LOCK_ADVISORY, advisory_parameters
+    def build_statement(self, ranks: Mapping[str, int]) -> tuple[str, Sequence[Any]]:
+        """Returns the SQL and parameters that take these locks. To avoid deadlocks, all transactions
+        take row locks in the order of `ranks`, and otherwise in that of the keys' hashes."""
+        arrays: list[list[Any]] = [[*self.legacy_lock_keys], [*self.coarse_lock_keys]]
+        if keys := [*self.row_lock_keys]:
+            arrays += keys, [ranks.get(key, 0) for key in keys]
+        parameters = [format_array_literal(each) if each else "{}" for each in arrays]
+        return LOCK_ROWS_THEN_ADVISORY if keys else LOCK_ADVISORY, parameters
 
 
 NO_LOCKS: Final = KeyLocks()
@@ -71,7 +73,7 @@ NO_LOCKS: Final = KeyLocks()
 def row_lock_key(kind: LockKind, key: str) -> str:
     """Returns the text that is hashed for a key's row lock. It starts with the kind, so that a FIFO
     group and a deduplication id that are spelled alike get different locks."""
-    return f"{kind} {key}"
+    return f"{'group_send' if kind == 'group_order' else kind} {key}"
 
 
 _LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
@@ -116,9 +118,14 @@ LOCK_ROWS: Final = """
 """Takes the row locks for the keys in `$3`. Inserting a missing row locks it. If the row exists,
 `DO UPDATE` locks it, and `WHERE false` avoids rewriting it."""
 LOCK_ROWS_THEN_ADVISORY: Final = f"""
-    WITH locked AS ({LOCK_ROWS} RETURNING 1) {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
+    WITH locked AS (
+        INSERT INTO mqlite_locks (hash)
+        SELECT hashtextextended(name, 0) FROM unnest((SELECT $3::text[]), (SELECT $4::int[])) AS keys (name, rank)
+         GROUP BY 1 ORDER BY min(rank), 1
+            ON CONFLICT (hash) DO UPDATE SET hash = excluded.hash WHERE false RETURNING 1)
+    {LOCK_ADVISORY} WHERE (SELECT count(*) FROM locked) >= 0
 """
-"""Takes the locks of `LOCK_ROWS`, and then those of `LOCK_ADVISORY`.
+"""Takes the locks of `LOCK_ROWS`, ordered by the ranks in `$4`, and then those of `LOCK_ADVISORY`.
 
 The order matters: the wait for a row lock can be long, and holding a coarse lock meanwhile would
 block unrelated keys. The WHERE clause is always true, but PostgreSQL must finish the INSERT to

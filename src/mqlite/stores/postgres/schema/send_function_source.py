@@ -183,7 +183,7 @@ _HISTORY_VALUES: Final = {
 }
 
 # Adds the message to the topic's history, if it has one, unless every subscription would drop it as a
-# duplicate. The lock on its group is that of `topic_history.lock_order`. The setting `mqlite.payload`
+# duplicate. The lock on its group is that of `topic_history.groups_to_lock`. The setting `mqlite.payload`
 # passes the payload on to the calls for the subscriptions, which share it.
 _RECORD_IN_HISTORY: Final = f"""
         IF history IS NOT NULL THEN

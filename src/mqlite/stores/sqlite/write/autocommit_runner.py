@@ -31,7 +31,6 @@ _QUEUE_LOOKUPS: Final = frozenset(
         catalog.SELECT_QUEUE,
         catalog.SELECT_QUEUE_BY_ID,
         catalog.SELECT_TOPIC,
-        catalog.SELECT_SUBSCRIPTIONS_OF,
     )
 )
 """The only queries that a send may run without a transaction. Without a transaction, another

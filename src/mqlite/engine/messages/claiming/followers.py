@@ -1,0 +1,133 @@
+"""Fills a batch with *followers*: the messages that come next in the FIFO groups of its heads.
+
+A leased follower is overtaken in the sense of `fifo.py`. So no receiver, of any version, gets a message
+of its group until all the batch's leases have ended. Unlike an overtaken message, a follower cannot be
+completed ahead of an earlier message, and the expiry of its lease uses no attempt.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Mapping
+from itertools import chain, takewhile, zip_longest
+from typing import Final
+
+from mqlite.engine import columns
+from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.messages.claim_sql import (
+    LEASE_BY_SEQ,
+    SEQ_INDEX,
+    TOKEN_SUFFIX_CHARS,
+    VISIBLE_AT_INDEX,
+)
+from mqlite.engine.messages.claimed import ClaimedMessages
+from mqlite.engine.sizes import MESSAGE_SIZE_SQL, size_of
+from mqlite.engine.state.message_refs import MessageRef
+from mqlite.engine.state.worker_leases import add_follower_mark
+from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.steps import OperationSteps, Statement, bind
+from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
+from mqlite.types.messages import Lease, is_follower_token
+
+_MAX_BYTES: Final = 1024 * 1024
+"""The size of one claim's followers. It fits into a response of libSQL, however it is escaped."""
+
+SELECT_NEXT: Final = Sql.no_lock("""
+    SELECT seq FROM mqlite_messages WHERE queue_id = :queue_id AND line = :group AND seq > :after
+     ORDER BY seq LIMIT :limit
+""")
+LOCK_UNDELIVERED: Final = Sql.skip_locked(f"""
+    SELECT seq, {MESSAGE_SIZE_SQL} FROM mqlite_messages
+     WHERE {in_list("seq")} AND state = 'active' AND delivery_count = 0 AND job_id = ''
+       AND (expires_at = 0 OR expires_at > ?)
+""")
+
+
+def lease_followers(
+    queue: Queue,
+    claimed: ClaimedMessages,
+    limit: int,
+    per_group: int,
+    now: int,
+    reserve_memory: ReserveMemory | None,
+) -> OperationSteps[None]:
+    """Puts each head's followers directly behind it in `claimed`. A batch with a redelivery gets none,
+    so that a poison message cannot use up the attempts of those ahead of it."""
+    heads = {
+        group: each.seq_number
+        for each in claimed
+        if not each.job_id and (group := queue.fifo_group_of(each.group_id)) is not None
+    }
+    room = limit - len(claimed)
+    if not (heads and room) or any(each.delivery_count > 1 for each in claimed):
+        return
+    share = min(per_group - 1, -(-room // len(heads)))
+    following = yield from _select_next(queue, heads, share)
+    unused = room - sum(map(len, following.values()))
+    if unused > 0 and share < per_group - 1:
+        longer = {group: heads[group] for group, seqs in following.items() if len(seqs) == share}
+        following |= yield from _select_next(queue, longer, min(per_group - 1, share + unused))
+    # The groups take turns, so any prefix of this list has a prefix of each group.
+    candidates = [*filter(None, chain(*zip_longest(*following.values())))][:room]
+    if not candidates:
+        return
+    sizes: dict[int, int] = dict((yield Statement(LOCK_UNDELIVERED, (json.dumps(candidates), now))))
+    usable = {seq for seqs in following.values() for seq in takewhile(sizes.__contains__, seqs)}
+    free_bytes = min(_MAX_BYTES, MAX_RESPONSE_BYTES - sum(map(size_of, claimed)))
+    chosen = [
+        seq for seq in candidates if seq in usable and (free_bytes := free_bytes - sizes[seq]) >= 0
+    ]
+    if not chosen:
+        return
+    if reserve_memory is not None:
+        reserve_memory(sum(sizes[seq] for seq in chosen))
+    prefix = add_follower_mark(claimed[0].lock_token)[:-TOKEN_SUFFIX_CHARS]
+    rows = yield bind(
+        LEASE_BY_SEQ,
+        deadline=claimed[0].locked_until_ms,
+        token_prefix=prefix,
+        seqs=json.dumps(chosen),
+    )
+    leased = {row[SEQ_INDEX]: columns.message_from_row(row) for row in rows}
+    behind = {
+        heads[group]: [leased[seq] for seq in seqs if seq in leased]
+        for group, seqs in following.items()
+    }
+    claimed[:] = [each for head in claimed for each in (head, *behind.get(head.seq_number, ()))]
+    claimed.visible_at_by_seq |= {row[SEQ_INDEX]: row[VISIBLE_AT_INDEX] for row in rows}
+    yield CountMessageEvent("delivered", queue.id, len(rows))
+
+
+def _select_next(
+    queue: Queue, after_by_group: Mapping[str, int], limit: int
+) -> OperationSteps[dict[str, list[int]]]:
+    if not after_by_group:
+        return {}
+    results = yield tuple(
+        bind(SELECT_NEXT, queue_id=queue.id, group=group, after=after, limit=limit)
+        for group, after in after_by_group.items()
+    )
+    return {
+        group: [seq for (seq,) in rows] for group, rows in zip(after_by_group, results, strict=True)
+    }
+
+
+def find_out_of_order(
+    queue: Queue, refs: Mapping[Lease, MessageRef]
+) -> OperationSteps[list[Lease]]:
+    """Takes messages that are about to be completed together. Returns the followers among them that
+    would overtake a message of their group."""
+    groups = {
+        (seq, token): ref.fifo_group
+        for (seq, token), ref in refs.items()
+        if ref.fifo_group is not None and is_follower_token(token)
+    }
+    if not groups:
+        return []
+    longest = max(Counter(groups.values()).values())
+    fronts = yield from _select_next(queue, dict.fromkeys(groups.values(), 0), 1 + longest)
+    completing = {seq for seq, _ in refs}
+    in_order = {seq for seqs in fronts.values() for seq in takewhile(completing.__contains__, seqs)}
+    return [(seq, token) for seq, token in groups if seq not in in_order]

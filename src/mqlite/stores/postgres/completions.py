@@ -1,0 +1,99 @@
+"""The SQL that completes messages and promotes their groups' next messages in one round trip.
+
+It does what `removal.finish_messages` does for messages without jobs. Like that function, it locks
+the messages first and then their groups, with the same locks as version 0.6.0. The first statement
+passes the groups' names on in a setting, so no client has to name them. The promotion is a statement
+of its own, because it must see what the previous holder of a group's lock has committed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from mqlite.engine.columns import SENDER_COLUMN_LIST
+from mqlite.engine.effects import Effect, MessagesReady, WorkDue
+from mqlite.engine.messages.settle import IS_SIMPLE_MESSAGE
+from mqlite.engine.state import fifo, finished, follow_ups, receipts, worker_leases
+from mqlite.engine.statements import Sql, no_index, no_text_index
+from mqlite.stores.postgres.locking import key_locks
+
+_RETAINED_COLUMNS: Final = f"seq, queue_id, lock_token, delivery_count, failure_count, enqueued_at, visible_at, {SENDER_COLUMN_LIST}"
+COMPLETE: Final = Sql.write(
+    f"""
+    WITH leased AS MATERIALIZED (
+        SELECT seq, line, {worker_leases.IS_FOLLOWER_SQL} AS is_follower FROM mqlite_messages
+         WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys($leases::text::jsonb)::bigint))
+           AND lock_token = (SELECT $leases::text::jsonb) ->> seq::text AND {no_index("queue_id")} = $queue_id::bigint
+           AND {no_text_index("state")} = 'locked' AND {worker_leases.lease_is_live_sql("$now::bigint")} AND job_id = ''
+         ORDER BY seq FOR UPDATE),
+    unfinished AS MATERIALIZED (
+        SELECT followed.name, (
+            SELECT seq FROM mqlite_messages WHERE queue_id = (SELECT $queue_id::bigint) AND line = followed.name
+               AND seq NOT IN (SELECT seq FROM leased) ORDER BY seq LIMIT 1) AS first_seq
+          FROM (SELECT DISTINCT line AS name FROM leased WHERE is_follower) AS followed),
+    deleted AS (
+        DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(
+            SELECT seq FROM leased WHERE NOT is_follower
+                OR NOT EXISTS (SELECT FROM unfinished WHERE name = line AND first_seq < seq)))
+        RETURNING *, (SELECT retain_completed_ms > 0 FROM mqlite_queues WHERE id = $queue_id::bigint)
+            OR {finished.HAS_IDEMPOTENCY_KEY} AS is_retained),
+    retained AS (
+        INSERT INTO mqlite_finished (outcome, finished_at, {_RETAINED_COLUMNS})
+        SELECT 'completed', $now::bigint, {_RETAINED_COLUMNS} FROM deleted WHERE is_retained),
+    new_receipts AS (
+        INSERT INTO mqlite_receipts (seq, digest, expires_at)
+        SELECT seq, convert_to(queue_id || ' ' || lock_token, 'UTF8'), $now::bigint + {receipts.RECEIPT_LIFETIME_MS}
+          FROM deleted {receipts.ON_CONFLICT_EXTEND}),
+    failures AS (
+        DELETE FROM mqlite_failures WHERE seq = ANY (ARRAY(
+            SELECT seq FROM deleted WHERE NOT is_retained AND failure_count + dead_lettered_at > 0))),
+    released AS MATERIALIZED (SELECT payload_id AS id FROM deleted WHERE NOT is_retained AND payload_id IS NOT NULL),
+    payloads AS (
+        DELETE FROM mqlite_payloads WHERE id = ANY (ARRAY(
+            SELECT id FROM released
+             WHERE (SELECT 1 FROM mqlite_finished WHERE payload_id = id LIMIT 1) IS NULL
+               AND (SELECT 1 FROM mqlite_messages
+                     WHERE payload_id = id AND seq NOT IN (SELECT seq FROM deleted) LIMIT 1) IS NULL)))
+    SELECT count(*), count(*) FILTER (WHERE {IS_SIMPLE_MESSAGE}), count(DISTINCT line) FILTER (WHERE head = 0),
+           ARRAY(SELECT id FROM released)
+      FROM deleted
+    HAVING set_config('mqlite.queue', $queue_id::bigint::text, true) || set_config('mqlite.groups',
+        coalesce(array_agg(DISTINCT line) FILTER (WHERE line IS NOT NULL), '{{}}')::text, true) <> ''
+    """,
+    numbered=("leases", "queue_id", "now"),
+)
+"""Leaves out a follower that would overtake an unfinished message. The general path releases it."""
+
+_GROUPS: Final = "unnest((SELECT current_setting('mqlite.groups')::text[]))"
+_LOCK_NAMES: Final = (
+    f"ARRAY(SELECT current_setting('mqlite.queue') || chr(10) || line FROM {_GROUPS} AS line)"
+)
+LOCK_GROUPS: Final = key_locks.LOCK_ADVISORY.replace("$1", _LOCK_NAMES).replace("$2", _LOCK_NAMES)
+PROMOTE: Final = Sql.write(f"""
+    {fifo.PG_PROMOTE_TABLES.format(groups=_GROUPS)},
+    skipped AS (
+        INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at)
+        SELECT '{follow_ups.PROMOTE_GROUP_HEAD}', $1::bigint, name, $2::bigint FROM first
+         WHERE place NOT IN (SELECT place FROM next) RETURNING 1)
+    SELECT count(*), (SELECT count(*) FROM skipped) FROM promoted WHERE state = 'active'
+""")
+"""Parameters: the queue's id, and when to retry a group whose next message is locked."""
+
+
+class Result(NamedTuple):
+    """The rows of `COMPLETE` and `PROMOTE`."""
+
+    completed_count: int
+    simple_count: int
+    overtaken_count: int
+    """The number of groups whose head may have waited for one of the leases."""
+    payload_ids: list[int]
+    promoted_count: int
+    skipped_count: int
+
+    def effects(self, queue_id: int, retry_at: int) -> Iterator[Effect]:
+        if ready_count := self.promoted_count + self.overtaken_count:
+            yield MessagesReady(queue_id, ready_count)
+        if self.skipped_count:
+            yield WorkDue(follow_ups.FOLLOW_UP_DUE, retry_at)
