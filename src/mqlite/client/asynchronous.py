@@ -30,6 +30,7 @@ from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.queue import AsyncMQ
 from mqlite.requests import checks
 from mqlite.requests.base import Request
+from mqlite.requests.publishing import Publish
 from mqlite.requests.receiving import Receive
 from mqlite.requests.sending import Send
 from mqlite.transport.http import MAX_IDLE_SECONDS, AttemptResult, RequestNotSent, Response
@@ -90,6 +91,9 @@ class AsyncClient(BaseBrokerClient, AsyncMQ):
             if isinstance(request, Send) and len(request.messages) == 1:
                 # The batcher hashes the queue name, so check first that the name is a string.
                 checks.validate_text(request.queue, "queue")
+                return await self._batcher.send(request)  # type: ignore[return-value]
+            if isinstance(request, Publish) and len(request.messages) == 1 and request.wait:
+                checks.validate_text(request.topic, "topic")
                 return await self._batcher.send(request)  # type: ignore[return-value]
             if isinstance(request, Receive) and request.receive_attempt_id:
                 # The client may still be undoing an earlier receive with the same id. Wait for that

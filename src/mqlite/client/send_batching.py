@@ -1,4 +1,4 @@
-"""Batches the async client's concurrent single sends into one HTTP request, so that they share
+"""Batches the async client's concurrent single sends or publishes into one HTTP request, so that they share
 the overhead of that request.
 
 Sends can share a request if they have the same destination: the same queue and options. Each send
@@ -26,6 +26,7 @@ from mqlite.errors import (
     Unsupported,
 )
 from mqlite.requests.base import Request
+from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.types.messages import OutMessage, get_text_fields
 
@@ -50,18 +51,18 @@ them."""
 class SendDestination(msgspec.Struct, frozen=True):
     """The destination of a send. Sends with equal destinations can share a request."""
 
-    request_type: type[Send]
+    request_type: type[Send | Publish]
     queue: str
-    scheduled_at_ms: int
-    ttl_ms: int
+    scheduled_at_ms: int = 0
+    ttl_ms: int = 0
 
 
 class QueuedSend(msgspec.Struct):
-    """One message, its size in the request, and the future for its sequence number."""
+    """One message, its size in the request, and the future for its result."""
 
     message: OutMessage
     size_bytes: int
-    future: asyncio.Future[int]
+    future: asyncio.Future[Any]
 
 
 class DestinationBacklog:
@@ -101,16 +102,20 @@ class RequestBatcher:
         self._broker_lacks_per_message_results = False
         """Whether the broker has turned out to be too old to report a result for each message."""
 
-    async def send(self, request: Send) -> list[int]:
-        """Sends a request's only message, and returns a list with its sequence number.
+    async def send(self, request: Send | Publish) -> list[Any]:
+        """Sends a request's only message, and returns a list with its result.
 
         If the send is canceled before its batch starts, the message is not sent. If it is canceled
         later, the message may be sent. The other sends of the batch are not affected.
         """
         loop = asyncio.get_running_loop()
         [message] = request.messages
-        destination = SendDestination(
-            type(request), request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms
+        destination = (
+            SendDestination(Publish, request.topic)
+            if isinstance(request, Publish)
+            else SendDestination(
+                type(request), request.queue, request.scheduled_enqueue_time_ms, request.ttl_ms
+            )
         )
         backlog = self._backlogs.get(destination)
         if backlog is not None:
@@ -265,9 +270,12 @@ class RequestBatcher:
         """Sends the batch as one request, and returns each message's sequence number. With
         `per_message_results`, a refused message has its own error in place of its number."""
         request_type, queue, scheduled_at_ms, ttl_ms = msgspec.structs.astuple(destination)
+        messages: list[Any] = [queued.message for queued in batch]
+        if request_type is Publish:  # It stores all messages, or none.
+            return [*await self._send_request(Publish(topic=queue, messages=messages))]
         request = request_type(
             queue=queue,
-            messages=[queued.message for queued in batch],
+            messages=messages,
             scheduled_enqueue_time_ms=scheduled_at_ms,
             ttl_ms=ttl_ms,
             results=per_message_results,

@@ -201,8 +201,12 @@ class OpenDatabase:
             return self._publish_buffered(request, current, routes)
         operation = self.send_builder.build_operation(request, request.messages, routes)
         # Some stores can save commits by merging the sends of several threads into one transaction.
-        # A `merge_spec` allows that for this send.
-        if self.store.merges_operations and len(request.messages) == 1 and target is not None:
+        # A `merge_spec` allows that for this send. On a file it pays only for a topic.
+        if (
+            (self.store.merges_operations or routes)
+            and len(request.messages) == 1
+            and target is not None
+        ):
             operation.merge_spec = self.send_batcher.build_merge_spec(request, routes)
         try:
             return self.store.run(operation)

@@ -6,7 +6,7 @@ batch still succeeds or fails independently.
 Batches are formed in two ways:
 
 - For async code, `SendBatcher` collects the sends of one event loop iteration into one operation.
-- For sync code, a store that talks to a server collects the sends of different threads.
+- For sync code, the store collects the sends of different threads.
   `SendBatcher.build_merge_spec` describes how to combine those sends.
 """
 

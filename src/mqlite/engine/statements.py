@@ -22,8 +22,9 @@ import json
 import re
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import cache
 from operator import itemgetter
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
@@ -45,16 +46,20 @@ LockKind = Literal[
     "dedup",  # a deduplication key
     "group_send",  # a FIFO group (messages that are delivered in order), while sending to it
     "group_order",  # the same group, but only against other senders
-    # Only mqlite's own transactions take locks of the following kinds. These transactions are
+    # Only mqlite's own transactions take locks of the following kind. These transactions are
     # short, so it is harmless if several names share one lock.
     "engine",  # a name built from the statement's parameters
-    "named",  # names that the statement lists in full, in a JSON parameter
 ]
 """The kind of name that an advisory lock protects. It tells the PostgreSQL store how to lock."""
 
 
 _NAMED_PARAMETER: Final = lazy_regex(r"'[^']*'|::|([:$])([a-z_][a-z0-9_]*)")
 """Also matches strings and casts, so that their colons are skipped."""
+
+
+_VALUES_OF_PLACEHOLDERS: Final = lazy_regex(
+    r"\bVALUES (\(\?(?:, (?:\?|nullif\(\?, \S+?\)|'\w+'|0))*\))"
+)
 
 
 def in_list(column: str, parameter: str = "?") -> str:
@@ -86,9 +91,10 @@ class LockKeySpec(msgspec.Struct, frozen=True):
     parameter_indexes: tuple[int, ...]
     json_list_index: int | None = None
     """If set, the parameter at this index is a JSON list of strings, and each string gets its own
-    lock. Each lock's name is the parameters at `parameter_indexes`, followed by the string. If
-    `kind` is "named", the name is the string alone."""
+    lock. Each lock's name is the parameters at `parameter_indexes`, followed by the string. """
     kind: LockKind = "key"
+    lists_full_names: bool = False
+    """Whether each name is the list's string alone."""
 
     def lock_names(self, values: Sequence[Any]) -> list[str]:
         """Returns the names of the locks, given the values of the statement's parameters.
@@ -99,7 +105,7 @@ class LockKeySpec(msgspec.Struct, frozen=True):
         name = "\n".join(str(values[index]) for index in self.parameter_indexes)
         if self.json_list_index is None:
             return [name]
-        prefix = "" if self.kind == "named" else f"{name}\n"
+        prefix = "" if self.lists_full_names else f"{name}\n"
         return [prefix + text for text in json.loads(values[self.json_list_index])]
 
 
@@ -273,3 +279,19 @@ def _replace_names(text: str, names: tuple[str, ...], is_numbered: bool) -> str:
     if "?" in text:
         raise ValueError(f"a statement must name all its parameters, or none: {text}")
     return _NAMED_PARAMETER.sub(replace, text)
+
+
+class InsertParts(NamedTuple):
+    before_values: str
+    placeholders: str
+    after_values: str
+    """For example, an ON CONFLICT clause."""
+
+
+@cache
+def split_insert(sql: str) -> InsertParts | None:
+    """Splits an INSERT around its `VALUES (?, ...)`. Returns None for any other statement."""
+    match = _VALUES_OF_PLACEHOLDERS.search(sql)
+    if match is None:
+        return None
+    return InsertParts(sql[: match.start()], match[1], sql[match.end() :])

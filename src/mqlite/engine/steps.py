@@ -379,7 +379,7 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     not_idempotent: bool = False
     """Marks a settlement that must not run twice. Other settlements are safe to retry."""
     merge_spec: MergeSpec | None = None
-    """If set, a store that talks to a server can batch this operation with similar operations."""
+    """If set, the store can batch this operation with similar operations."""
     combines_requests: bool = False
     """Whether the operation does the work of several requests. One of the requests may need a lock
     that another transaction holds. The store may then raise LockContended instead of waiting, so

@@ -31,7 +31,13 @@ from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.backlog import BacklogLimits
 from mqlite.stores.store import LockContended
-from mqlite.stores.tickets import QueueProgress, Ticket, deliver_outcomes
+from mqlite.stores.tickets import (
+    QueueProgress,
+    Ticket,
+    deliver_outcomes,
+    merge_operations,
+    store_merged_results,
+)
 
 MAX_MERGED_OPERATIONS: Final = 128
 MAX_MERGED_BYTES: Final = 1024 * 1024
@@ -402,10 +408,7 @@ class OperationPool:
     def _try_run_merged(self, tickets: Sequence[Ticket]) -> bool:
         """Runs the tickets as one operation. Returns True if each ticket now has its result or
         error, and False if the tickets must be retried separately."""
-        specs = [ticket.operation.merge_spec for ticket in tickets if ticket.operation]
-        first_spec = specs[0]
-        assert first_spec is not None
-        operation = first_spec.build_operation([spec.item for spec in specs if spec])
+        operation = merge_operations(tickets)
         may_wait_long = False  # a wait for one ticket's lock would delay all the others
         try:
             deadline = max(ticket.deadline for ticket in tickets)
@@ -419,9 +422,5 @@ class OperationPool:
             return True
         except BaseException:
             return False  # perhaps only one of the tickets has caused the error
-        for ticket, result in zip(tickets, results, strict=True):
-            if isinstance(result, BaseException):
-                ticket.error = result
-            else:
-                ticket.result = result
+        store_merged_results(tickets, results)
         return True

@@ -13,7 +13,7 @@ store finishes a ticket of the same queue, so that a burst of calls can take as 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from math import inf
 from time import monotonic
 from typing import Any, Final, Protocol
@@ -116,6 +116,11 @@ class Ticket:
 
     def _init_subclass_fields(self) -> None:
         """Lets a subclass set its own fields without overriding `__init__`."""
+
+    @property
+    def merge_key(self) -> Hashable:
+        spec = self.operation.merge_spec if self.operation else None
+        return spec.key if spec else None
 
     @property
     def deadline(self) -> float:
@@ -273,3 +278,21 @@ def deliver_outcomes(tickets: Iterable[Ticket]) -> None:
 def _deliver_all(tickets: list[AsyncTicket]) -> None:
     for ticket in tickets:
         ticket.deliver()
+
+
+def merge_operations(tickets: Sequence[Ticket]) -> Operation[Any]:
+    """Returns one operation for tickets with the same `merge_key`."""
+    specs = [
+        each.operation.merge_spec
+        for each in tickets
+        if each.operation and each.operation.merge_spec
+    ]
+    return specs[0].build_operation([spec.item for spec in specs])
+
+
+def store_merged_results(tickets: Sequence[Ticket], results: Sequence[Any]) -> None:
+    for ticket, result in zip(tickets, results, strict=True):
+        if isinstance(result, BaseException):
+            ticket.error = result
+        else:
+            ticket.result = result

@@ -25,38 +25,40 @@ from typing import Final
 import msgspec
 
 from mqlite.engine import content
-from mqlite.engine.catalog import queue_exists_sql
 from mqlite.engine.content import ContentColumns, encode_properties
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import (
     Insert,
     OperationSteps,
     Row,
-    bind,
+    Statement,
 )
 from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication
 
-_FROM_PAYLOAD_OF_MESSAGE: Final = f"""
-      FROM {{table}} AS d CROSS JOIN mqlite_payloads AS p ON p.id = d.payload_id
-     WHERE d.message_id = :message_id AND d.message_id <> '' AND p.fingerprint IS NOT NULL
-       AND {queue_exists_sql("d")}
-"""
-"""The FROM and WHERE clauses that find the copies (`d`) of the message with the id `:message_id`, and their
-payloads (`p`). They skip payloads without a fingerprint, and copies whose queue was deleted."""
-SELECT_EARLIER_PUBLICATION: Final = Sql.with_advisory_lock(
+_SELECT_PAYLOAD_OF_COPY: Final = """
+    SELECT d.payload_id FROM {table} AS d
+     WHERE d.message_id = wanted.message_id AND d.message_id <> ''
+       AND (SELECT k.fingerprint FROM mqlite_payloads AS k WHERE k.id = d.payload_id) IS NOT NULL
+       AND (SELECT q.id FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL) IS NOT NULL LIMIT 1"""
+_EARLIER_PAYLOAD_ID: Final = f"""coalesce(
+    ({_SELECT_PAYLOAD_OF_COPY.format(table="mqlite_messages")}),
+    ({_SELECT_PAYLOAD_OF_COPY.format(table="mqlite_finished")}))"""
+SELECT_EARLIER_PUBLICATIONS: Final = Sql.with_advisory_lock(
     f"""
-    SELECT p.id, p.fingerprint, p.scheduled_at {_FROM_PAYLOAD_OF_MESSAGE.format(table="mqlite_messages")}
-    UNION ALL
-    SELECT p.id, p.fingerprint, p.scheduled_at {_FROM_PAYLOAD_OF_MESSAGE.format(table="mqlite_finished")}
-     LIMIT 1
+    SELECT wanted.value, p.id, p.fingerprint, p.scheduled_at FROM json_each(?) AS wanted
+     CROSS JOIN mqlite_payloads AS p ON p.id = {_EARLIER_PAYLOAD_ID.replace("wanted.message_id", "wanted.value")}
     """,
-    numbered=("message_id",),
-    key=LockKeySpec(parameter_indexes=(0,)),
+    key=LockKeySpec(parameter_indexes=(), json_list_index=0, lists_full_names=True),
+    postgres=f"""
+    SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS wanted (message_id)
+     CROSS JOIN LATERAL (
+        SELECT id, fingerprint, scheduled_at FROM mqlite_payloads WHERE id = {_EARLIER_PAYLOAD_ID} OFFSET 0) AS p
+    """,
 )
 """Finds the payload of an earlier publish with the same idempotency key, among both queued and
-finished messages. Equal keys give equal message ids, so the query searches by message id.
+finished messages. Equal keys give equal message ids, so the query takes a JSON list of ids.
 
-The query also locks that id, so that two concurrent publishes cannot both conclude that they are
+The query also locks those ids, so that two concurrent publishes cannot both conclude that they are
 the first.
 
 A consumer may forward a message under the same id, which creates a second payload. That payload has
@@ -151,9 +153,9 @@ def restore_payload(message: MessageData, options_json: str) -> OperationSteps[C
     """
     key, fingerprint_hex, scheduled_at, conflicts = json.loads(options_json)
     fingerprint = bytes.fromhex(fingerprint_hex) if fingerprint_hex else None
-    rows = yield bind(SELECT_EARLIER_PUBLICATION, message_id=message.message_id)
+    rows = yield Statement(SELECT_EARLIER_PUBLICATIONS, (json.dumps([message.message_id]),))
     if rows:
-        stored_payload_id, stored_fingerprint, _ = rows[0]
+        _, stored_payload_id, stored_fingerprint, _ = rows[0]
         if stored_fingerprint == fingerprint:
             return content_in_payload(stored_payload_id)
     row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)

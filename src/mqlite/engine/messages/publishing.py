@@ -8,6 +8,7 @@ a *conflict* if it differs, whether in its content or in its requested delay or 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from functools import partial
 from types import MappingProxyType
@@ -19,7 +20,7 @@ from mqlite.engine.messages import fan_out, send
 from mqlite.engine.messages.publish_payloads import (
     COUNT_CONFLICT,
     NO_PUBLISH_OPTIONS,
-    SELECT_EARLIER_PUBLICATION,
+    SELECT_EARLIER_PUBLICATIONS,
     compute_fingerprint,
     publish_options_of,
     store_published_contents,
@@ -151,12 +152,13 @@ def _publish(
         routes, topic, messages, now, visible_times, is_acknowledged=is_acknowledged
     )
     copies = fan_out.FanOut(topic, (yield from fan_out.get_targets(routes)), messages, now)
-    # The order of the ids is that of their locks.
-    ids = sorted({each.message_id for each in messages if each.idempotency_key})
-    found = yield from copies.read([Statement(SELECT_EARLIER_PUBLICATION, (id_,)) for id_ in ids])
+    ids = [each.message_id for each in messages if each.idempotency_key]
+    found = yield from copies.read(
+        [Statement(SELECT_EARLIER_PUBLICATIONS, (json.dumps(ids),))] if ids else ()
+    )
     new_indexes = yield from _check_idempotency_keys(
         messages,
-        dict(zip(ids, found, strict=True)),
+        {id_: tuple(stored) for rows in found for id_, *stored in rows},
         results,
         all_or_none=all_or_none,
         is_acknowledged=is_acknowledged,
@@ -180,7 +182,7 @@ def _publish(
 
 def _check_idempotency_keys(
     messages: Sequence[Publication],
-    stored_by_id: Mapping[str, list[Row]],
+    stored_by_id: Mapping[str, Row],
     results: PublishResults,
     *,
     all_or_none: bool,
@@ -208,12 +210,11 @@ def _check_idempotency_keys(
         if is_repeated_in_call:
             earlier_fingerprint, earlier_visible_at = new_in_call[message.message_id]
         else:
-            rows = stored_by_id[message.message_id]
-            if not rows:
+            if message.message_id not in stored_by_id:
                 new_in_call[message.message_id] = fingerprint, results[index].scheduled_at_ms
                 new_indexes.append(index)
                 continue
-            payload_id, earlier_fingerprint, earlier_visible_at = rows[0]
+            payload_id, earlier_fingerprint, earlier_visible_at = stored_by_id[message.message_id]
 
         # The same content makes this message a duplicate. Different content is a conflict.
         if fingerprint == earlier_fingerprint:

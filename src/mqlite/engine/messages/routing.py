@@ -126,7 +126,8 @@ class TopicRouter:
             return
         self._work = message_count * len(self._subscriptions)
         self._check_limits()
-        self._begin_slice()
+        if shared_budget is None:
+            self._begin_slice()
         for index in range(message_count):
             for _ in self._route_message(index, shared_budget):
                 self._seconds += thread_time() - self._slice_cpu_began

@@ -18,12 +18,7 @@ from functools import cache
 from itertools import count
 from typing import Any, Final, NamedTuple
 
-from mqlite.runtime.lazy_regex import lazy_regex
-
 _SQL_TYPES: Final = {int: "bigint", str: "text", bytes: "bytea"}
-_VALUES_OF_PLACEHOLDERS: Final = lazy_regex(
-    r"\bVALUES (\(\?(?:, (?:\?|nullif\(\?, \S+?\)|'\w+'|0))*\))"
-)
 
 
 class ColumnType(NamedTuple):
@@ -217,22 +212,8 @@ def build_select_for_each_sql(sql: str, types: ColumnTypes) -> str:
     select = re.sub(r"\$(\d+)", lambda match: column_sql.expressions[int(match[1]) - 1], sql)
     # `OFFSET 0` makes PostgreSQL run the subquery separately for each row. Otherwise PostgreSQL
     # could turn the subquery into a join, which would lose the order of its results.
+    # A subquery hides each array's length, for which the server would otherwise plan every call again.
+    from_item = re.sub(r"\$\d+::\w+\[\]", r"(SELECT \g<0>)", column_sql.from_item)
     return f"""
-        SELECT v.n, found.* FROM {column_sql.from_item},
+        SELECT v.n, found.* FROM {from_item},
                LATERAL ({select} OFFSET 0) AS found"""
-
-
-class InsertParts(NamedTuple):
-    before_values: str
-    placeholders: str
-    after_values: str
-    """For example, an ON CONFLICT clause."""
-
-
-@cache
-def split_insert(sql: str) -> InsertParts | None:
-    """Splits an INSERT around its `VALUES (?, ...)`. Returns None for any other statement."""
-    match = _VALUES_OF_PLACEHOLDERS.search(sql)
-    if match is None:
-        return None
-    return InsertParts(sql[: match.start()], match[1], sql[match.end() :])

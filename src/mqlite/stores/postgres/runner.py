@@ -26,7 +26,7 @@ from mqlite.engine.catalog import Queue, Topic
 from mqlite.engine.content import DELETE_PAYLOAD_IF_UNREFERENCED
 from mqlite.engine.effects import CatalogChanged, Effect
 from mqlite.engine.state import follow_ups
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, split_insert
 from mqlite.engine.steps import (
     CombinedInsert,
     CompleteMessages,
@@ -506,7 +506,7 @@ class PostgresRunner(Driver):
         if rendered.advisory_key is not None:
             self._locker.lock_keys([(rendered.advisory_key, step.rows)])
         self._locker.set_timeout_for_statement(uses_jobs_table=rendered.uses_jobs_table)
-        insert = columns.split_insert(step.sql.text)
+        insert = split_insert(step.sql.text)
         rows = [self._adapt_to_encoding(step.sql, row) for row in step.rows]
         if len(rows) == 1:
             self._add(rendered.sql, rows[0])

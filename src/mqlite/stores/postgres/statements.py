@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any, Final, NamedTuple
 
-from mqlite.engine.statements import LockKeySpec, LockMode, Sql
+from mqlite.engine.statements import LockKeySpec, LockMode, Sql, split_insert
 from mqlite.engine.steps import ExecuteMany, key_column
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.stores.postgres import columns, translation
@@ -137,7 +137,7 @@ def add_inserts(
     """Returns an INSERT that also runs `inserts`, and appends their values to `parameters`."""
     tables = []
     for number, step in enumerate(inserts):
-        parts = columns.split_insert(step.sql.text)
+        parts = split_insert(step.sql.text)
         assert parts is not None
         types, values = columns.Columns.from_rows(step.rows)
         insert = columns.build_insert_sql(

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from mqlite.clock import Clock
 from mqlite.engine.effects import CatalogChanged, Effect
+from mqlite.engine.statements import split_insert
 from mqlite.engine.steps import (
     MAX_ROWS_PER_INSERT,
     ExecuteAndCount,
@@ -33,6 +34,7 @@ from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
 """The most rows in one INSERT. Inserting many rows with one statement is faster, because Python
 releases and reacquires the GIL for every statement."""
+_INSERT_LENGTHS: Final = (16, 4)
 _NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
 """Whether this Python version mistakes `?1` for a named parameter, and warns unless the values are
 passed in a dict (CPython gh-117995). Ubuntu 24.04's Python has this bug."""
@@ -111,7 +113,19 @@ class SqliteRunner(Driver):
     def _execute_many(self, step: ExecuteMany) -> None:
         if self.before_write is not None:
             self._call_before_write_once()
-        self._executemany(step.sql.text, step.rows)
+        rows = step.rows
+        if len(rows) > 1 and (insert := split_insert(step.sql.text)):
+            # Each length is another prepared statement, so only a few lengths are used.
+            for length in _INSERT_LENGTHS:
+                sql = (
+                    _insert_sql(f"{insert.before_values}VALUES ", insert.placeholders, length)
+                    + insert.after_values
+                )
+                end = len(rows) - len(rows) % length
+                for start in range(0, end, length):
+                    self.execute(sql, [*chain.from_iterable(rows[start : start + length])])
+                rows = rows[end:]
+        self._executemany(step.sql.text, rows)
 
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
         """Stores a new random catalog version in the database, which makes the other processes drop

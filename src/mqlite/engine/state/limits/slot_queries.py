@@ -57,7 +57,7 @@ DELETE_EXPIRED_SLOTS: Final = Sql.with_advisory_lock(
     f"""
     DELETE FROM mqlite_slots WHERE {in_list("limit_key")} AND free_at <= ?
     """,
-    key=LockKeySpec((), json_list_index=0, kind="named"),
+    key=LockKeySpec((), json_list_index=0, kind="engine", lists_full_names=True),
 )
 """Locks the given limit keys, and deletes their expired slot rows. The parameters are a JSON list
 of the keys, and the current time."""

@@ -36,8 +36,8 @@ class KeyLocks(NamedTuple):
     def for_keys(cls, kind: LockKind, keys: Iterable[str], *, in_app_transaction: bool) -> KeyLocks:
         """Returns the locks that these keys need. `kind` says what the keys are used for."""
         key_set: frozenset[str] = frozenset(keys)
-        if kind in ("engine", "named"):
-            # An application's transaction never locks these two kinds, so a coarse lock is enough.
+        if kind == "engine":
+            # An application's transaction never locks this kind, so a coarse lock is enough.
             return cls(legacy_lock_keys=key_set, coarse_lock_keys=key_set)
         row_keys = frozenset(row_lock_key(kind, key) for key in key_set)
         if kind == "unique":  # the unique keys of jobs

@@ -25,13 +25,15 @@ from mqlite.stores.sqlite.write.committer import Committer
 from mqlite.stores.sqlite.write.outcomes import BUSY, NEEDS_TRANSACTION, CallerGone, TransactionLost
 from mqlite.stores.sqlite.write.wal_tracker import BYTES_PER_WRITE_UNIT
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
-from mqlite.stores.tickets import Ticket
+from mqlite.stores.tickets import Ticket, merge_operations, store_merged_results
 
 # A group takes no more tickets once it reaches one of these limits.
 MAX_GROUP_OPERATIONS: Final = 256
 MAX_GROUP_BYTES: Final = 8 * 1024 * 1024
 MAX_GROUP_DURATION_S: Final = 0.02
 
+_MAX_MERGED_BYTES: Final = 32 * 1024
+"""This is at most 64 messages. Larger ones would gain little from sharing their statements."""
 _ANY_SIZE: Final = 2**63
 """A size limit for `Backlog.take_operation` that every ticket meets."""
 
@@ -40,6 +42,16 @@ def _is_cleanup_work(ticket: Ticket) -> bool:
     """Whether mqlite has queued this ticket for its own cleanup. Such work runs even after its
     deadline, because no caller would retry it."""
     return type(ticket) is Ticket  # a caller that waits for a result uses a subclass
+
+
+def _take_mergeable(backlog: Backlog, taken: list[Ticket]) -> None:
+    """Also takes the next tickets, as long as they can be merged with the last one."""
+    key, bytes_left = taken[-1].merge_key, _MAX_MERGED_BYTES - taken[-1].size_bytes
+    while key is not None and (first := backlog.first()) and first.merge_key == key:
+        if not backlog.take_operation(bytes_left, expected=first):
+            return
+        taken.append(first)
+        bytes_left -= first.size_bytes
 
 
 class GroupCommitter(Committer):
@@ -151,16 +163,31 @@ class GroupCommitter(Committer):
             ticket = backlog.take_operation(bytes_left if taken else _ANY_SIZE)
             if ticket is None:
                 return
+            start = len(taken)
             taken.append(ticket)
-            bytes_left -= ticket.size_bytes
-            if ticket.size_bytes and self._reserve.needs_measurement_for(ticket.size_bytes):
+            _take_mergeable(backlog, taken)
+            size_bytes = sum([each.size_bytes for each in taken[start:]])
+            bytes_left -= size_bytes
+            if size_bytes and self._reserve.needs_measurement_for(size_bytes):
                 # This send may not fit on the disk. To find out, mqlite must run a checkpoint and
                 # then measure the free space. A checkpoint cannot run inside a transaction, so give
                 # up the group. `run_group` then retries each ticket alone.
                 raise TransactionLost
-            self._run_ticket(ticket, self.run_in_open_transaction)
+            if len(tickets := taken[start:]) == 1 or not self._try_run_merged(tickets):
+                for each in tickets:
+                    self._run_ticket(each, self.run_in_open_transaction)
             if monotonic() >= stop_at:
                 return
+
+    def _try_run_merged(self, tickets: list[Ticket]) -> bool:
+        """Runs the tickets as one operation. Returns False after an error, which one may have caused."""
+        merged = Ticket(merge_operations(tickets), min(each.deadline for each in tickets))
+        if merged.deadline <= monotonic():
+            return False
+        self._run_ticket(merged, self.run_in_open_transaction)
+        if merged.error is None:
+            store_merged_results(tickets, merged.result)
+        return merged.error is None
 
     def _run_ticket(self, ticket: Ticket, run: Callable[[Operation[Any]], Any]) -> None:
         """Calls `run` with the ticket's operation, and stores the result or error in the ticket.

@@ -87,7 +87,7 @@ class Writer:
         self.bypasses_writer_thread = False
         """If true, a thread that finds the mutex taken waits for it, and queues no ticket. This
         lets a process that only sends messages do without a writer thread. The store sets the flag
-        only if commits are fast."""
+        only if commits are fast. Operations that can be merged still use that thread."""
         self._loop_stalls = StallDetector()
         """Notices when operations have blocked an event loop for too long."""
         self._deadline_watchers = DeadlineWatchersByLoop(backlog.try_remove, self._timeout_error)
@@ -127,7 +127,7 @@ class Writer:
                     finally:
                         self.mutex.release()
         # The mutex is taken, or other callers were first.
-        if self.bypasses_writer_thread:
+        if self.bypasses_writer_thread and not (operation.merge_spec and self._try_start()):
             lock_handle = self.new_lock_handle()
             try:
                 self._wait_for_mutex(lock_handle, deadline)
@@ -252,6 +252,12 @@ class Writer:
                 thread = new_daemon_thread(self._writer_loop, "mqlite-writer")
                 thread.start()
                 self._thread = thread
+
+    def _try_start(self) -> bool:
+        if self._thread is None:
+            with suppress(RuntimeError):  # Python starts no thread while it exits.
+                run_uninterrupted(self.start)
+        return self._thread is not None
 
     def _add_to_backlog(self, ticket: Ticket) -> None:
         if self._thread is None:
