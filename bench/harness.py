@@ -103,3 +103,7 @@ def print_table(results: list[Result]) -> None:
         print(
             f"| {result.name} | {result.value} | {result.target} | {'yes' if result.met else '**no**'} |"
         )
+
+
+def median_and_range(values: list[float], style: str = ",.0f") -> str:
+    return f"{statistics.median(values):{style}} ({min(values):{style}} to {max(values):{style}})"

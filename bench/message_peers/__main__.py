@@ -19,14 +19,14 @@ or out of order fails its measurement.
 from __future__ import annotations
 
 import argparse
-import statistics
 import sys
 from collections import defaultdict
 from contextlib import ExitStack
 from importlib.util import find_spec
 
+from bench.harness import median_and_range
 from bench.message_peers.measures import MEASURES, run
-from bench.message_peers.servers import SIDES, Server
+from bench.message_peers.servers import SIDES, Server, delayed
 
 DURABILITY = """
 No side flushes before it confirms a send, so a confirmed message survives a crash of the server, but
@@ -56,7 +56,10 @@ def main() -> None:
     )
     parser.add_argument("--only", action="append", choices=SIDES, help="may be repeated")
     parser.add_argument("--measure", action="append", choices=MEASURES, help="may be repeated")
-    parser.add_argument("--rounds", type=int, default=3, help="the figures are their medians")
+    parser.add_argument(
+        "--rounds", type=int, default=5, help="the figures are their medians and ranges"
+    )
+    parser.add_argument("--delay", type=float, default=0, help="ms to add to each round trip")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the message counts")
     options = parser.parse_args()
     names = [name for name in SIDES if name in (options.only or SIDES)]
@@ -67,6 +70,7 @@ def main() -> None:
     for number in range(options.rounds):
         with ExitStack() as stack:
             servers = start(names[::-1] if number % 2 else names, stack, notes)
+            servers = {name: delayed(each, options.delay, stack) for name, each in servers.items()}
             for kind, name in ((kind, name) for kind in kinds for name in servers):
                 try:
                     figures = run(kind, servers[name], options.scale)
@@ -82,7 +86,7 @@ def main() -> None:
         if (kind, name) in failed:
             return "**failed**"
         if values := found[row, name]:
-            return format(statistics.median(values), ".1f" if kind == "latency" else ",.0f")
+            return median_and_range(values, ".1f" if kind == "latency" else ",.0f")
         return "" if name in servers else "skipped"
 
     print("| messages a second |", " | ".join(names), "|\n" + "|---" * (1 + len(names)) + "|")

@@ -20,6 +20,7 @@ from bench.message_peers.ledger import WrongDelivery, verify
 from bench.message_peers.servers import Server
 
 LANES, SUBSCRIBERS, RATE, STALLED_S = 64, 10, 100, 10
+CUSTOMERS = 1600
 
 
 class Trial(NamedTuple):
@@ -83,6 +84,23 @@ class Trial(NamedTuple):
         if overlapping:
             raise WrongDelivery(f"reordered: message {overlapping[0]} ran next to its predecessor")
         return [self.count / took]
+
+    async def events(self, publishers=16, size=1):
+        """The system of docs/events.md. Another process publishes while the subscribers consume."""
+        if not hasattr(self.client, "create_system"):
+            return []
+        await self.client.create_system(route := Route(self.name, 3, CUSTOMERS))
+        began = asyncio.wrap_future(
+            _other_process().submit(_publish, self.server, route, self.count, publishers, size)
+        )
+        now = time.monotonic()
+        took = await self._drain(
+            route, self.client.subscriber, self.count, lanes=CUSTOMERS, sender=began
+        )
+        return [self.count / (now + took - await began)]
+
+    async def event_batches(self):
+        return await self.events(4, BATCH)
 
     async def latency(self):
         """From before a send in another process to the handler."""
@@ -158,6 +176,24 @@ def _other_process() -> ProcessPoolExecutor:
     return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
 
 
+def _publish(server: Server, route: Route, count: int, publishers: int, size: int) -> float:
+    """Each customer has one publisher, which defines its order. Returns when they began."""
+
+    async def publish(client, numbers):
+        for first in range(0, len(numbers), size):
+            await client.publish(route, [*map(event, numbers[first : first + size])])
+
+    async def publish_all(client):
+        await client.unacknowledged(route)
+        began = time.monotonic()
+        await asyncio.gather(
+            *(publish(client, range(n, count, publishers)) for n in range(publishers))
+        )
+        return began
+
+    return _with_client(server, publish_all)
+
+
 def _send_paced(server: Server, route: Route, count: int) -> None:
     """Sends `count` messages at random times, three times as many at full speed, and `count` more."""
 
@@ -214,6 +250,8 @@ class Measure(NamedTuple):
 
 
 MEASURES = {
+    "events": Measure(2000, ["the event system, 16 publishers of single events"]),
+    "event_batches": Measure(4000, [f"the event system, 4 publishers of batches of {BATCH}"]),
     "send": Measure(1500, ["one sender"]),
     "senders": Measure(6400, [f"{LANES} senders"]),
     "typed": Measure(4000, ["a pydantic handler; FastStream on the others"]),

@@ -7,15 +7,18 @@ import re
 import shutil
 import sqlite3
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import urlsplit
 
 from bench import usage
 from bench.broker_process import broker
+from bench.peers import delay
 from support import scratch
 from support.cluster import Cluster
 from support.external import free_port
@@ -96,6 +99,18 @@ def rabbitmq(stack: ExitStack) -> Server:
         raise FileNotFoundError(f"RabbitMQ {version} may flush before it confirms, unlike 4")
     settings = "durable classic queues and persistent messages, which it writes without flushing"
     return Server("rabbitmq", f"amqp://127.0.0.1:{port}", f"{version}, {settings}")
+
+
+def delayed(server: Server, ms: float, stack: ExitStack) -> Server:
+    """The same server behind a relay that delays its responses. A file has no network."""
+    if not (ms and (port := urlsplit(server.url).port)):
+        return server
+    relay = subprocess.Popen(
+        [sys.executable, delay.__file__, str(ms), near := str(free_port()), str(port)]
+    )
+    stack.callback(stack.enter_context(relay).kill)
+    time.sleep(0.5)
+    return server._replace(url=server.url.replace(f":{port}", f":{near}"))
 
 
 def _folder(stack: ExitStack) -> Path:

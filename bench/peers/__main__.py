@@ -15,7 +15,7 @@ import sys
 from collections import defaultdict
 from contextlib import ExitStack, suppress
 
-from bench.harness import Result, print_table
+from bench.harness import Result, median_and_range, print_table
 from bench.peers.contenders import (
     CONTENDERS,
     FILE,
@@ -45,7 +45,7 @@ COLUMNS = {
 
 
 def measure(plan: dict[str, list[str]], options: argparse.Namespace) -> dict[str, Figures]:
-    """The median of each figure, by queue. A queue that fails is reported and left out."""
+    """Prints all figures, and returns their medians. A queue that fails is reported and left out."""
     rounds: dict[str, dict[str, list[float]]] = {name: defaultdict(list) for name in plan}
     for _ in range(options.rounds):
         for kind in MEASURES:
@@ -60,18 +60,20 @@ def measure(plan: dict[str, list[str]], options: argparse.Namespace) -> dict[str
                 print(f"{name}:", *(f"{k}={v:.5g}" for k, v in figures.items()), file=sys.stderr)
                 for key, value in figures.items():
                     rounds[name][key].append(value)
+    print_figures(rounds)
     return {
         name: {key: statistics.median(values) for key, values in found.items()}
         for name, found in rounds.items()
     }
 
 
-def print_figures(found: dict[str, Figures]) -> None:
+def print_figures(found: dict[str, dict[str, list[float]]]) -> None:
     print("| queue |", " | ".join(title for title, _ in COLUMNS.values()), "|")
     print("|---" * (1 + len(COLUMNS)) + "|")
     for name, figures in found.items():
         cells = [
-            format(figures[k], form) if k in figures else "" for k, (_, form) in COLUMNS.items()
+            median_and_range(figures[k], form) if k in figures else ""
+            for k, (_, form) in COLUMNS.items()
         ]
         print(f"| {name} |", " | ".join(cells), "|")
 
@@ -119,7 +121,7 @@ def main() -> None:
     parser.add_argument("--realistic", action="store_true", help="only the realistic tasks")
     parser.add_argument("--only", action="append", choices=CONTENDERS, help="may be repeated")
     parser.add_argument("--measure", action="append", choices=MEASURES, help="may be repeated")
-    parser.add_argument("--rounds", type=int, default=2)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2, help="scales each measurement")
     parser.add_argument("--jobs", type=int, default=15_000, help="waiting before a drain")
     options = parser.parse_args()
@@ -130,7 +132,6 @@ def main() -> None:
         if name in (options.only or (REALISTIC if options.realistic else CONTENDERS))
     }
     found = measure(plan, options)
-    print_figures(found)
     print()
     print_table(goals(found))
 

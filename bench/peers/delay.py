@@ -1,4 +1,7 @@
-"""A slow network: `python -m bench.peers.delay MS SOCKET SERVER_SOCKET` delays all responses."""
+"""A slow network: `python -m bench.peers.delay MS SOCKET SERVER_SOCKET` delays all responses.
+
+A socket is a path, or a TCP port on this machine.
+"""
 
 import selectors
 import socket
@@ -10,14 +13,20 @@ from contextlib import suppress
 
 def relay(delay_s: float, path: str, server_path: str) -> None:
     selector = selectors.SelectSelector()  # The others round a timeout up to milliseconds.
-    listener = socket.create_server(path, family=socket.AF_UNIX)
+    family = socket.AF_INET if path.isdecimal() else socket.AF_UNIX
+    address, server_address = (
+        ("127.0.0.1", int(each)) if each.isdecimal() else each for each in (path, server_path)
+    )
+    listener = socket.create_server(address, family=family)
     selector.register(listener, selectors.EVENT_READ)
     responses: deque[tuple[float, socket.socket, bytes]] = deque()
     while True:
         for key, _ in selector.select(responses[0][0] - time.monotonic() if responses else None):
             if key.fileobj is listener:
-                client, server = listener.accept()[0], socket.socket(socket.AF_UNIX)
-                server.connect(server_path)
+                client, server = listener.accept()[0], socket.socket(family)
+                server.connect(server_address)
+                for each in (client, server) if family == socket.AF_INET else ():
+                    each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 selector.register(client, selectors.EVENT_READ, (server, False))
                 selector.register(server, selectors.EVENT_READ, (client, True))
                 continue

@@ -8,7 +8,7 @@ SCHEMA = "CREATE TABLE IF NOT EXISTS events (id PRIMARY KEY, subject, body)"
 workers = mqlite.Workers()
 
 
-@workers.subscriber("orders", "analytics", batch=100, batch_wait="1s")
+@workers.subscriber("orders", "analytics", batch=100, batch_per_group=100, batch_wait="1s")
 def record(messages: list[mqlite.Delivery]) -> None:
     with transaction("analytics.db", SCHEMA) as database:
         for each in messages:

@@ -19,7 +19,7 @@ import pytest
 
 import mqlite
 from contract.looks import DAY, SECOND, bodies, counts, one
-from contract.ways import World
+from contract.ways import World, together
 from mqlite import publication
 from mqlite.embedded import publish_buffer
 from mqlite.queue import MQ
@@ -463,3 +463,24 @@ def test_a_delay_in_a_batch_keeps_each_group_in_order(world, ordering_mode):
     seen = [mq.receive("ordered", mode="receive_and_delete")[0].body.decode() for _ in delays]
     assert sorted(seen, key=lambda name: name[0]) == sorted(delays)
     assert ordering_mode == "group_fifo" or seen == [*delays]
+
+
+def test_one_of_many_concurrent_publishes_fails_alone(mq):
+    def publish(number):
+        key = "taken" if number % 8 in (0, 1) else f"k{number}"
+        try:
+            body = "first" if number % 8 == 0 else str(number)
+            return mq.publish(
+                "shared", body, idempotency_key=key, group_id="" if number % 8 == 2 else "g"
+            ).duplicate
+        except mqlite.MqliteError as error:
+            return type(error)
+
+    mq.subscribe("shared", "ordered")
+    mq.update_queue("ordered", ordering_mode="group_fifo")
+    assert publish(0) is False
+    assert (
+        together(32, publish)
+        == [True, mqlite.DedupConflict, mqlite.GroupRequired, *[False] * 5] * 4
+    )
+    assert mq.stats("ordered").total == 21

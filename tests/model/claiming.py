@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from bisect import insort
+from itertools import chain, count, zip_longest
 from typing import Any
+
+from mqlite.types.messages import is_follower_token
 
 from .sweeping import expire_row
 from .world import Finished, Queue, Refused, Row, World
@@ -77,9 +80,12 @@ def claim(
     tokens: list[str],
     *,
     remote: bool = False,
+    per_group: int = 1,
 ) -> list[dict[str, Any]]:
     """One message after the other. `tokens` are the ones that the engine has made."""
     queue = world.queue(name)
+    later_tokens = [*filter(is_follower_token, tokens)]
+    tokens = [token for token in tokens if token not in later_tokens]
     world.answers += 1
     recorded = world.attempts.get((queue.id, attempt_id)) if attempt_id else None
     if recorded and recorded[2] > world.now:
@@ -109,6 +115,8 @@ def claim(
             _lock(world, row, until, tokens, len(claimed))
             row.remote = remote
         claimed.append(row.received())
+    if per_group > 1:
+        claimed = _with_followers(world, queue, claimed, limit, per_group, later_tokens)
     if claimed and attempt_id:
         lifetime = max(queue.lock_duration_ms, ATTEMPT_MS)
         world.attempts[queue.id, attempt_id] = (
@@ -121,11 +129,35 @@ def claim(
     return claimed
 
 
+def _with_followers(world, queue, claimed, limit, per_group, tokens):
+    """The groups take turns until the batch is full. Each ends before a message that is not new."""
+    heads = [queue.row(each["seq_number"]) for each in claimed]
+    if any(head.delivery_count > 1 for head in heads):
+        return claimed
+    behind = [
+        sorted(
+            (row for row in queue.group_of(head) if row.seq > head.seq), key=lambda row: row.seq
+        )[: per_group - 1]
+        for head in heads
+    ]
+    fitting = [*filter(None, chain(*zip_longest(*behind)))][: limit - len(heads)]
+    batch, index = [], count()
+    for head, rows in zip(heads, behind, strict=True):
+        batch.append(head.received())
+        for row in rows:
+            if row not in fitting or row.state != "active" or row.delivery_count:
+                break
+            _lock(world, row, head.locked_until, tokens, next(index))
+            row.follows = True
+            batch.append(row.received())
+    return batch
+
+
 def _lock(world: World, row: Row, until: int, tokens: list[str], index: int) -> None:
     row.state = "locked"
     row.locked_until = until
     row.token = tokens[index] if index < len(tokens) else "the engine made no token"
-    row.remote = False
+    row.remote = row.follows = False
     row.delivery_count += 1
     assert row.token not in world.tokens, "a token was made twice"
     world.tokens.add(row.token)

@@ -17,9 +17,12 @@ Lease = tuple[int, str]
 
 
 def complete(world: World, name: str, seq: int, token: str) -> None:
-    _settle(
-        world, name, seq, token, ("complete",), lambda q, row: finish(world, q, row, "completed")
-    )
+    def effect(queue: Queue, row: Row) -> None:
+        if queue.waits_for_earlier(row):
+            raise Refused("InvalidArgument")
+        finish(world, queue, row, "completed")
+
+    _settle(world, name, seq, token, ("complete",), effect)
 
 
 def abandon(
@@ -88,9 +91,12 @@ def complete_batch(world: World, name: str, leases: list[Lease]) -> list[tuple[i
         return [(seq, False) for seq, _ in leases]
     before = {key for key, until in world.receipts.items() if until > world.now}
     done: set[Lease] = set()
-    for seq, token in leases:
+    for seq, token in sorted(leases):
         row = queue.row(seq)
         if row is not None and token and holds(world, row, token):
+            if queue.waits_for_earlier(row):
+                claiming.release(row)
+                continue
             finish(world, queue, row, "completed")
             world.receipts[queue.id, seq, token, "complete"] = world.now + RECEIPT_MS
             done.add((seq, token))

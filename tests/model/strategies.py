@@ -309,6 +309,12 @@ ARGUMENTS: dict[str, dict[str, st.SearchStrategy[Any]]] = {
     "restart": {"crash": st.booleans()},
 }
 """What an action of the machine takes."""
+ARGUMENTS["receive_followers"] = {
+    "lines": ARGUMENTS["fill"]["lines"],
+    "per_group": st.sampled_from([2, 3, 9]),
+    "then": st.sampled_from(["hold", "complete", "kill"]),
+    "pick": st.integers(0, 8),
+}
 
 NEED_LEASES = {"work", "settle", "transact", "complete_batch", "renew_batch", "renew"}
 
@@ -322,6 +328,7 @@ _OFTEN = {
     "fetch": 3,
     "a_moment_comes": 3,
     "overtake": 4,
+    "receive_followers": 4,
     "publish": 4,
     "deliver": 5,
     "track": 8,

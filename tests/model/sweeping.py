@@ -85,9 +85,7 @@ def maintain(world: World) -> None:
     """Every pass once, in the documented order."""
     queues = list(world.queues.values())
     for queue in queues:
-        for row in queue.of("locked"):
-            if row.locked_until <= world.now:
-                fail(world, queue, row, None, row.visible_at, error=LEASE_EXPIRED)
+        reclaim(world, queue, [row for row in queue.of("locked") if row.locked_until <= world.now])
     for queue in queues:
         for row in queue.of("scheduled"):
             if row.visible_at <= world.now:
@@ -146,9 +144,18 @@ def recover(world: World) -> None:
     """On open every lock of the process that had the file is orphaned, but in queues that keep
     leases over a restart."""
     for queue in world.queues.values():
-        for row in queue.of("locked"):
-            if not queue.keep_leases and not row.remote:
-                fail(world, queue, row, None, row.visible_at, error=LEASE_EXPIRED)
+        if not queue.keep_leases:
+            reclaim(world, queue, [row for row in queue.of("locked") if not row.remote])
+
+
+def reclaim(world: World, queue: Queue, rows: list[Row]) -> None:
+    spared = [*filter(queue.waits_for_earlier, rows)]
+    for row in rows:
+        if row in spared:
+            row.unlock("active")
+            row.delivery_count -= 1
+        else:
+            fail(world, queue, row, None, row.visible_at, error=LEASE_EXPIRED)
 
 
 def redrive(world: World, name: str, target: str, limit: int, older_than_ms: int) -> int:

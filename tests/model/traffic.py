@@ -8,7 +8,7 @@ import mqlite
 from mqlite.engine.messages import receive as engine_receive, undo_claims
 from mqlite.engine.messages.claimed import ClaimedMessages
 
-from . import claiming, sending
+from . import claiming, sending, settling
 from .acting import Acting
 from .beside import fields, received
 from .strategies import milliseconds
@@ -96,14 +96,33 @@ class Traffic(Acting):
             remote=remote,
         )
 
+    def receive_followers(self, lines: list, per_group: int, then: str, pick: int) -> None:
+        """A batch handler's claim, which may end with a partial completion or a kill."""
+        self.fill(lines * 3, 0)
+        claim = engine_receive.claim("a", 9, per_group=per_group)
+        known = len(self.leases)
+        self._receive(
+            lambda: self.mq.core.store.run(claim), ("a", 9, "peek_lock", "", 0), per_group=per_group
+        )
+        leases = [(seq, token) for _, seq, token in self.leases[known:]]
+        if then == "kill":
+            self.restart(crash=True)
+        elif then == "complete" and leases:
+            del leases[pick % len(leases)]
+            self.both(
+                lambda: [(r.seq_number, r.ok) for r in self.mq.complete_batch("a", leases)],
+                lambda _: settling.complete_batch(self.world, "a", leases),
+                wakes_exactly=False,
+            )
+
     def _receive(
-        self, real: Any, arguments: tuple[str, int, str, str, int], *, remote: bool = False
+        self, real: Any, arguments: tuple[str, int, str, str, int], **options: Any
     ) -> None:
         name = arguments[0]
         answer = self.both(
             lambda: list(map(fields, real())),
             lambda answer: received(
-                claiming.claim(self.world, *arguments, tokens=_tokens(answer), remote=remote),
+                claiming.claim(self.world, *arguments, tokens=_tokens(answer), **options),
                 self.world.now,
             ),
             wakes_exactly=False,

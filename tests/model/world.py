@@ -78,6 +78,8 @@ class Row:
     properties: dict[str, str] = field(default_factory=dict)
     locked_until: int = 0
     token: str = ""
+    follows: bool = False
+    """Whether it was locked together with an earlier message of its group."""
     remote: bool = False
     """Whether a client holds it, which outlives the owner of the file."""
     delivery_count: int = 0
@@ -188,6 +190,9 @@ class Queue:
 
     def is_grouped(self, row: Row) -> bool:
         return self.ordering_mode == "strict_fifo" or bool(row.group)
+
+    def waits_for_earlier(self, row: Row) -> bool:
+        return row.follows and any(other.seq < row.seq for other in self.group_of(row))
 
     def group_of(self, row: Row) -> list[Row]:
         """The messages that are delivered in order with this one, with the blocking dead letters."""

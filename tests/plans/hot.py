@@ -177,8 +177,8 @@ HOT: Final[dict[str, list[str]]] = {
     # Names
     "catalog.SELECT_QUEUE": ["mqlite_queues_name (name=?)", ROWID, _TOPIC],
     "catalog.SELECT_QUEUE_BY_ID": [ROWID, _TOPIC],
-    "catalog.SELECT_TOPIC": [_TOPIC, ROWID],
-    "catalog.SELECT_SUBSCRIPTIONS_OF": [
+    "catalog.SELECT_TOPIC": [
+        _TOPIC,
         "sqlite_autoindex_mqlite_subscriptions_1 (topic=?)",
         ROWID,
     ],
@@ -205,9 +205,9 @@ HOT: Final[dict[str, list[str]]] = {
     "insertion.INSERT_MESSAGES_PREFIX + GROUPED_PLACEHOLDERS": [],
     "send.SELECT_CANCELABLE": [ROWID],
     # Publish
-    "publish_payloads.SELECT_EARLIER_PUBLICATION": [
-        "mqlite_messages_id (message_id=?)",
+    "publish_payloads.SELECT_EARLIER_PUBLICATIONS": [
         ROWID,
+        "mqlite_messages_id (message_id=?)",
         "mqlite_finished_id (message_id=?)",
     ],
     "publish_payloads.COUNT_CONFLICT": [ROWID],
@@ -240,6 +240,21 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_slots_holder (seq=?)",
         "key (limit_key=?)",
     ],
+    "claim_sql.LEASE_UNLESS_LAST": [
+        ROWID,
+        "mqlite_messages_ready (queue_id=?)",
+        _OVERTAKEN,
+        "key (task>?)",
+        "key (digest>?)",
+        "key (limit_key>?)",
+        "key (task=?)",
+        "key (seq=?)",
+        "key (digest=?)",
+        "mqlite_slots_holder (seq=?)",
+        "key (limit_key=?)",
+    ],
+    "followers.SELECT_NEXT": ["mqlite_messages_line (queue_id=? AND line=? AND seq>?)"],
+    "followers.LOCK_UNDELIVERED": [ROWID],
     "claim_sql.SELECT_BATCH_BYTES": [
         "mqlite_messages_ready (queue_id=?)",
         _OVERTAKEN,
@@ -613,7 +628,9 @@ HOT: Final[dict[str, list[str]]] = {
         "mqlite_messages_line (queue_id=? AND line=? AND seq<?)",
     ],
     "fifo.SELECT_NONEMPTY_GROUP": ["mqlite_messages_line (queue_id=? AND line=?)"],
+    "fifo.RESERVE_GROUP": ["mqlite_messages_line (queue_id=? AND line=?)"],
     "fifo.SELECT_NONEMPTY_GROUPS": ["mqlite_messages_line (queue_id=? AND line=?)"],
+    "fifo.RESERVE_GROUPS": ["mqlite_messages_line (queue_id=? AND line=?)"],
     # Settle
     "settle.COMPLETE": [ROWID],
     "settle.SELECT_LEASED": [ROWID],

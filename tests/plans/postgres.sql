@@ -220,31 +220,30 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
     RETURNING id, lock_token;
 
 -- catalog.SELECT_QUEUE (no_lock)
-SELECT id, name, kind, paused,
+SELECT mqlite_queues.id, mqlite_queues.name, mqlite_queues.kind, mqlite_queues.paused,
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 , lock_duration_ms, max_delivery_count, default_ttl_ms, dead_letter_on_expire, dedup_window_ms, ordering_mode, dlq_max_age_ms, dlq_max_count, dlq_max_bytes, retry_initial_delay_ms, retry_max_delay_ms, retry_multiplier, retry_jitter, max_counts, retain_completed_ms, keep_leases, claim_order, EXISTS (SELECT 1 FROM mqlite_blocking_queues AS b WHERE b.queue_id = mqlite_queues.id) FROM mqlite_queues WHERE name = $1 AND deleted_at IS NULL;
 
 -- catalog.SELECT_QUEUES (no_lock)
-SELECT id, name, kind, paused,
+SELECT mqlite_queues.id, mqlite_queues.name, mqlite_queues.kind, mqlite_queues.paused,
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 , lock_duration_ms, max_delivery_count, default_ttl_ms, dead_letter_on_expire, dedup_window_ms, ordering_mode, dlq_max_age_ms, dlq_max_count, dlq_max_bytes, retry_initial_delay_ms, retry_max_delay_ms, retry_multiplier, retry_jitter, max_counts, retain_completed_ms, keep_leases, claim_order, EXISTS (SELECT 1 FROM mqlite_blocking_queues AS b WHERE b.queue_id = mqlite_queues.id) FROM mqlite_queues WHERE deleted_at IS NULL ORDER BY name;
 
 -- catalog.SELECT_QUEUE_BY_ID (no_lock)
-SELECT id, name, kind, paused,
+SELECT mqlite_queues.id, mqlite_queues.name, mqlite_queues.kind, mqlite_queues.paused,
     EXISTS (SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
              WHERE s.queue_id = mqlite_queues.id AND t.paused = 1)
 , lock_duration_ms, max_delivery_count, default_ttl_ms, dead_letter_on_expire, dedup_window_ms, ordering_mode, dlq_max_age_ms, dlq_max_count, dlq_max_bytes, retry_initial_delay_ms, retry_max_delay_ms, retry_multiplier, retry_jitter, max_counts, retain_completed_ms, keep_leases, claim_order, EXISTS (SELECT 1 FROM mqlite_blocking_queues AS b WHERE b.queue_id = mqlite_queues.id) FROM mqlite_queues WHERE id = $1 AND deleted_at IS NULL;
 
--- catalog.SELECT_SUBSCRIPTIONS_OF (no_lock)
-    SELECT s.name, s.queue_id, s.expr,
-           (SELECT q.ordering_mode FROM mqlite_queues AS q WHERE q.id = s.queue_id)
-      FROM mqlite_subscriptions AS s WHERE s.topic = $1 ORDER BY s.name;
-
 -- catalog.SELECT_TOPIC (no_lock)
-SELECT id, uuid, name, paused, created_at,
-    coalesce((SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = mqlite_topics.id), 0) FROM mqlite_topics WHERE name = $1;
+    SELECT mqlite_topics.id, uuid, mqlite_topics.paused, mqlite_topics.created_at,
+    coalesce((SELECT h.retain_ms FROM mqlite_topic_histories AS h WHERE h.topic_id = mqlite_topics.id), 0),
+           s.name, s.expr, mqlite_queues.id, mqlite_queues.name, mqlite_queues.kind, mqlite_queues.paused, mqlite_topics.paused, lock_duration_ms, max_delivery_count, default_ttl_ms, dead_letter_on_expire, dedup_window_ms, ordering_mode, dlq_max_age_ms, dlq_max_count, dlq_max_bytes, retry_initial_delay_ms, retry_max_delay_ms, retry_multiplier, retry_jitter, max_counts, retain_completed_ms, keep_leases, claim_order, EXISTS (SELECT 1 FROM mqlite_blocking_queues AS b WHERE b.queue_id = mqlite_queues.id)
+      FROM mqlite_topics LEFT JOIN mqlite_subscriptions AS s ON s.topic = mqlite_topics.name
+      LEFT JOIN mqlite_queues ON mqlite_queues.id = s.queue_id
+     WHERE mqlite_topics.name = $1 ORDER BY s.name;
 
 -- catalog.SELECT_TOPIC_OF_QUEUE (no_lock)
 SELECT topic FROM mqlite_subscriptions WHERE queue_id = $1;
@@ -846,6 +845,110 @@ SELECT 1 FROM mqlite_messages AS this WHERE
           AND priority BETWEEN lowest AND highest
                AND (sort_at, seq) >= (floor_sort_at, floor_seq)
              ORDER BY priority DESC, sort_at, seq LIMIT 1 + 1) AS this LIMIT 1 + 1) AS ready) > (SELECT count(*) FROM batch);
+
+-- claim_sql.LEASE_UNLESS_LAST (write)
+        WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        SELECT seq, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ AS size, priority, sort_at, CASE WHEN greatest(delivery_count, failure_count) + 1 >= (
+    SELECT max_delivery_count FROM mqlite_queues WHERE id = $3) THEN 1 ELSE CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL
+           AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END END AS standby
+          FROM mqlite_messages AS this WHERE
+    queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $4)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $3 AND t.paused = 1)
+    ORDER BY priority DESC, sort_at, seq
+ LIMIT (SELECT $5::bigint) FOR UPDATE SKIP LOCKED) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5::bigint)),
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $6 AND NOT EXISTS (SELECT FROM candidates
+         WHERE standby = 1))
+        UPDATE mqlite_messages
+           SET state = 'locked', locked_until = $1,
+               lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+               delivery_count = delivery_count + 1
+         WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1
+         ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
+
+-- claim_sql.LEASE_UNLESS_LAST, from floors
+        WITH candidates AS MATERIALIZED (SELECT * FROM (SELECT * FROM (
+        SELECT seq, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ AS size, priority, sort_at, CASE WHEN greatest(delivery_count, failure_count) + 1 >= (
+    SELECT max_delivery_count FROM mqlite_queues WHERE id = $3) THEN 1 ELSE CASE WHEN this.job_id <> '' AND coalesce(
+    (SELECT task FROM mqlite_paused_tasks WHERE task > '' ORDER BY task LIMIT 1),
+    (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1),
+    (SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > '' ORDER BY limit_key LIMIT 1)) IS NOT NULL AND (CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = this.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = this.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END IS NOT NULL OR (
+        SELECT (SELECT o.rate FROM mqlite_limit_overrides AS o WHERE o.limit_key = slot.limit_key) FROM mqlite_slots AS slot
+         WHERE slot.seq = this.seq AND slot.seq IS NOT NULL
+           AND slot.kept_until >= 0) IS NOT NULL) THEN 1 ELSE standby END END AS standby
+          FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1 AND CASE WHEN CASE WHEN this.line IS NOT NULL THEN (
+        SELECT overtaken.seq FROM mqlite_messages AS overtaken
+         WHERE overtaken.state = 'locked' AND overtaken.head = 0 AND overtaken.queue_id = this.queue_id
+           AND (hashtextextended(coalesce(overtaken.line, ''), 0) = hashtextextended(coalesce(this.line, ''), 0) AND coalesce(overtaken.line, '') = coalesce(this.line, ''))
+         ORDER BY overtaken.seq + 0 LIMIT 1) END IS NULL THEN 1 END IS NOT NULL
+    AND CASE WHEN line IS NULL THEN 1 ELSE (
+        SELECT 1 FROM mqlite_messages AS seen WHERE seen.seq = this.seq AND seen.xmin = this.xmin) END IS NOT NULL
+    AND (expires_at = 0 OR expires_at > $4)
+    AND EXISTS (SELECT 1 FROM mqlite_queues WHERE id = $3 AND paused = 0 AND deleted_at IS NULL)
+    AND NOT EXISTS (
+        SELECT 1 FROM mqlite_subscriptions AS s JOIN mqlite_topics AS t ON t.name = s.topic
+         WHERE s.queue_id = $3 AND t.paused = 1)
+     AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5::bigint) FOR UPDATE SKIP LOCKED) AS this LIMIT (SELECT $5::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5::bigint)),
+    batch AS MATERIALIZED (
+        SELECT batch_seq FROM (
+            SELECT seq AS batch_seq, sum(size) OVER (ORDER BY priority DESC, sort_at, seq) - size AS bytes_before
+              FROM candidates) AS with_totals
+         WHERE bytes_before < $6 AND NOT EXISTS (SELECT FROM candidates
+         WHERE standby = 1))
+        UPDATE mqlite_messages
+           SET state = 'locked', locked_until = $1,
+               lock_token = $2 || lpad(to_hex(seq & 4294967295), 8, '0'),
+               delivery_count = delivery_count + 1
+         WHERE seq = ANY (ARRAY(SELECT batch_seq FROM batch))
+        AND set_config('synchronous_commit', 'off', true) = 'off' RETURNING seq, enqueued_at, 0, 0, locked_until, delivery_count, coalesce(lock_token, ''), '', '', '', message_id, correlation_id, reply_to, coalesce(group_id, ''), content_type, subject, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority, failure_count, 0, job_id, CASE WHEN payload_id IS NULL THEN '' ELSE properties END, sort_at, visible_at, (SELECT count(*) FROM (SELECT * FROM (SELECT * FROM (
+        SELECT 1 FROM unnest($7::bigint[], $8::bigint[], $9::bigint[], $10::bigint[]) AS span (highest, lowest, floor_sort_at, floor_seq), LATERAL (
+            SELECT * FROM mqlite_messages AS this
+             WHERE queue_id = (SELECT $3::bigint) AND state = 'active' AND head = 1
+          AND priority BETWEEN lowest AND highest
+               AND (sort_at, seq) >= (floor_sort_at, floor_seq)
+             ORDER BY priority DESC, sort_at, seq LIMIT (SELECT $5 + 1::bigint)) AS this LIMIT (SELECT $5 + 1::bigint)) AS front
+        LIMIT 1001) AS bounded LIMIT (SELECT $5 + 1::bigint)) AS ready) > (SELECT count(*) FROM batch);
 
 -- claim_sql.LOCK_NEXT_READY_ROWS (skip_locked)
 SELECT seq, standby, (
@@ -1747,7 +1850,7 @@ UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = $1 AND state = '
     promoted AS (
         UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(SELECT place FROM next))
         RETURNING seq AS place, state)
-    SELECT state, name FROM first LEFT JOIN promoted USING (place);
+ SELECT state, name FROM first LEFT JOIN promoted USING (place);
 
 -- fifo.PROMOTE_ALL (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET head = 1
@@ -1767,15 +1870,25 @@ UPDATE mqlite_messages SET line = '', head = 0 WHERE queue_id = $1 AND state = '
     promoted AS (
         UPDATE mqlite_messages SET head = 1 WHERE seq = ANY (ARRAY(SELECT place FROM next))
         RETURNING seq AS place, state)
-    SELECT state, name FROM first LEFT JOIN promoted USING (place);
+ SELECT state, name FROM first LEFT JOIN promoted USING (place);
+
+-- fifo.RESERVE_GROUP (advisory, may_wait_for_row_lock, locks group_order)
+    SELECT line FROM mqlite_messages WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended($2, 0) AND line = $2) ORDER BY seq LIMIT 1;
+
+-- fifo.RESERVE_GROUPS (advisory, may_wait_for_row_lock, locks group_order)
+    SELECT place.name FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS place (name)
+     CROSS JOIN LATERAL (
+        SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND (hashtextextended(line, 0) = hashtextextended(place.name, 0) AND line = place.name)
+         ORDER BY seq LIMIT 1) AS taken;
 
 -- fifo.SELECT_NONEMPTY_GROUP (advisory, may_wait_for_row_lock, locks group_send)
     SELECT line FROM mqlite_messages WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended($2, 0) AND line = $2) ORDER BY seq LIMIT 1;
 
 -- fifo.SELECT_NONEMPTY_GROUPS (advisory, may_wait_for_row_lock, locks group_send)
-    SELECT place.name FROM jsonb_array_elements_text($1::text::jsonb) AS place (name)
+    SELECT place.name FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS place (name)
      CROSS JOIN LATERAL (
-        SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND (hashtextextended(line, 0) = hashtextextended(place.name, 0) AND line = place.name) LIMIT 1) AS taken;
+        SELECT 1 FROM mqlite_messages WHERE queue_id = $2 AND (hashtextextended(line, 0) = hashtextextended(place.name, 0) AND line = place.name)
+         ORDER BY seq LIMIT 1) AS taken;
 
 -- fifo.UNGROUP_DEAD_LETTERS (exclusive, is_exclusive, may_wait_for_row_lock)
 UPDATE mqlite_messages SET line = NULL, head = 1 WHERE queue_id = $1 AND state = 'dead_lettered' AND CASE WHEN line IS NOT NULL THEN 1 END IS NOT NULL;
@@ -1850,7 +1963,7 @@ SELECT counted_at, refresh_at, counts FROM mqlite_job_counts WHERE id = 1;
     SELECT seq, visible_at FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND job_id = ''
         ON CONFLICT (id) DO NOTHING;
 
--- follow_up_runner.LOCK_AND_DELETE (advisory, may_wait_for_row_lock, locks named)
+-- follow_up_runner.LOCK_AND_DELETE (advisory, may_wait_for_row_lock, locks engine)
     DELETE FROM mqlite_follow_ups
      WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND length(CAST($2 AS TEXT)) > 0
     RETURNING kind, queue_id, name;
@@ -1864,6 +1977,20 @@ INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES ($1, $2, $3,
 
 -- follow_ups.TRY_PASS_LOCK (no_lock)
 SELECT pg_try_advisory_xact_lock('mqlite_follow_ups'::regclass::oid::int4, 0);
+
+-- followers.LOCK_UNDELIVERED (skip_locked)
+    SELECT seq, (
+    body_size + octet_length(message_id || coalesce(group_id, '') || subject || correlation_id || reply_to || content_type)
+    + CASE WHEN payload_id IS NULL THEN octet_length(properties) ELSE coalesce(
+        (SELECT octet_length(p.properties) FROM mqlite_payloads AS p WHERE p.id = payload_id), 0) END)
+ FROM mqlite_messages
+     WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' = 'active' AND delivery_count = 0 AND job_id = ''
+       AND (expires_at = 0 OR expires_at > $2)
+ FOR UPDATE SKIP LOCKED;
+
+-- followers.SELECT_NEXT (no_lock)
+    SELECT seq FROM mqlite_messages WHERE queue_id = $1 AND (hashtextextended(line, 0) = hashtextextended($2, 0) AND line = $2) AND seq > $3
+     ORDER BY seq LIMIT nullif($4::bigint, -1);
 
 -- held_jobs.DELETE_HELD[property] (write, may_wait_for_row_lock)
 DELETE FROM mqlite_held_by_property WHERE digest = $1 AND held_seq = $2;
@@ -2954,13 +3081,13 @@ SELECT id, name, permissions, created_at, expires_at, revoked_at, CASE WHEN leng
 UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
 
 -- lease_expiry.SELECT_EXPIRED (skip_locked)
-    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
+    SELECT queue_id, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= $1 AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY locked_until LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
 -- lease_expiry.SELECT_EXPIRED_EXCEPT_WORKERS (skip_locked)
-    SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
+    SELECT queue_id, lock_token, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until, delivery_count, message_id FROM mqlite_messages
      WHERE state = 'locked' AND locked_until <= $1 AND NOT substr(lock_token, 24, 1) = 'w'
      AND (line IS NULL OR (pg_try_advisory_xact_lock_shared('mqlite_messages'::regclass::oid::int4, (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int)
         AND pg_try_advisory_xact_lock('mqlite_messages'::regclass::oid::int4, 1024 + (hashtextextended(queue_id || E'\n' || line, 0) & 1023)::int))) ORDER BY locked_until LIMIT nullif($2::bigint, -1)
@@ -2970,7 +3097,7 @@ UPDATE mqlite_keys SET revoked_at = $1 WHERE id = $2;
     SELECT locked_until FROM mqlite_messages WHERE state = 'locked' ORDER BY locked_until LIMIT 1;
 
 -- lease_expiry.SELECT_ORPHANED (no_lock)
-    SELECT m.queue_id, m.seq, m.line, m.payload_id, m.failure_count, m.dead_lettered_at, m.job_id, m.head, m.locked_until, m.delivery_count, m.message_id
+    SELECT m.queue_id, m.lock_token, m.seq, m.line, m.payload_id, m.failure_count, m.dead_lettered_at, m.job_id, m.head, m.locked_until, m.delivery_count, m.message_id
       FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
      WHERE m.state = 'locked' AND m.lock_token LIKE $1 AND q.keep_leases = 0
      LIMIT nullif($2::bigint, -1);
@@ -3437,19 +3564,20 @@ SELECT property FROM mqlite_paused_properties WHERE digest > '';
     ) VALUES
  ($1, $2, $3, $4, $5, $6);
 
--- publish_payloads.SELECT_EARLIER_PUBLICATION (advisory, may_wait_for_row_lock, locks key)
-    SELECT p.id, p.fingerprint, p.scheduled_at
-      FROM mqlite_messages AS d JOIN mqlite_payloads AS p ON p.id = d.payload_id
-     WHERE (left(d.message_id, 100) = left($1, 100) AND d.message_id = $1) AND d.message_id <> '' AND p.fingerprint IS NOT NULL
-       AND EXISTS (
-        SELECT 1 FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL)
-    UNION ALL
-    SELECT p.id, p.fingerprint, p.scheduled_at
-      FROM mqlite_finished AS d JOIN mqlite_payloads AS p ON p.id = d.payload_id
-     WHERE (left(d.message_id, 100) = left($1, 100) AND d.message_id = $1) AND d.message_id <> '' AND p.fingerprint IS NOT NULL
-       AND EXISTS (
-        SELECT 1 FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL)
-     LIMIT 1;
+-- publish_payloads.SELECT_EARLIER_PUBLICATIONS (advisory, may_wait_for_row_lock, locks key)
+    SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS wanted (message_id)
+     CROSS JOIN LATERAL (
+        SELECT id, fingerprint, scheduled_at FROM mqlite_payloads WHERE id = coalesce(
+    (
+    SELECT d.payload_id FROM mqlite_messages AS d
+     WHERE (left(d.message_id, 100) = left(wanted.message_id, 100) AND d.message_id = wanted.message_id) AND d.message_id <> ''
+       AND (SELECT k.fingerprint FROM mqlite_payloads AS k WHERE k.id = d.payload_id) IS NOT NULL
+       AND (SELECT q.id FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL) IS NOT NULL LIMIT 1),
+    (
+    SELECT d.payload_id FROM mqlite_finished AS d
+     WHERE (left(d.message_id, 100) = left(wanted.message_id, 100) AND d.message_id = wanted.message_id) AND d.message_id <> ''
+       AND (SELECT k.fingerprint FROM mqlite_payloads AS k WHERE k.id = d.payload_id) IS NOT NULL
+       AND (SELECT q.id FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL) IS NOT NULL LIMIT 1)) OFFSET 0) AS p;
 
 -- queue_stats.COUNT_ALL (no_lock)
 SELECT (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND head = 1 AND priority = 0 AND sort_at = 0) + (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'active' AND (head = 0 OR priority <> 0 OR sort_at <> 0)), (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'locked'), (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'deferred'), (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'scheduled'), (SELECT count(*) FROM mqlite_messages WHERE queue_id = $1 AND state = 'dead_lettered');
@@ -4248,7 +4376,7 @@ DELETE FROM mqlite_slots WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text
 -- slot_changes.SET_STANDBY (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET standby = $1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));
 
--- slot_queries.DELETE_EXPIRED_SLOTS (advisory, may_wait_for_row_lock, locks named)
+-- slot_queries.DELETE_EXPIRED_SLOTS (advisory, may_wait_for_row_lock, locks engine)
     DELETE FROM mqlite_slots WHERE limit_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND free_at <= $2;
 
 -- slot_queries.LOCK_DEFERRED_OR_ACTIVE (skip_locked)

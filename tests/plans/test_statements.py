@@ -73,6 +73,7 @@ def count(database: Database, operation: Operation[Any]) -> int:
             asked += isinstance(
                 step, Statement | ExecuteMany | Insert | FinalStatement
             ) or 2 * isinstance(step, DeleteWithReceipts)
+            asked += len(step) if type(step) is tuple else 0
             answer = yield step
 
     assert database.run(Operation("counted", lambda: counting(operation.create_steps())))

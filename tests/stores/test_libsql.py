@@ -711,3 +711,12 @@ def test_tursodb_is_refused(tmp_path):
         turso._next.close()  # It serves one connection at a time.
         with pytest.raises(mqlite.InvalidArgument, match=r"tursodb.*Use sqld"):
             mqlite.open(f"http://127.0.0.1:{turso._port}")
+
+
+@pytest.mark.parametrize("target", ["q", "topic"])
+def test_a_schedule_commits_its_message_together_with_its_run(server, mq, target):
+    mq.subscribe("topic", "subscription")
+    mq.create_schedule(target, name="hourly", cron="0 * * * *")
+    before = len(server.asked)
+    mq.run_schedule(target, "hourly")
+    assert sum("COMMIT" in request for request in server.asked[before:]) == 1

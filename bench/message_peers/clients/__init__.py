@@ -4,7 +4,9 @@
 - `send(route, event)` and `send_batch(route, events)`, which return when the server has confirmed;
 - `batches(route, queue, record)` and `typed(route, queue, record)`, which record each message's
   number, and `singly(route, queue, handle)`, which awaits a handler. They run until canceled;
-- `unacknowledged(route)`, which counts the messages that the server would still deliver.
+- `unacknowledged(route)`, which counts the messages that the server would still deliver;
+- optionally `create_system(route)`, `publish(route, events)` and `subscriber(route, queue, record)`,
+  for the event system. Its subscribers are billing, mail and analytics.
 """
 
 from __future__ import annotations

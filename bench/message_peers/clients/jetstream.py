@@ -40,6 +40,28 @@ class Client:
                     **_push(name),
                 )
 
+    async def create_system(self, route):
+        await self.create(route._replace(groups=0, pushed=True))
+
+    async def subscriber(self, route, queue, record):
+        """It handles the stream in order, but would not hold a customer's events after a failure."""
+
+        async def handle(event):
+            record(event["number"])
+
+        await self.singly(route._replace(groups=0), queue, handle)
+
+    async def publish(self, route, events):
+        confirmations = [
+            await self.js.publish_async(
+                f"{route.name}.g{route.group(each)}",
+                encode(each),
+                headers={"Nats-Msg-Id": str(each["number"])},
+            )
+            for each in events
+        ]
+        await asyncio.gather(*confirmations)
+
     async def send(self, route, event):
         await self.js.publish(f"{route.name}.g", encode(event))
 

@@ -6,6 +6,12 @@ import mqlite
 from bench.message_peers.clients import BATCH
 from bench.message_peers.clients.model import Event
 
+SUBSCRIBERS = [
+    {"expr": 'subject in ["placed", "canceled"]', "concurrency": 4, "block_on_dead_letter": True},
+    {"expr": 'subject == "placed"'},
+    {"batch": BATCH, "batch_per_group": BATCH, "batch_wait": "100ms"},
+]
+
 
 class Client:
     async def connect(self, url, stack):
@@ -19,6 +25,36 @@ class Client:
         else:
             for queue in route.queues:
                 await self.mq.subscribe(route.name, queue)
+
+    async def create_system(self, route):
+        await self.mq.create_topic(route.name, retain="7d")
+        for queue in route.queues:
+            await self._declare(route, queue, None).prepare(self.mq)
+
+    def _declare(self, route, queue, record):
+        workers, options = mqlite.Workers(), SUBSCRIBERS[route.queues.index(queue)]
+
+        @workers.subscriber(route.name, queue, **options)
+        async def handle(delivered):
+            for message in delivered if "batch" in options else [delivered]:
+                record(decode(message.body)["number"])
+
+        return workers
+
+    async def subscriber(self, route, queue, record):
+        await self._declare(route, queue, record).run_async(self.mq)
+
+    async def publish(self, route, events):
+        messages = [
+            mqlite.publication(
+                encode(each),
+                subject="placed",
+                group_id=route.group(each),
+                idempotency_key=str(each["number"]),
+            )
+            for each in events
+        ]
+        await self.mq.publish_batch(route.name, messages)
 
     async def send(self, route, event):
         await self.mq.send(route.name, encode(event))

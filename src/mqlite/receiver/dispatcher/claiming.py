@@ -65,6 +65,7 @@ class Claimer:
         self._sender = ReceiveSender(mq, inflight, hints, wait_for_queues=wait_for_queues)
         self._pending: PendingReceive | None = None
         self._is_go_broker = False
+        self._last_response_was_full = False
 
     @property
     def waits_for_response(self) -> bool:
@@ -85,6 +86,8 @@ class Claimer:
         """Sends or retries one receive request. Returns when to run again."""
         if self._pending is None and (reservation := self._inflight.reserve_slots()):
             self._pending = PendingReceive(reservation, now, remote=self._remote)
+            if self._last_response_was_full and reservation.lane.settings.batch_per_group:
+                self._pending.wait_ms = 0  # The batch itself may hold back all other messages.
         pending = self._pending
         request_finished = False
         if pending is not None and (self._sender.stopped or pending.retry_at <= now):
@@ -144,8 +147,8 @@ class Claimer:
             batch = Batch(lane, claims, now) if claims else None
             self._inflight.assign_slots(pending.reservation, [batch] if batch else [])
         self._track_claims(claims)
+        queue_may_have_more = self._last_response_was_full = len(claims) == pending.max_messages
         if batch is not None and len(batch.claims) < lane.settings.batch:
-            queue_may_have_more = len(claims) == pending.max_messages
             has_time_to_wait = now < batch.claimed_at + lane.settings.batch_wait_ms
             if queue_may_have_more or (
                 has_time_to_wait and not self._holds_back_messages(batch, claims)
