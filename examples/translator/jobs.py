@@ -11,7 +11,7 @@ import mqlite
 API_URL = os.environ.get("TRANSLATOR_API", "http://127.0.0.1:8001")
 UPLOADS = Path("uploads")
 
-app = mqlite.App("translator.db", concurrency=16)
+app = mqlite.App("translator.db", concurrency=16, inherit_properties=["tenant"])
 
 
 @app.task(limit=mqlite.limit("api", rate=5, per="1s", count="starts", share="{tenant}"))

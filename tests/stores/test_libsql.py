@@ -716,7 +716,7 @@ def test_tursodb_is_refused(tmp_path):
 @pytest.mark.parametrize("target", ["q", "topic"])
 def test_a_schedule_commits_its_message_together_with_its_run(server, mq, target):
     mq.subscribe("topic", "subscription")
-    mq.create_schedule(target, name="hourly", cron="0 * * * *")
+    mq.create_schedule("hourly", queue=target, cron="0 * * * *")
     before = len(server.asked)
-    mq.run_schedule(target, "hourly")
+    mq.run_schedule("hourly", queue=target)
     assert sum("COMMIT" in request for request in server.asked[before:]) == 1

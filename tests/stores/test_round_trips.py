@@ -39,8 +39,13 @@ numbers = count()
 
 def is_exception(call, options):
     """Deleting a group's head makes its next message ready, which then precedes those of other
-    groups. So receive-and-delete takes a group's messages one by one."""
-    return call == "receive and delete" and not {"one group", "strict"}.isdisjoint(options)
+    groups. So receive-and-delete stops after each message that has a successor."""
+    return call == "receive and delete" and not {
+        "groups",
+        "group_fifo",
+        "one group",
+        "strict",
+    }.isdisjoint(options)
 
 
 @pytest.fixture(params=["postgres", "sqld"])
@@ -136,7 +141,8 @@ def test_no_pair_of_options_adds_round_trips_for_each_message_or_subscription(si
 
 
 def test_the_event_system_of_the_guide(site):
-    found = measure(site, ("one group", "key", "history"), 10, 3)
+    # The first use of an outbox also checks the schema.
+    _, found = (measure(site, ("one group", "key", "history"), 10, 3) for _ in range(2))
     limits = (
         {"publish": 4, "complete": 1, "outbox": 12}
         if site.announce

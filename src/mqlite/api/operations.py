@@ -292,6 +292,7 @@ class BaseMQ(TransactionOperations, BaseHandle):
     retry_matching = make_sync_method(bulk.retry_matching)
     cancel_matching = make_sync_method(bulk.cancel_matching)
     delete_matching = make_sync_method(bulk.delete_matching)
+    erase = make_sync_method(bulk.erase)
 
     create_key = make_sync_method(keys.create_key)
     list_keys = make_sync_method(keys.list_keys)
@@ -439,6 +440,7 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     retry_matching = make_async_method(bulk.retry_matching)
     cancel_matching = make_async_method(bulk.cancel_matching)
     delete_matching = make_async_method(bulk.delete_matching)
+    erase = make_async_method(bulk.erase)
 
     create_key = make_async_method(keys.create_key)
     list_keys = make_async_method(keys.list_keys)

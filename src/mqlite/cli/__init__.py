@@ -158,6 +158,7 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
             "bulk update", "activity.failures.update", "set the priority of all that match"
         ),
         CommandEntry("bulk delete", "activity.failures.delete", "delete all that match"),
+        CommandEntry("erase", "activity.failures.erase", "remove every copy of a customer's data"),
         CommandEntry(
             "task-stats", "activity.tasks.task_stats", "show counts, rates and times by task"
         ),

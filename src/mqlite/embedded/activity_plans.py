@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from mqlite.embedded import history_erasure
+from mqlite.embedded import erasing, history_erasure
 from mqlite.embedded.core import OpenDatabase
 from mqlite.engine import catalog
 from mqlite.engine.activity import (
@@ -29,7 +29,7 @@ from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_fou
 from mqlite.engine.steps import BlockingCall, Operation, OperationSteps, TransactionPlan, operation
 from mqlite.observation.schema import Observation
 from mqlite.requests.activity import Heartbeat, ListFailureGroups, ListTaskStats
-from mqlite.requests.bulk import BulkStep
+from mqlite.requests.bulk import BulkStep, add_progress
 from mqlite.requests.jobs import FindJobs, ListJobs
 from mqlite.requests.reports import ListRecentStats, ObserveRecent
 from mqlite.types.activity import (
@@ -178,6 +178,12 @@ def bulk_step(
 ) -> TransactionPlan[BulkProgress]:
     """Applies a bulk action to the next chunk of matching messages. The result has a cursor from
     which to continue, unless this was the last chunk."""
+    if request.erase:
+        progress = yield from erasing.erase_next(request)
+        if not (progress.cursor or request.dry_run):
+            yield from finished_counts.discard()
+            database.recent_counts.clear()
+        return progress
     criteria = browse.PeekCriteria(
         message_id=request.message_id,
         group_id=request.group_id,
@@ -197,7 +203,21 @@ def bulk_step(
     selection = bulk_actions.narrow_to_action(
         request.action, selection, request.states, restore=request.restore
     )
-    erased, goes_on = yield from history_erasure.erase_next_page(request, criteria)
+    checks_remains = erasing.is_meant_to_erase(request, selection)
+    if checks_remains and request.cursor.startswith(erasing.CURSOR_PREFIX):
+        return (yield from erasing.check_remains(request, selection))
+    progress = yield from _apply_bulk_action(database, request, selection, operator)
+    if checks_remains and not progress.cursor:
+        return add_progress(
+            progress, (yield from erasing.check_remains(replace(request, cursor=""), selection))
+        )
+    return progress
+
+
+def _apply_bulk_action(
+    database: OpenDatabase, request: BulkStep, selection: job_selection.JobSelection, operator: str
+) -> TransactionPlan[BulkProgress]:
+    erased, goes_on = yield from history_erasure.erase_next_page(request, selection.criteria)
     if not goes_on:
         return erased
     progress = yield from bulk_actions.apply_to_next_page(

@@ -42,7 +42,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     jobs.RetryJob: "id",
     resumable.SignalJob: "id name",
     bulk.BulkStep: "action queue group task error states jobs_only job workflow message_id group_id"
-    " properties expr restore reason priority",
+    " properties expr restore reason priority erase",
     controls.PauseTask: "name",
     controls.ResumeTask: "name",
     controls.PauseProperty: "name value",

@@ -8,8 +8,9 @@ of messages.
 from __future__ import annotations
 
 import shlex
-from collections.abc import Callable, Iterable, Sequence
-from typing import Final, TypedDict, Unpack
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
 
 from msgspec.structs import replace
 
@@ -19,12 +20,22 @@ from mqlite.requests.activity import ListWorkers
 from mqlite.requests.base import PollPause, Request, RequestGenerator
 from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.schedules import list_schedules
+from mqlite.requests.topics import ListSubscriptions
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.types.activity import JOBS_REMAIN_WARNING, BulkProgress, FailureGroup
+from mqlite.types.activity import (
+    CONTENT_REMAINS_WARNING,
+    JOBS_REMAIN_WARNING,
+    BulkProgress,
+    FailureGroup,
+)
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import CLEANUP_PROPERTY, MAX_JOBS_PER_PAGE
 from mqlite.types.limits import MAX_PRIORITY
+from mqlite.types.messages import has_values
+
+if TYPE_CHECKING:
+    from uuid import UUID
 
 _WITHOUT_CLEANUPS: Final = f'"{CLEANUP_PROPERTY}" not in properties'
 _MAX_NAMED_JOBS: Final = 10
@@ -60,6 +71,8 @@ class BulkStep(Request[BulkProgress]):
     job: str = ""
     reason: str = ""
     priority: Int64 | None = None
+    erase: bool = False
+    """Makes a delete an erasure; see `erase`."""
 
 
 class BulkOptions(TypedDict, total=False):
@@ -134,10 +147,84 @@ def delete_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     too if `jobs_only` is true, or if `state` includes `completed` or `canceled`. A job that an
     unselected job needs is spared. Takes the options of `retry_matching`.
 
-    Warns if matching jobs have appeared meanwhile. With `until_empty`, the call deletes those too,
+    Warns if copies remain, which only `erase` removes, or if matching jobs have appeared meanwhile.
+    With `until_empty`, the call deletes those too,
     and waits up to a minute for the deleted jobs that are running, because they may enqueue more.
     """
     return (yield from _run_steps("delete", options))
+
+
+def erase(
+    *,
+    properties: Mapping[str, str | int | UUID] | None = None,
+    group_id: str | None = None,
+    message_id: str | None = None,
+    queue: str | None = None,
+    dry_run: bool = False,
+    progress: Callable[[BulkProgress], object] | None = None,
+) -> RequestGenerator[BulkProgress]:
+    """Remove every stored copy of the messages and jobs that have all the given values, in any state,
+    also from topics' histories. It stops running jobs, and repeats until nothing is left.
+
+    `queue` limits it to a queue, or to a topic with its subscriptions. `group_id` and `message_id`
+    require it, and do not find finished jobs. `dry_run` and `progress` are as in `retry_matching`.
+
+    The result has `counts` by queue and kind. Its `left` describes the matches that had to stay, such
+    as a schedule, or a job that another tenant needs. Raises InvalidArgument, NotFound.
+    """
+    given = {
+        "properties": properties,
+        "group_id": group_id,
+        "message_id": message_id,
+        "queue": queue,
+    }
+    options: Any = {name: value for name, value in given.items() if value is not None}
+    request = replace(_first_step("delete", options | {"dry_run": dry_run}), erase=True)
+    if empty := [name for name, value in options.items() if not value]:
+        raise InvalidArgument(f"{empty[0]} must not be empty")
+    check_erasure(request)
+    total, problems = yield from _delete_until_empty(request, _checked_progress(progress))
+    needed = [
+        f"job {id_!r} is needed by a job that does not match; wait for that job, or delete it"
+        for id_ in total.spared
+    ]
+    total = replace(total, left=(*problems, *needed))
+    if not (total.count or total.left):
+        name_checks.log_hint("nothing matches, so there is nothing to erase")
+    if progress is not None:
+        progress(total)
+    elif total.left:
+        get_logger("mqlite").warning(
+            "the erasure is incomplete: %s", "; ".join(total.left[:_MAX_NAMED_JOBS])
+        )
+    return total
+
+
+def check_erasure(request: BulkStep) -> None:
+    """Raises InvalidArgument unless the request selects one owner's data."""
+    if not (request.properties or request.group_id or request.message_id):
+        raise InvalidArgument("erase needs a property, a group id or a message id")
+    if not all(name.strip() and value.strip() for name, value in request.properties.items()):
+        raise InvalidArgument("the name and the value of a property to erase must not be empty")
+    if (request.group_id or request.message_id) and not request.queue:
+        raise InvalidArgument(
+            "to erase by group id or message id, also give the queue or topic: elsewhere, that id may be another's"
+        )
+    others = replace(
+        request, properties={}, group_id="", message_id="", queue="", dry_run=False, cursor=""
+    )
+    if others != BulkStep(action="delete", erase=True):
+        raise InvalidArgument(
+            "erase is an option of delete, and selects only by properties, group_id, message_id and queue"
+        )
+
+
+def _checked_progress(
+    progress: Callable[[BulkProgress], object] | None,
+) -> Callable[[BulkProgress], object]:
+    if progress is not None and not callable(progress):
+        raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
+    return progress or (lambda _: None)
 
 
 def update_matching(*, priority: int, **options: Unpack[BulkOptions]) -> RequestGenerator[int]:
@@ -154,13 +241,15 @@ def _run_steps(
     request = _first_step(action, options)
     request.priority = priority
     progress = options.get("progress")
-    if progress is not None and not callable(progress):
-        raise InvalidArgument(f"progress must be a function, got {type(progress).__name__}")
+    report = _checked_progress(progress)
     until_empty = checks.validate_bool(options.get("until_empty", False), "until_empty")
     if until_empty and action != "delete":
         raise InvalidArgument(f"until_empty is an option of delete, not of {action}")
-    run = _delete_until_empty if until_empty else _run_pass
-    total = yield from run(request, BulkProgress(), progress or (lambda _: None))
+    if until_empty:
+        total, problems = yield from _delete_until_empty(request, report)
+        report(total := replace(total, warning=_join_warnings(total.warning, "; ".join(problems))))
+    else:
+        total = yield from _run_pass(request, BulkProgress(), report)
     yield from _log_hints(request, total)
     if progress is None and total.spared:
         get_logger("mqlite").warning("%s", describe_spared(total.spared))
@@ -174,7 +263,7 @@ def _run_pass(
 ) -> RequestGenerator[BulkProgress]:
     """Goes through the matches once, and returns the new totals."""
     while True:
-        total = _add_progress(total, (yield replace(request, cursor=total.cursor)))
+        total = add_progress(total, (yield replace(request, cursor=total.cursor)))
         if total.cleanups and not total.cursor:
             total = replace(total, warning=_join_warnings(total.warning, _describe_cleanups(total)))
         report(total)
@@ -190,63 +279,70 @@ def _describe_cleanups(total: BulkProgress) -> str:
 
 
 def _delete_until_empty(
-    request: BulkStep, total: BulkProgress, report: Callable[[BulkProgress], object]
-) -> RequestGenerator[BulkProgress]:
-    """Repeats a delete until a pass finds nothing, and warns of whatever may add matches later."""
+    request: BulkStep, report: Callable[[BulkProgress], object]
+) -> RequestGenerator[tuple[BulkProgress, list[str]]]:
+    """Repeats a delete until a pass finds nothing. Also describes whatever may add matches later."""
 
-    def without_remaining(totals: BulkProgress) -> BulkProgress:
-        return replace(totals, warning=totals.warning.replace(JOBS_REMAIN_WARNING, "").strip("; "))
+    def without(warning: str, totals: BulkProgress) -> BulkProgress:
+        return replace(
+            totals,
+            warning=totals.warning.replace(f"; {warning}", "").replace(warning, "").strip("; "),
+        )
 
-    problems = []
+    total, problems = BulkProgress(), []
+    what, action = ("jobs or messages", "erasure") if request.erase else ("jobs", "delete")
     for _ in range(_MAX_PASSES):
         count_before = total.count
+        total = without(CONTENT_REMAINS_WARNING, replace(total, spared=()))
         total = yield from _run_pass(
-            request, replace(total, spared=()), lambda totals: report(without_remaining(totals))
+            request, total, lambda totals: report(without(JOBS_REMAIN_WARNING, totals))
         )
         is_empty = total.count == count_before and JOBS_REMAIN_WARNING not in total.warning
-        total = without_remaining(total)
+        total = without(JOBS_REMAIN_WARNING, total)
         if is_empty or request.dry_run:
             break
-        total = replace(total, stopping=(yield from _wait_until_stopped(total.stopping)))
-        if total.stopping:
+        total = yield from _wait_until_stopped(total)
+        if total.stopping or total.stopping_messages:
             problems.append(
-                "matching jobs may remain; repeat the delete when its jobs have stopped"
+                f"matching {what} may remain; repeat the {action} when its {'handlers' if request.erase else 'jobs'} have stopped"
             )
             break
     else:
-        problems.append("matching jobs remain, because they keep arriving; stop their producer")
-    problems += yield from _describe_schedules(request)
-    total = replace(total, warning=_join_warnings(total.warning, "; ".join(problems)))
-    report(total)
-    return total
+        problems.append(f"matching {what} remain, because they keep arriving; stop their producer")
+    return total, problems + (yield from _describe_schedules(request))
 
 
-def _wait_until_stopped(job_ids: tuple[str, ...]) -> RequestGenerator[tuple[str, ...]]:
-    """Returns the jobs that workers may still be running at the end of the wait."""
-    if not job_ids:
-        return ()
+def _wait_until_stopped(total: BulkProgress) -> RequestGenerator[BulkProgress]:
+    """Keeps as `stopping` only what workers may still be running at the end of the wait."""
+    if not (total.stopping or total.stopping_messages):
+        return total
     # An earlier heartbeat does not show a job that has only just started.
     earlier = {(worker.id, worker.last_heartbeat_ms) for worker in (yield ListWorkers())}
     for _ in range(int(_MAX_STOP_WAIT_S / _STOP_POLL_S)):
         workers = [worker for worker in (yield ListWorkers()) if worker.state != "dead"]
-        running = {job.job_id for worker in workers for job in worker.running} & {*job_ids}
-        if not running and earlier.isdisjoint((w.id, w.last_heartbeat_ms) for w in workers):
-            return ()
+        running = [job for worker in workers for job in worker.running]
+        ids = {job.job_id for job in running} & {*total.stopping}
+        seqs = {job.seq_number for job in running} & {*total.stopping_messages}
+        if not (ids or seqs) and earlier.isdisjoint((w.id, w.last_heartbeat_ms) for w in workers):
+            return replace(total, stopping=(), stopping_messages=())
         yield PollPause(_STOP_POLL_S)
-    return tuple(sorted(running)) or job_ids
+    return replace(total, stopping=tuple(sorted(ids)) or total.stopping)
 
 
 def _describe_schedules(request: BulkStep) -> RequestGenerator[list[str]]:
-    """Names the schedules that store the selected properties, and will enqueue more such jobs."""
-    schedules = (yield from list_schedules()) if request.properties else []
+    """Names the schedules that store the selected values, and will send more matches."""
+    schedules = (yield from list_schedules()) if request.properties or request.erase else []
+    queues = {request.queue}
+    if request.erase and request.queue and schedules:
+        queues |= {each.name for each in (yield ListSubscriptions()) if each.topic == request.queue}
     return [
-        "a schedule has these properties too: "
+        f"a schedule has {'these properties' if request.properties else 'this id'} too: "
         + shlex.join(["mqlite", "schedules", "delete", each.name, "--queue", each.queue])
         for each in schedules
-        if request.properties.items() <= each.message.properties.items()
-        and request.queue in ("", each.queue)
+        if has_values(each.message, request.properties, request.group_id, request.message_id)
+        and (not request.queue or each.queue in queues)
         and request.task in ("", each.message.subject)
-    ][:_MAX_NAMED_JOBS]
+    ][: MAX_JOBS_PER_PAGE if request.erase else _MAX_NAMED_JOBS]
 
 
 def _log_hints(request: BulkStep, total: BulkProgress) -> RequestGenerator[None]:
@@ -277,7 +373,7 @@ def _name(ids: Sequence[str]) -> str:
     return ", ".join(map(repr, ids[:_MAX_NAMED_JOBS])) + more
 
 
-def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
+def add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
     """Adds a step's progress to the total.
 
     Suppose that job C was canceled because it depends on the failed jobs A and B. The step that
@@ -297,6 +393,12 @@ def _add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
         orphaned=(total.orphaned + step.orphaned)[:MAX_JOBS_PER_PAGE],
         stopping=(total.stopping + step.stopping)[:MAX_JOBS_PER_PAGE],
         cleanups=total.cleanups + step.cleanups,
+        counts=total.counts
+        | {
+            queue: dict(Counter(total.counts.get(queue)) + Counter(kinds))
+            for queue, kinds in step.counts.items()
+        },
+        stopping_messages=(total.stopping_messages + step.stopping_messages)[:MAX_JOBS_PER_PAGE],
     )
 
 

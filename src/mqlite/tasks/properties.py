@@ -1,13 +1,15 @@
-"""Adds the properties from `App(properties=...)` to new jobs."""
+"""Adds the properties from `App(properties=..., inherit_properties=...)` to new jobs."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from mqlite.engine.state.jobs import job_properties
 from mqlite.errors import InvalidArgument
+from mqlite.receiver.current_messages import current_messages
 from mqlite.requests import checks
+from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.tasks.context import current_task
 from mqlite.types.jobs import OutJob
 
@@ -36,3 +38,28 @@ def add_properties(
         names = returned or job_properties.indexed(running.properties)
         added |= {name: running.properties[name] for name in names if name in running.properties}
     job.message.properties = added | job.message.properties
+
+
+def validate_inherited_names(names: Iterable[str], option: str) -> list[str]:
+    checked = [
+        checks.validate_text(each, option) for each in checks.validate_collection(names, option)
+    ]
+    for name in checked:
+        if not (name and job_properties.indexed({name: ""})):
+            raise InvalidArgument(f"{option} takes the names of your own properties, got {name!r}")
+    return checked
+
+
+def inherit_properties(job: OutJob, names: Sequence[str]) -> None:
+    """Gives the job each of these properties of the running handler's message that it lacks."""
+    for name in names:
+        values = {message.properties.get(name) for message in current_messages.get()}
+        if name in job.message.properties:
+            continue
+        if len(values) > 1:
+            warn_at_user_code(
+                f"the messages of this batch differ in the property {name!r}, so a new job does not"
+                " inherit it; pass it with using(properties=...)"
+            )
+        elif values and (value := values.pop()) is not None:
+            job.message.properties = job.message.properties | {name: value}

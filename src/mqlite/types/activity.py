@@ -340,6 +340,10 @@ class FailureGroup(msgspec.Struct, kw_only=True):
         return self.dead + self.retrying
 
 
+CONTENT_REMAINS_WARNING: Final = (
+    "matching content remains, for example in a history or a finished delivery or job; to remove every"
+    " copy, use erase"
+)
 JOBS_REMAIN_WARNING: Final = (
     "matching jobs remain, because they appeared during the delete; repeat it with until_empty=True"
     " or --until-empty"
@@ -371,6 +375,13 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     stopping: tuple[str, ...] = ()
     cleanups: int = 0
     """How many of the jobs that a cancel has matched are the `on_cancel` jobs of earlier cancels."""
+    counts: dict[str, dict[str, int]] = {}
+    """An erasure's `count`, by queue or topic, and then by kind: `messages`, `dead_letters`,
+    `finished`, `history` or `jobs`."""
+    left: tuple[str, ...] = ()
+    """Describes each match that an erasure had to leave. The erasure is complete if there is none."""
+    stopping_messages: tuple[int, ...] = ()
+    """The sequence numbers of up to 1,000 erased messages whose handlers may still be running."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, omit_defaults=True):

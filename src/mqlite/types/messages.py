@@ -368,3 +368,14 @@ FOLLOWER_POSITION: Final = 23
 def is_follower_token(token: str) -> bool:
     """Whether the message was leased together with an earlier one of its FIFO group."""
     return token[FOLLOWER_POSITION - 1 : FOLLOWER_POSITION] == FOLLOWER_MARK
+
+
+def has_values(
+    message: OutMessage, properties: dict[str, str], group_id: str, message_id: str
+) -> bool:
+    """Whether the message has all the given values. An empty one matches every message."""
+    return (
+        properties.items() <= message.properties.items()
+        and group_id in ("", message.group_id)
+        and message_id in ("", message.message_id)
+    )

@@ -185,7 +185,7 @@ def _bulk_command(
     return bulk
 
 
-def _call_with_progress(method: Callable[..., int], **arguments: Any) -> tuple[int, BulkProgress]:
+def _call_with_progress(method: Callable[..., Any], **arguments: Any) -> tuple[Any, BulkProgress]:
     """Calls a bulk method while showing its progress. Returns its result, and the last totals that
     it reported."""
     latest_totals = BulkProgress()
@@ -233,3 +233,46 @@ update: Final = _bulk_command(
         option("--priority", type=Integer(-MAX_PRIORITY, MAX_PRIORITY), help="higher runs first")
     ],
 )
+
+
+@session_command(
+    "erase",
+    help="Remove every stored copy of the matching messages and jobs, also from topics' histories."
+    " Fails if a match has to stay.",
+)
+@option("--prop", multiple=True, metavar="k=v", help="those with these properties")
+@option("--group-id", metavar="key", help="those with this ordering key; needs --queue")
+@option("--message-id", metavar="id", help="those with this message id; needs --queue")
+@option("--queue", help="only in this queue, or in this topic and its subscriptions")
+@flag("--dry-run", help="only count them")
+def erase(session: CommandSession, prop: tuple[str, ...], **options: Any) -> None:
+    properties = parse_properties(prop)
+    if len(properties) < sum(len(each.split(",")) for each in prop):
+        raise streams.CommandError("--prop names a property twice; erase one value at a time")
+    with session.connect_existing() as mq:
+        _, totals = _call_with_progress(mq.erase, properties=properties or None, **options)
+    summary: dict[str, Any] = {
+        "action": "erase",
+        "would_erase" if options["dry_run"] else "erased": totals.count,
+    }
+    if session.out.is_json:
+        session.out.print_json(
+            summary | {"counts": totals.counts, "left": totals.left, "warning": totals.warning}
+        )
+    else:
+        for queue, kinds in sorted(totals.counts.items()):
+            session.out.print_line(
+                format_value(queue or "(deleted)")
+                + format_fields({kind: str(count) for kind, count in kinds.items()})
+            )
+        for each in totals.left:
+            session.out.print_line(f"left: {each}")
+        if not totals.left:
+            session.out.print_confirmation(**summary)
+    if totals.warning:
+        streams.print_note(totals.warning)
+    if totals.left:
+        verb = "would be" if options["dry_run"] else "is"
+        raise streams.CommandError(
+            f"the erasure {verb} incomplete; deal with what is left, and then repeat it"
+        )

@@ -17,6 +17,7 @@ if not TYPE_CHECKING:
         "related_jobs",
         "task_pauses",
         "finished_counts",
+        "stored_copies",
         "task_counts",
         "task_history",
         "timeline",

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
@@ -76,6 +76,7 @@ class _ProgressTally(msgspec.Struct):
     orphaned: list[Candidate] = []
     stopping: list[str] = []
     cleanups: int = 0
+    erased_by_queue: Counter[str] = msgspec.field(default_factory=Counter)
     new_children: list[int] = []
     """The matching children that deleted jobs have created since the action began."""
 
@@ -99,6 +100,7 @@ class _ProgressTally(msgspec.Struct):
             orphaned=tuple(job.job_id for job in self.orphaned[:MAX_JOBS_PER_PAGE]),
             stopping=tuple(self.stopping[:MAX_JOBS_PER_PAGE]),
             cleanups=self.cleanups,
+            counts={queue: {"jobs": count} for queue, count in self.erased_by_queue.items()},
         )
 
 
@@ -174,6 +176,11 @@ def apply_to_next_page(
             tally = yield from _preview_retry(chosen, restore).run()
         else:
             tally.count = len(chosen)
+        if selection.is_erasure and dry_run:
+            tally.erased_by_queue.update(each.queue for each in chosen)
+        elif selection.is_erasure and tally.kept:
+            ids = {each.job_id for each in chosen}
+            yield job_graph.detach([job.seq for job in tally.kept if job.parent_id in ids])
         if action == "cancel" and (job_seqs := [each.seq for each in chosen if each.job_id]):
             tally.cleanups = yield from _count_cleanups(job_seqs).run()
         if orphaned:
@@ -248,16 +255,18 @@ def _change_next_page(
         # A retry can restore only dependents that are already canceled. Their cancellation may
         # still be waiting as background work, so run that work first.
         yield job_retry.run_pending_follow_ups()
-    for done in (yield from _run_in_chunks(change, seqs)):
+    for done in (yield from run_in_chunks(change, seqs)):
         tally.count += done.count
+        tally.erased_by_queue += done.erased_by_queue
         tally.restore_outcomes += done.restore_outcomes
         cursor.needed += [job.seq for job in done.kept]
         cursor.pending += done.new_children
         tally.stopping += done.stopping
     if not cursor.pending:
         seqs, cursor.needed = cursor.needed[:PAGE_SIZE], cursor.needed[PAGE_SIZE:]
-        for done in (yield from _run_in_chunks(change, seqs)):
+        for done in (yield from run_in_chunks(change, seqs)):
             tally.count += done.count
+            tally.erased_by_queue += done.erased_by_queue
             tally.kept += done.kept
 
 
@@ -304,6 +313,8 @@ def _delete(
     for queue_id, in_queue in _by_queue([each for each in chosen if not each.job_id]).items():
         tally.count += (yield from apply_to_messages("delete", queue_id, states, in_queue))[0]
     jobs = [each for each in chosen if each.job_id]
+    if selection.is_erasure:
+        yield from job_graph.detach_other_tenants(jobs, selection.criteria.properties)
     if not (selection.job_id or selection.needs_message):
         # Once their parents are gone, a selection by workflow could no longer find these.
         new_children = yield from job_graph.find_new_children(jobs, highest_seq)
@@ -319,6 +330,10 @@ def _delete(
     tally.stopping = yield from job_retention.erase([job.job_id for job in ended])
     tally.kept = yield from job_selection.read_candidates([job.seq for job in ended])
     tally.count += len(jobs) - len(left) + len(ended) - len(tally.kept)
+    if selection.is_erasure:
+        tally.erased_by_queue = Counter(job.queue for job in jobs + ended) - Counter(
+            job.queue for job in left + tally.kept
+        )
     return tally
 
 
@@ -329,7 +344,7 @@ def _by_queue(candidates: Sequence[Candidate]) -> dict[int, list[int]]:
     return seqs_by_queue
 
 
-def _run_in_chunks(
+def run_in_chunks(
     change: Callable[[list[int]], OperationSteps[T]], seqs: list[int]
 ) -> TransactionPlan[list[T]]:
     """Applies `change` to a page's `seqs`, in chunks that each fit into one transaction. Returns

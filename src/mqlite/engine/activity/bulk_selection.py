@@ -76,6 +76,8 @@ def choose_next(
     spared: set[int] = set()
     if action in ("cancel", "delete"):
         spared = graph.find_shared_children(selected, named or selected)
+    if selection.is_erasure:
+        spared |= graph.find_awaited_by_others(selected)
     if action == "delete" and graph.has_links:
         spared |= yield from graph.find_needed(
             selected - spared, for_retries="canceled" not in selection.states

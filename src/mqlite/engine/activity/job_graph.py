@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
@@ -9,9 +10,10 @@ from typing import Final, NamedTuple
 from mqlite.engine import markers
 from mqlite.engine.jobs import job_selection
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
+from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.state.jobs import canceled_dependents
 from mqlite.engine.statements import Sql, in_list
-from mqlite.engine.steps import OperationSteps, operation
+from mqlite.engine.steps import ExecuteMany, OperationSteps, operation
 
 SELECT_AWAITED: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.{markers.IS_CHILD} FROM mqlite_jobs AS j
@@ -30,6 +32,8 @@ SELECT_WAITING: Final = Sql.no_lock(f"""
 SELECT_MEMBERS: Final = Sql.no_lock(
     f"SELECT seq FROM mqlite_jobs WHERE {in_list('workflow')} AND followed + step > 0"
 )
+DETACH: Final = Sql.write(f"UPDATE mqlite_jobs SET parent_id = '' WHERE {in_list('seq')}")
+"""Only a job with a `parent_id` is canceled together with its parent."""
 _MAX_LEVELS_READ_SINGLY: Final = 8
 """After so many levels, whole workflows are read, because a chain has a level for each job."""
 
@@ -105,6 +109,19 @@ class JobGraph:
                 if self.jobs[seq].is_unfinished:
                     to_visit += self._children[seq] | self._predecessors[seq]
         return shared & selected
+
+    def find_awaited_by_others(self, selected: set[int]) -> set[int]:
+        """Returns the selected jobs for which another job that can still run waits, also indirectly."""
+        to_visit = [
+            seq for seq, job in self.jobs.items() if job.has_message and seq not in selected
+        ]
+        awaited: set[int] = set()
+        while to_visit:
+            seq = to_visit.pop()
+            found = ((self._children[seq] | self._predecessors[seq]) & selected) - awaited
+            awaited |= found
+            to_visit += [each for each in found if self.jobs[each].has_message]
+        return awaited
 
     @operation(read_only=True)
     def find_needed(self, selected: set[int], *, for_retries: bool) -> OperationSteps[set[int]]:
@@ -195,3 +212,27 @@ def find_new_children(jobs: Sequence[Candidate], after_seq: int) -> OperationSte
     links = yield from _read_links(SELECT_WAITING, new)
     shared = {child for parent, child, is_child in links if is_child and parent not in parents}
     return (yield from job_selection.read_candidates(sorted(new - shared)))
+
+
+@operation(logged_as="bulk_chunk")
+def detach(seqs: Collection[int]) -> OperationSteps[None]:
+    if seqs:
+        yield ExecuteMany(DETACH, [(json.dumps([*seqs]),)])
+
+
+def detach_other_tenants(
+    jobs: Sequence[Candidate], properties: dict[str, str]
+) -> OperationSteps[None]:
+    """Lets those descendants of the jobs that lack the properties outlive them."""
+    of_tenant = JobSelection(criteria=PeekCriteria(properties=properties), is_erasure=True)
+    seen: set[int] = set()
+    while properties and (parents := {job.seq for job in jobs if job.has_parked} - seen):
+        seen |= parents
+        rows = yield from job_selection.read_in_batches(
+            job_selection.SELECT_CREATED_CHILDREN, parents
+        )
+        children = yield from job_selection.read_candidates({seq for seq, _ in rows})
+        jobs = yield from job_selection.keep_matching(of_tenant, children)
+        yield from detach(
+            {job.seq for job in children if job.has_message} - {job.seq for job in jobs}
+        ).create_steps()

@@ -50,6 +50,10 @@ SELECT_PROPERTY_SIZES: Final = Sql.no_lock(
 SELECT_PROPERTIES: Final = Sql.no_lock(
     f"SELECT seq, {content.PROPERTIES_SQL} FROM mqlite_messages WHERE {in_list('seq')}"
 )
+SELECT_KNOWN_PROPERTIES: Final = Sql.no_lock(f"""
+    SELECT j.seq, coalesce({job_properties.OF_MESSAGE_SQL}, {job_properties.SHOWN_SQL})
+      FROM mqlite_jobs AS j WHERE {in_list("j.seq")}
+""")
 SELECT_NAMED: Final = Sql.no_lock("SELECT seq, workflow FROM mqlite_jobs WHERE job_id = ?")
 SELECT_WORKFLOW: Final = Sql.no_lock(
     "SELECT seq, parked_in FROM mqlite_jobs WHERE workflow = ? AND followed + step > 0"
@@ -125,6 +129,8 @@ class JobSelection(msgspec.Struct, frozen=True, kw_only=True):
     """Exempts the jobs that may be waiting for children from `needs_failure`."""
     only_unchecked: bool = False
     """Selects instead the jobs for which `criteria` cannot be evaluated."""
+    is_erasure: bool = False
+    """Whether a delete must not disturb the jobs of other tenants, even indirectly."""
 
     @property
     def task(self) -> str:
@@ -255,6 +261,13 @@ def _select_with_properties(
     digests = json.dumps(job_properties.digests(wanted))
     counts = Counter((yield from read_in_batches(SELECT_WITH_DIGESTS, indexed, digests)))
     matches = {seq for (seq,), count in counts.items() if count == len(wanted)}
+    if selection.is_erasure:
+        # The child of a rerun inherits the digest of a hidden property, even if it sets another value.
+        children = matches & {job.seq for job in jobs if job.is_linked}
+        for seq, stored in (yield from read_in_batches(SELECT_KNOWN_PROPERTIES, children)):
+            known = job_properties.decode(stored)
+            if any(known.get(name, value) != value for name, value in wanted.items()):
+                matches.remove(seq)
     sizes = yield from read_in_batches(SELECT_PROPERTY_SIZES, {job.seq for job in jobs} - indexed)
     for batch in split_into_read_batches((seq, size) for seq, size in sizes if size):
         for seq, stored in (yield Statement(SELECT_PROPERTIES, (json.dumps(batch),))):

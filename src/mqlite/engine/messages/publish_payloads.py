@@ -64,6 +64,9 @@ the first.
 A consumer may forward a message under the same id, which creates a second payload. That payload has
 no fingerprint, so the query ignores it.
 """
+SELECT_CONTENT: Final = Sql.no_lock(
+    "SELECT length(body), properties FROM mqlite_payloads WHERE id = ?"
+)
 COUNT_CONFLICT: Final = Sql.write("""
     UPDATE mqlite_payloads SET conflicts = coalesce(conflicts, 0) + 1 WHERE id = ?
 """)
@@ -156,7 +159,10 @@ def restore_payload(message: MessageData, options_json: str) -> OperationSteps[C
     rows = yield Statement(SELECT_EARLIER_PUBLICATIONS, (json.dumps([message.message_id]),))
     if rows:
         _, stored_payload_id, stored_fingerprint, _ = rows[0]
-        if stored_fingerprint == fingerprint:
+        # An erasure in another subscription leaves a payload with the fingerprint, but no content.
+        stored = yield Statement(SELECT_CONTENT, (stored_payload_id,))
+        has_content = stored == [(len(message.body), encode_properties(message.properties))]
+        if stored_fingerprint == fingerprint and has_content:
             return content_in_payload(stored_payload_id)
     row = _payload_row(message, key, fingerprint, scheduled_at, conflicts)
     [payload_id] = yield Insert(INSERT_PAYLOADS_PREFIX, PAYLOAD_PLACEHOLDERS, [row])

@@ -59,7 +59,7 @@ from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.context import refuse_if_deleted
 from mqlite.tasks.execution import build_task_route
 from mqlite.tasks.location import size_limits
-from mqlite.tasks.properties import PropertiesFunction, add_properties
+from mqlite.tasks.properties import PropertiesFunction, add_properties, inherit_properties
 from mqlite.tasks.queue_setup import warn_of_cutoffs
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
@@ -147,6 +147,7 @@ class MqliteBackend(BaseTaskBackend):
         )
         body = msgspec.json.encode(call)
         job = template.build_job(body, call.args, call.kwargs)
+        inherit_properties(job, self.config.inherit_properties)
         if self._properties is not None:
             add_properties(job, self._properties, may_be_child=may_be_child)
         return job, call

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
 from mqlite.api.messages import BaseMessage
+from mqlite.receiver.current_messages import current_messages
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
 from mqlite.receiver.execution import log_capture
 from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
@@ -124,6 +125,8 @@ class QueueHandler:
         else:
             args, to_results = self._prepare_call(messages)
         capture = log_capture.start(batch)
+        outer_messages = current_messages.get()
+        current_messages.set(tuple(messages))
         try:
             returned = None
             try:
@@ -149,6 +152,7 @@ class QueueHandler:
         except BaseException as error:
             return to_results(error)
         finally:
+            current_messages.set(outer_messages)
             if capture:
                 log_capture.stop(capture)
 
@@ -173,6 +177,8 @@ class QueueHandler:
         else:
             args, to_results = self._prepare_call(messages)
         capture = log_capture.start(batch)
+        outer_messages = current_messages.get()
+        current_messages.set(tuple(messages))
         try:
             returned = None
             try:
@@ -200,6 +206,7 @@ class QueueHandler:
         except BaseException as error:
             return to_results(error_to_result(error))
         finally:
+            current_messages.set(outer_messages)
             if capture:
                 log_capture.stop(capture)
 

@@ -1,0 +1,201 @@
+"""Runs the steps of an erasure, which extends a bulk delete to every place that stores content.
+
+Content moves from a history to a queue, from an `on_cancel` job to a job, and from a queue to the
+finished messages. A pass visits the places in that order, so that nothing moves past it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from itertools import chain
+from typing import Annotated, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.engine import catalog
+from mqlite.engine.activity import bulk_actions, stored_copies
+from mqlite.engine.jobs import job_search
+from mqlite.engine.jobs.job_selection import JobSelection
+from mqlite.engine.maintenance import janitor
+from mqlite.engine.messages.views.browse import PeekCriteria
+from mqlite.engine.names import check_name
+from mqlite.engine.state import job_states, topic_history
+from mqlite.engine.steps import OperationSteps, ResolveName, TransactionPlan, operation
+from mqlite.errors import InvalidArgument
+from mqlite.requests.bulk import BulkStep, add_progress, check_erasure
+from mqlite.types.activity import CONTENT_REMAINS_WARNING, BulkProgress
+from mqlite.types.integers import Int64
+
+CURSOR_PREFIX: Final = "erase:"
+_PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", "payloads")
+_PAGES_PER_STEP: Final = 10
+
+
+class _Position(msgspec.Struct, array_like=True):
+    place: Annotated[int, msgspec.Meta(ge=0)] = 0
+    number: Int64 = 0
+    """The last row that was examined. For jobs, it counts the queues that are done."""
+    text: str = ""
+    """The last key, or the cursor of the bulk delete."""
+
+
+class _Scope(msgspec.Struct):
+    queues: list[str]
+    """The name "" stands for all."""
+    ids: set[int] | None
+    names_by_id: dict[int, str]
+    topic: str = ""
+    """The topic, if the scope is only one of its subscriptions."""
+
+
+@operation(read_only=True)
+def _read_scope(name: str, *, with_history: bool) -> OperationSteps[_Scope]:
+    names, deleted = yield from stored_copies.read_owners().create_steps()
+    if not name:
+        return _Scope([""], None, names)
+    check_name(name, "queue")
+    # A deleted queue no longer records its topic, but may still have copies.
+    target: catalog.Queue | catalog.Topic | None = yield ResolveName(name)
+    if isinstance(target, catalog.Topic):
+        ids = [each.queue_id for each in target.subscriptions if each.queue_id in names]
+        return _Scope(
+            [names[id_] for id_ in ids],
+            {*ids, topic_history.history_id(target.id), *deleted},
+            names,
+        )
+    yield from job_search.check_queue_is_known(name)
+    topic = (target and (yield from catalog.find_topic_of_queue(target))) or ""
+    included = (name, topic) if with_history and topic else (name,)
+    return _Scope([name], {id_ for id_, each in names.items() if each in included}, names, topic)
+
+
+def erase_next(request: BulkStep) -> TransactionPlan[BulkProgress]:
+    """Raises InvalidArgument, NotFound."""
+    check_erasure(request)
+    scope = yield from _read_scope(request.queue, with_history=False).run()
+    progress = yield from _run_pages(
+        request, scope, skipped={"payloads"} if request.dry_run else set()
+    )
+    if scope.topic and not request.cursor:
+        warning = (
+            f"{request.queue!r} is only one subscription; for the history and the other"
+            f" subscriptions, name the topic {scope.topic!r}"
+        )
+        return add_progress(BulkProgress(warning=warning), progress)
+    return progress
+
+
+def is_meant_to_erase(request: BulkStep, selection: JobSelection) -> bool:
+    """Whether a bulk delete selects as an erasure does, and so leaves no match on purpose."""
+    return (
+        request.action == "delete"
+        and any((request.properties, request.group_id, request.message_id))
+        and not any(
+            (
+                request.dry_run,
+                request.group,
+                request.task,
+                request.error,
+                request.job,
+                request.workflow,
+                request.expr,
+            )
+        )
+        and selection.states >= job_states.UNFINISHED
+    )
+
+
+def check_remains(request: BulkStep, selection: JobSelection) -> TransactionPlan[BulkProgress]:
+    """Continues a bulk delete with a search that ends at the first match that the delete has left."""
+    scope = yield from _read_scope(request.queue, with_history=True).run()
+    skipped = {"payloads"}
+    if selection.states == job_states.ALL:
+        skipped.add("jobs")
+    if selection.with_plain_messages and scope.queues == [request.queue]:
+        skipped.add("messages")
+    found = yield from _run_pages(replace(request, dry_run=True), scope, skipped)
+    return (
+        BulkProgress(warning=CONTENT_REMAINS_WARNING)
+        if found.count
+        else BulkProgress(cursor=found.cursor)
+    )
+
+
+def _run_pages(
+    request: BulkStep, scope: _Scope, skipped: set[str]
+) -> TransactionPlan[BulkProgress]:
+    """Goes on until a page has matches."""
+    try:
+        position = msgspec.json.decode(
+            request.cursor.removeprefix(CURSOR_PREFIX) or "[]", type=_Position
+        )
+    except (msgspec.DecodeError, RecursionError):
+        raise InvalidArgument("cursor must be one that an earlier step returned") from None
+    total = BulkProgress()
+    for _ in range(_PAGES_PER_STEP):
+        if position.place >= len(_PLACES):
+            return replace(total, cursor="")
+        if total.count:
+            break
+        if _PLACES[position.place] not in skipped:
+            total = add_progress(total, (yield from _run_page(request, scope, position)))
+        if not (position.number or position.text):
+            position.place += 1
+    return replace(total, cursor=CURSOR_PREFIX + msgspec.json.encode(position).decode())
+
+
+def _run_page(
+    request: BulkStep, scope: _Scope, position: _Position
+) -> TransactionPlan[BulkProgress]:
+    """Advances `position`, and clears its `number` and `text` at the end of a place."""
+    criteria = PeekCriteria(
+        properties=request.properties, group_id=request.group_id, message_id=request.message_id
+    )
+    selection = JobSelection(criteria=criteria, is_erasure=True)
+    place = _PLACES[position.place]
+    if place == "payloads":  # Concurrent completions can leave one behind, which no selector finds.
+        position.number = yield from janitor.delete_orphans_chunk(
+            "mqlite_payloads", position.number, stored_copies.WINDOW_ROWS
+        ).run()
+        return BulkProgress()
+    if place == "jobs":
+        if not 0 <= position.number < len(scope.queues):
+            position.number, position.text = 0, ""
+            return BulkProgress()
+        selection = replace(selection, queue=scope.queues[position.number])
+        progress = yield from bulk_actions.apply_to_next_page(
+            "delete", selection, position.text, dry_run=request.dry_run, restore=False
+        )
+        position.text = progress.cursor
+        position.number += not progress.cursor
+        return progress
+    if place == "cancel_calls":
+        calls, position.text = yield from stored_copies.find_cancel_calls(
+            criteria, position.text
+        ).run()
+        calls = {
+            key: queue for key, queue in calls.items() if not request.queue or queue in scope.queues
+        }
+        if calls and not request.dry_run:
+            yield stored_copies.delete_cancel_calls([*calls])
+        return _count([(queue, "jobs") for queue in calls.values()])
+    copies, examined, position.number = yield from stored_copies.find_copies(
+        place, criteria, scope.ids, position.number
+    ).run()
+    if not selection.needs_message:  # A job's copy goes with the job, or is spared with it.
+        copies = [each for each in copies if each.kind != "jobs"]
+    seqs = [] if request.dry_run else [each.seq for each in copies]
+    leased = yield from bulk_actions.run_in_chunks(stored_copies.erase_copies, seqs)
+    kinds = [
+        (scope.names_by_id.get(each.queue_id, ""), "finished" if each.kind == "jobs" else each.kind)
+        for each in copies
+    ]
+    return replace(_count(kinds), examined=examined, stopping_messages=tuple(chain(*leased)))
+
+
+def _count(queues_and_kinds: list[tuple[str, str]]) -> BulkProgress:
+    counts: dict[str, dict[str, int]] = {}
+    for (queue, kind), count in Counter(queues_and_kinds).items():
+        counts.setdefault(queue, {})[kind] = count
+    return BulkProgress(count=len(queues_and_kinds), counts=counts)

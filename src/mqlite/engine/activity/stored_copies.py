@@ -1,0 +1,287 @@
+"""Finds and erases the copies of messages that a bulk delete leaves, and stored `on_cancel` jobs.
+
+A message with an idempotency key leaves a *tombstone*: a canceled delivery that has only the id, the
+key and the fingerprint. Every version recognizes a publisher's retry by it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from mqlite.engine import columns, content
+from mqlite.engine.catalog import Queue
+from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.jobs.cancel_call_enqueueing import SELECT_JOB
+from mqlite.engine.messages import insertion, publish_payloads
+from mqlite.engine.messages.views.browse import PeekCriteria
+from mqlite.engine.sizes import split_into_read_batches
+from mqlite.engine.state import failure_history, finished, removal, topic_history
+from mqlite.engine.state.jobs import cancel_calls
+from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
+from mqlite.engine.statements import Sql, in_list, no_text_index
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    GetQueueById,
+    Insert,
+    OperationSteps,
+    Statement,
+    bind,
+    fetch,
+    fetch_first,
+    operation,
+)
+from mqlite.serialization.unknown_fields import decode_known_fields
+from mqlite.types.jobs import OutJob
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS, OutMessage, has_values
+
+WINDOW_ROWS: Final = 5000
+_MAX_MATCHES: Final = 500
+_CALLS_PER_PAGE: Final = 100
+_REASON: Final = "erased"
+_EMPTY_FIELDS: Final = [
+    "body_size = 0",
+    *(f"{name} = ''" for name in MESSAGE_TEXT_FIELDS if name not in ("message_id", "group_id")),
+]
+_IS_TOMBSTONE: Final = " AND ".join(
+    [
+        f"coalesce(reason, '') = '{_REASON}'",
+        *_EMPTY_FIELDS,
+        "group_id IS NULL",
+        f"{content.PROPERTIES_SQL} = ''",
+    ]
+)
+_JOB: Final = "(SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = c.seq)"
+_SOURCES: Final = {
+    "history": ("mqlite_finished", "'history'", f"{_JOB} IS NULL"),
+    "messages": (
+        "mqlite_messages",
+        "CASE state WHEN 'dead_lettered' THEN 'dead_letters' ELSE 'messages' END",
+        f"{_JOB} IS NULL",
+    ),
+    "finished": (
+        "mqlite_finished",
+        f"CASE WHEN {_JOB} IS NULL THEN 'finished' ELSE 'jobs' END",
+        f"NOT ({_IS_TOMBSTONE})",
+    ),
+}
+"""Each place to search, with its table, the kind of a row, and which rows count."""
+SELECT_WINDOW: Final = {
+    source: Sql.no_lock(f"""
+    SELECT count(*), max(seq) FROM (
+        SELECT seq FROM {table} WHERE seq > ?{" AND seq <= 0" if source == "history" else ""} ORDER BY seq LIMIT ?) AS next
+    """)
+    for source, (table, _, _) in _SOURCES.items()
+}
+SELECT_CANDIDATES: Final = {
+    source: Sql.no_lock(f"""
+    SELECT seq, queue_id, {kind}, length({content.PROPERTIES_SQL}) FROM {table} AS c
+     WHERE seq > :after AND seq <= :last AND :group_id IN ('', group_id)
+       AND :message_id IN ('', {no_text_index("message_id")}) AND {condition} ORDER BY seq
+    """)
+    for source, (table, kind, condition) in _SOURCES.items()
+}
+SELECT_PROPERTIES: Final = {
+    source: Sql.no_lock(f"SELECT seq, {content.PROPERTIES_SQL} FROM {table} WHERE {in_list('seq')}")
+    for source, (table, _, _) in _SOURCES.items()
+}
+SELECT_OWNERS: Final = Sql.no_lock(f"""
+    SELECT id, name, coalesce(deleted_at, 0) FROM mqlite_queues
+    UNION ALL SELECT {topic_history.history_id(0)} - h.topic_id, coalesce(t.name, ''), CASE WHEN t.id IS NULL THEN 1 ELSE 0 END
+      FROM mqlite_topic_histories AS h LEFT JOIN mqlite_topics AS t ON t.id = h.topic_id
+""")
+"""Selects the `queue_id` and name of each queue and history, and a number that is 0 unless it is deleted."""
+SELECT_LOCKED: Final = Sql.no_lock(
+    f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {in_list('seq')}"
+)
+LOCK_FINISHED: Final = Sql.for_update(
+    f"SELECT seq, queue_id, payload_id, finished_at, message_id FROM mqlite_finished WHERE {in_list('seq')} ORDER BY seq"
+)
+SELECT_KEYS: Final = Sql.no_lock(f"""
+    SELECT id, idempotency_key, fingerprint, scheduled_at, conflicts FROM mqlite_payloads
+     WHERE {in_list("id")} AND fingerprint IS NOT NULL
+""")
+SELECT_DELIVERED: Final = replace(
+    publish_payloads.SELECT_EARLIER_PUBLICATIONS, lock_mode="no_lock", advisory_key=None
+)
+SELECT_A_SUBSCRIPTION: Final = Sql.no_lock(f"""
+    SELECT queue_id FROM mqlite_subscriptions
+     WHERE topic = (SELECT name FROM mqlite_topics WHERE id = {topic_history.history_id(0)} - ?) ORDER BY name LIMIT 1
+""")
+MAKE_TOMBSTONE: Final = Sql.write(f"""
+    UPDATE mqlite_finished
+       SET outcome = 'canceled', reason = '{_REASON}', payload_id = ?, group_id = NULL, {", ".join(_EMPTY_FIELDS)}
+     WHERE seq = ?
+""")
+SELECT_CALLS: Final = Sql.no_lock(
+    "SELECT call_key, length(job) FROM mqlite_cancel_calls WHERE call_key > ? ORDER BY call_key LIMIT ?"
+)
+
+
+class StoredCopy(NamedTuple):
+    seq: int
+    queue_id: int
+    kind: str
+    properties_size: int | None
+
+
+class _FinishedRow(NamedTuple):
+    seq: int
+    queue_id: int
+    payload_id: int | None
+    finished_at: int
+    message_id: str
+
+
+@operation(read_only=True)
+def read_owners() -> OperationSteps[tuple[dict[int, str], set[int]]]:
+    """Returns the name for each `queue_id`, and the ids whose rows only wait for maintenance."""
+    rows = yield Statement(SELECT_OWNERS)
+    return {id_: name for id_, name, _ in rows}, {id_ for id_, _, is_deleted in rows if is_deleted}
+
+
+@operation(read_only=True)
+def find_copies(
+    source: str, criteria: PeekCriteria, queue_ids: set[int] | None, after: int
+) -> OperationSteps[tuple[list[StoredCopy], int, int]]:
+    """Returns the next matches, how many rows it has examined, and where to continue. That position is
+    0 at both ends."""
+    if source == "history":
+        after = after or topic_history.SEQ_OF_NUMBER_ZERO
+    [(count, last)] = yield Statement(SELECT_WINDOW[source], (after, WINDOW_ROWS))
+    if not count:
+        return [], 0, 0
+    found = yield from fetch(
+        StoredCopy,
+        SELECT_CANDIDATES[source],
+        after=after,
+        last=last,
+        group_id=criteria.group_id,
+        message_id=criteria.message_id,
+    )
+    found = [each for each in found if queue_ids is None or each.queue_id in queue_ids]
+    if wanted := criteria.properties.items():
+        seqs: set[int] = set()
+        for batch in split_into_read_batches(
+            (each.seq, each.properties_size) for each in found if each.properties_size
+        ):
+            rows = yield Statement(SELECT_PROPERTIES[source], (json.dumps(batch),))
+            seqs.update(
+                seq for seq, stored in rows if wanted <= content.decode_properties(stored).items()
+            )
+        found = [each for each in found if each.seq in seqs]
+    if len(found) > _MAX_MATCHES:
+        return found[:_MAX_MATCHES], _MAX_MATCHES, found[_MAX_MATCHES - 1].seq
+    return found, count, last if count == WINDOW_ROWS else 0
+
+
+def erase_copies(seqs: list[int]) -> OperationSteps[list[int]]:
+    """Erases messages that the caller has locked, and rows of `mqlite_finished`. Returns the messages
+    that were leased."""
+    by_queue: dict[int, list[MessageRef]] = defaultdict(list)
+    for queue_id, *ref_columns in (yield Statement(SELECT_LOCKED, (json.dumps(seqs),))):
+        by_queue[queue_id].append(MessageRef(*ref_columns))
+    for queue_id, refs in by_queue.items():
+        if queue := (yield GetQueueById(queue_id)):
+            # Unlike in a bulk delete, a dead letter keeps its key too.
+            yield from removal.finish_messages(
+                queue, refs, "canceled", _REASON, retain_only_with_idempotency_key=True
+            )
+            yield CountMessageEvent("canceled", queue_id, len(refs))
+        else:
+            yield from removal.purge_messages_of_deleted_queue(refs)
+    if rows := (yield from fetch(_FinishedRow, LOCK_FINISHED, json.dumps(seqs))):
+        yield from _erase_finished(rows)
+    return [ref.seq for refs in by_queue.values() for ref in refs if ref.locked_until]
+
+
+def _erase_finished(rows: list[_FinishedRow]) -> OperationSteps[None]:
+    payload_ids = sorted({row.payload_id for row in rows if row.payload_id})
+    keys = {id_: key for id_, *key in (yield Statement(SELECT_KEYS, (json.dumps(payload_ids),)))}
+    keyed = [row for row in rows if row.payload_id in keys]
+    tombstones = {row.seq: row.payload_id for row in keyed if row.seq > 0}
+    tombstones |= yield from _add_missing_deliveries([row for row in keyed if row.seq < 0])
+    if old_ids := [*{*tombstones.values()}]:
+        # The old payload stays as it is, because a queue outside the erasure may share it.
+        inserted = yield Insert(
+            publish_payloads.INSERT_PAYLOADS_PREFIX,
+            publish_payloads.PAYLOAD_PLACEHOLDERS,
+            [(b"", "", *keys[id_]) for id_ in old_ids],
+        )
+        new_ids = dict(zip(old_ids, inserted, strict=True))
+        yield ExecuteMany(MAKE_TOMBSTONE, [(new_ids[id_], seq) for seq, id_ in tombstones.items()])
+    yield ExecuteMany(finished.DELETE, [(row.seq,) for row in rows if row.seq not in tombstones])
+    yield from failure_history.delete_history([row.seq for row in rows])
+    yield from content.delete_unreferenced_payloads(payload_ids)
+
+
+def _add_missing_deliveries(rows: Sequence[_FinishedRow]) -> OperationSteps[dict[int, int | None]]:
+    """If no subscription has matched a message, only the history remembers its key. This gives each such
+    message a canceled delivery, and returns their payloads by sequence number."""
+    now: int = yield GET_TIME
+    recent = {
+        row.message_id: row
+        for row in rows
+        if row.finished_at > now - finished.IDEMPOTENCY_KEY_RETENTION_MS
+    }
+    for message_id, *_ in (
+        (yield Statement(SELECT_DELIVERED, (json.dumps([*recent]),))) if recent else ()
+    ):
+        del recent[message_id]
+    added: dict[int, int | None] = {}
+    for history_id in {row.queue_id for row in recent.values()}:
+        if (queue_id := (yield from fetch_first(int, SELECT_A_SUBSCRIPTION, history_id))) is None:
+            continue
+        queue: Queue = yield GetQueueById(queue_id)
+        times = insertion.state_and_time_values(
+            queue, insertion.SendTimes(now, now, 0), for_job=False
+        )
+        missing = [row for row in recent.values() if row.queue_id == history_id]
+        values = [
+            times
+            + columns.sender_column_values(
+                OutMessage(message_id=row.message_id), (row.payload_id, "", b"")
+            )
+            for row in missing
+        ]
+        # Only an insert into the queue yields an unused sequence number.
+        seqs = yield Insert(
+            insertion.INSERT_MESSAGES_PREFIX, insertion.UNGROUPED_PLACEHOLDERS, values
+        )
+        yield bind(
+            finished.RETAIN, outcome="canceled", reason=_REASON, now=now, seqs=json.dumps(seqs)
+        )
+        yield removal.delete_rows_by_seq_step(seqs)
+        added |= {seq: row.payload_id for seq, row in zip(seqs, missing, strict=True)}
+    return added
+
+
+@operation(read_only=True)
+def find_cancel_calls(
+    criteria: PeekCriteria, after_key: str
+) -> OperationSteps[tuple[dict[str, str], str]]:
+    """Returns the queue of each of the next matching `on_cancel` jobs by its key, and where to continue."""
+    rows = yield Statement(SELECT_CALLS, (after_key, _CALLS_PER_PAGE))
+    keys = [key for key, _ in rows]
+    found = {}
+    for batch in split_into_read_batches(enumerate(size for _, size in rows)):
+        results = yield tuple(Statement(SELECT_JOB, (keys[index],)) for index in batch)
+        for index, stored_rows in zip(batch, results, strict=True):
+            for (stored,) in stored_rows:
+                job = decode_known_fields(msgspec.json.Decoder(OutJob), stored)
+                if has_values(
+                    job.message, criteria.properties, criteria.group_id, criteria.message_id
+                ):
+                    found[keys[index]] = job.queue
+    return found, keys[-1] if len(keys) == _CALLS_PER_PAGE else ""
+
+
+@operation(logged_as="bulk_chunk")
+def delete_cancel_calls(keys: Sequence[str]) -> OperationSteps[None]:
+    return cancel_calls.delete(keys)
