@@ -27,7 +27,8 @@ import pytest
 import mqlite
 from docs import pages
 from mqlite import testing
-from support import external
+from support import external, patience
+from support.external import free_port
 from support.patience import PATIENCE_S, eventually
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
@@ -221,6 +222,105 @@ def test_the_order_system_with_real_workers(start, tmp_path, through_broker):
             assert (process.returncode, "WARNING" in output) == (0, False), output
 
 
+def test_the_fastapi_guide_runs_tasks_in_the_web_process(start, tmp_path):
+    _, lifespan, *service = re.findall(
+        r"^```python\n(.*?)^```$", pages.text("docs/fastapi.md"), re.M | re.S
+    )
+    assert [
+        part for part in service if part not in (EXAMPLES / "orders/tracking.py").read_text()
+    ] == []
+    source = (EXAMPLES / "fastapi_jobs.py").read_text()
+    imports = "import asyncio\nfrom contextlib import asynccontextmanager\n"
+    (tmp_path / "small.py").write_text(source.replace("api = FastAPI()\n", imports + lifespan))
+    port = str(free_port())
+    server = start(sys.executable, "-m", "uvicorn", "small:api", "--port", port)
+    until_said(server, "running on")
+    job = fetched(f"http://127.0.0.1:{port}/jobs?text=a+b", b"")
+    assert fetched(f"http://127.0.0.1:{port}/jobs/{job['id']}?wait=20")["result"] == 2
+    server.terminate()
+    until_said(server, "shutdown complete")
+
+
+@pytest.mark.slow
+def test_a_web_service_through_an_outage_and_a_rolling_deploy(start, tmp_path):
+    new_source = (EXAMPLES / "orders/tracking.py").read_text()
+    (tmp_path / "old.py").write_text(
+        new_source.replace(', "order.shipped"', "").replace(" | OrderShipped", "")
+    )
+    address = f"127.0.0.1:{free_port()}"
+    url, token = f"http://{address}", "mqk_admin"
+    python = partial(
+        start,
+        sys.executable,
+        "-m",
+        PYTHONPATH=str(EXAMPLES),
+        MQLITE_ENDPOINT=url,
+        BROKER_URL=url,
+        MQLITE_TOKEN=token,
+        SHOP_TOKEN=token,
+    )
+    published, states, done = [], ["placed"], threading.Event()
+
+    def serve(module, *options):
+        port = str(free_port())
+        server = python("uvicorn", f"{module}:api", "--port", port, *options)
+        until_said(server, "startup complete")
+        return server, f"http://127.0.0.1:{port}/health"
+
+    def stop(server):
+        server.terminate()
+        until_said(server, "shutdown complete")
+
+    def publish():
+        while not done.wait(0.1):
+            order = len(published)
+            for state in [*states]:
+                event = {
+                    "type": f"order.{state}",
+                    "order": order,
+                    "customer": "",
+                    "cents": 1,
+                    "currency": "EUR",
+                }
+                shop.publish("orders", json=event, subject=event["type"], group_id=str(order % 5))
+                published.append((order, state))
+
+    def handled():
+        return rows_of(tmp_path / "tracking.db", "SELECT * FROM steps ORDER BY rowid")
+
+    def catch_up():
+        expected = {*published}
+        eventually(lambda: expected <= {*handled()})
+
+    with mqlite.open(tmp_path / "broker.db") as mq, mqlite.open(tmp_path / "shop.db") as shop:
+        python("mqlite", "worker", "orders.relay", "--db", "shop.db")
+        eventually(shop.list_subscriptions)
+        with mq.serving(address, tokens=[token]):
+            old, _ = serve("old")
+            publisher = patience.start(publish)
+            eventually(handled)
+            stop(old)
+        old, health = serve("old")
+        with mq.serving(address, tokens=[token]):
+            catch_up()
+            assert fetched(health) == "ok"
+            until_said(python("orders.tracking"), "while in use by worker")
+            states.append("shipped")
+            until_said(old, "cannot decode")
+            new, _ = serve("orders.tracking", "--workers", "2")
+            stop(old)
+            old, _ = serve("old", "--reload")
+            eventually(lambda: any("is declared by" in each for each in mq.status().warnings))
+            stop(old)
+            done.set()
+            publisher.result(PATIENCE_S)
+            catch_up()
+            stop(new)
+        assert mq.stats("tracking").total == 0
+    by_customer = partial(sorted, key=lambda step: step[0] % 5)
+    assert by_customer(handled()) == by_customer(published)
+
+
 def test_five_tasks_take_21_lines(start: Start, tmp_path: Path) -> None:
     source = (EXAMPLES / "five_tasks.py").read_text()
     assert len([line for line in source.splitlines() if line]) <= 21
@@ -375,7 +475,7 @@ def test_the_fastapi_routes() -> None:
         mq.resume_queue("default")
         assert client.get(f"{job}?wait=20").json() == {"state": "completed", "result": 2}
         assert client.get(f"/jobs/{uuid4()}").status_code == 404
-    [shown] = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/fastapi.md"), re.M | re.S)
+    shown, *_ = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/fastapi.md"), re.M | re.S)
     assert shown in file.read_text()
 
 

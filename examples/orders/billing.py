@@ -18,6 +18,7 @@ workers = mqlite.Workers()
     expr='subject in ["order.placed", "order.canceled"]',
     concurrency=4,
     block_on_dead_letter=True,
+    update=False,
 )
 def bill(event: OrderPlaced | OrderCanceled) -> None:
     with transaction("billing.db", SCHEMA) as database:

@@ -6,7 +6,7 @@ from orders.events import OrderPlaced
 workers = mqlite.Workers()
 
 
-@workers.subscriber("orders", "mail", expr='subject == "order.placed"', timeout="1m")
+@workers.subscriber("orders", "mail", expr='subject == "order.placed"', timeout="1m", update=False)
 def confirm(event: OrderPlaced) -> None:
     send_mail(event.customer, f"thank you for order {event.order}")
 

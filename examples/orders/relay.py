@@ -15,8 +15,8 @@ broker = mqlite.connect(os.environ["BROKER_URL"], token=os.environ["SHOP_TOKEN"]
     "orders",
     "relay",
     concurrency=8,
-    max_delivery_count=1_000_000,  # outlasts any outage
-    retry_max_delay="1m",
+    max_delivery_count=1_000_000,  # outlasts an outage of a month
+    retry_max_delay="4s",
     block_on_dead_letter=True,
 )
 def forward(message: mqlite.Delivery) -> None:

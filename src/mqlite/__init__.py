@@ -74,6 +74,7 @@ if TYPE_CHECKING:
     from .observation.schema import Observation as Observation, Samples as Samples
     from .queue import MQ as MQ, AsyncMQ as AsyncMQ
     from .receiver.deliveries import AsyncDelivery as AsyncDelivery, Delivery as Delivery
+    from .receiver.frontend.background import BackgroundWorkers as BackgroundWorkers
     from .receiver.frontend.declared import Worker as Worker
     from .receiver.frontend.receivers import AsyncReceiver as AsyncReceiver, Receiver as Receiver
     from .receiver.frontend.workers import Workers as Workers
@@ -193,6 +194,7 @@ else:
         "receiver.outcomes": "Abandon Complete Defer Outcome Reject Retry Snooze",
         "receiver.frontend.receivers": "AsyncReceiver Receiver",
         "receiver.reports": "Counts",
+        "receiver.frontend.background": "BackgroundWorkers",
         "receiver.frontend.declared": "Worker",
         "receiver.frontend.workers": "Workers",
         "requests.jobs": "chain job limit",

@@ -18,6 +18,7 @@ from contract.customers import MARKERS, event
 from mqlite import testing
 from mqlite.engine.activity import stored_copies
 from mqlite.engine.messages import replay_copying
+from mqlite.engine.state import failure_history
 from mqlite.stores.copied_tables import migrated_tables
 from released.test_rollback import source_of
 from support import postgres
@@ -51,6 +52,9 @@ def erase_and_search(mq, rows):
     before, intact = search(rows, "acme"), search(rows, "beta")
     tables = "messages payloads finished failures jobs job_properties job_notes task_events checkpoints cancel_calls job_limits"
     assert {table.removeprefix("mqlite_") for table, *_ in before} == {*tables.split()}
+    # The errors of completed messages belong to nobody, and only wait for maintenance.
+    orphans = rows(f"SELECT * FROM mqlite_failures WHERE {failure_history.IS_ORPHANED_SQL}")
+    intact -= {("mqlite_failures", *row) for row in orphans}
     planned = mq.erase(properties=ACME, dry_run=True)
     assert search(rows, "acme") == before
     result = mq.erase(properties=ACME)
@@ -250,3 +254,30 @@ def test_it_waits_for_a_running_handler_and_erases_its_job(tmp_path):
         workers.stop()
         running.result(PATIENCE_S)
         assert result.counts == {"billing": {"messages": 1}, "default": {"jobs": 1}}
+
+
+@pytest.mark.slow
+def test_the_command_needs_manage_and_fails_if_a_match_stays(tmp_path):
+    def erase(token):
+        command = [
+            sys.executable,
+            "-m",
+            "mqlite",
+            "erase",
+            "--prop=tenant=acme",
+            f"--endpoint={url}",
+            f"--token={token}",
+        ]
+        ran = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+        return ran.returncode, ran.stdout
+
+    with mqlite.open(tmp_path / "mq.db") as mq, mq.serving(tokens=["mqk_a"]) as url:
+        mq.create_queue("q")
+        mq.send("q", properties=ACME)
+        mq.create_schedule("report", queue="q", cron="0 0 29 2 *", properties=ACME)
+        key = mq.create_key(mqlite.generate_key_id(), name="app", permissions=["send", "listen"])
+        assert erase(key.token) == (1, "")
+        status, output = erase("mqk_a")
+        assert (status, output.split()[:3]) == (1, ["q", "messages=1", "left:"])
+        mq.delete_schedule("report", queue="q")
+        assert erase("mqk_a")[0] == 0

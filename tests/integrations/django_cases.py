@@ -250,6 +250,14 @@ class Cases(SimpleTestCase):
         found = self.mq.list_jobs(properties={"tenant": "acme"})
         assert [each.subject for each in found] == [note.module_path] * 2 + [fan_out.module_path]
 
+    def test_inherited_properties_reach_follow_up_jobs(self) -> None:
+        self.configure(INHERIT_PROPERTIES=["tenant"])
+        first = job(fan_out)
+        first.message.properties |= {"tenant": "acme"}
+        self.mq.enqueue_batch([first])
+        testing.work(self.mq)
+        assert len(self.mq.list_jobs(properties={"tenant": "acme"})) == 3
+
     def test_strict_steps_does_not_call_a_step_again(self) -> None:
         result = self.worked(pay.enqueue())
         self.mq.deliver_now("default", [self.mq.get_job(result.id).seq_number])

@@ -1163,6 +1163,12 @@ INSERT INTO mqlite_payloads (body, properties) VALUES ($1, $2);
 -- debouncing.SET_DEBOUNCE_KEY (write, may_wait_for_row_lock, uses_jobs_table)
 UPDATE mqlite_jobs SET debounce_key = $1 WHERE seq = $2;
 
+-- declarations.SELECT_FILTERS (no_lock)
+SELECT q.name, s.expr FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id;
+
+-- declarations.SELECT_LIVE_REPORTS (no_lock)
+SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > $1;
+
 -- dedup.SELECT_STORED_KEY (advisory, may_wait_for_row_lock, locks dedup)
     SELECT key, body_digest, seq FROM mqlite_dedup WHERE queue_id = $1 AND key = $2 AND seen_at > $3;
 
@@ -2415,6 +2421,9 @@ SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_a
 -- job_events.SELECT_USED_IDS (no_lock)
     SELECT event_id FROM mqlite_task_events WHERE event_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND event_id <> '' AND seq = $2;
 
+-- job_graph.DETACH (write, may_wait_for_row_lock, uses_jobs_table)
+UPDATE mqlite_jobs SET parent_id = '' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
 -- job_graph.SELECT_AWAITED (no_lock, uses_jobs_table)
     SELECT j.seq, a.seq, d.place < 0 FROM mqlite_jobs AS j
      JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
@@ -2721,6 +2730,12 @@ SELECT seq, phase, queue_id FROM mqlite_jobs WHERE job_id = $1;
            CASE WHEN j.parked_in > 0 THEN m.visible_at = (
                SELECT c.due_at FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in) END
       FROM mqlite_jobs AS j LEFT JOIN LATERAL (SELECT * FROM mqlite_messages WHERE seq = j.seq OFFSET 0) AS m ON true WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- job_selection.SELECT_KNOWN_PROPERTIES (no_lock, uses_jobs_table)
+    SELECT j.seq, coalesce((SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq), CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
+    CASE WHEN j.call_id >= 0 THEN (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages AS b WHERE b.seq = j.seq) END,
+    (SELECT own.properties FROM mqlite_job_properties AS own WHERE own.seq = j.seq AND own.properties <> '' LIMIT 1)) END)
+      FROM mqlite_jobs AS j WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- job_selection.SELECT_MESSAGES (no_lock)
     SELECT m.seq, m.queue_id, (SELECT q.name FROM mqlite_queues AS q WHERE q.id = m.queue_id AND q.deleted_at IS NULL),
@@ -3563,6 +3578,9 @@ SELECT property FROM mqlite_paused_properties WHERE digest > '';
         body, properties, idempotency_key, fingerprint, scheduled_at, conflicts
     ) VALUES
  ($1, $2, $3, $4, $5, $6);
+
+-- publish_payloads.SELECT_CONTENT (no_lock)
+SELECT length(body), properties FROM mqlite_payloads WHERE id = $1;
 
 -- publish_payloads.SELECT_EARLIER_PUBLICATIONS (advisory, may_wait_for_row_lock, locks key)
     SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS wanted (message_id)
@@ -4657,6 +4675,84 @@ UPDATE mqlite_slots SET per_ms = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_ele
     UPDATE mqlite_job_limits SET started_slot = coalesce((
         SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- stored_copies.LOCK_FINISHED (for_update, may_wait_for_row_lock)
+SELECT seq, queue_id, payload_id, finished_at, message_id FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE;
+
+-- stored_copies.MAKE_TOMBSTONE (write, may_wait_for_row_lock)
+    UPDATE mqlite_finished
+       SET outcome = 'canceled', reason = 'erased', payload_id = $1, group_id = NULL, body_size = 0, subject = '', correlation_id = '', reply_to = '', content_type = ''
+     WHERE seq = $2;
+
+-- stored_copies.SELECT_A_SUBSCRIPTION (no_lock)
+    SELECT queue_id FROM mqlite_subscriptions
+     WHERE topic = (SELECT name FROM mqlite_topics WHERE id = -1 - $1) ORDER BY name LIMIT 1;
+
+-- stored_copies.SELECT_CALLS (no_lock)
+SELECT call_key, length(job) FROM mqlite_cancel_calls WHERE call_key > $1 ORDER BY call_key LIMIT nullif($2::bigint, -1);
+
+-- stored_copies.SELECT_CANDIDATES[finished] (no_lock, uses_jobs_table)
+    SELECT seq, queue_id, CASE WHEN (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = c.seq) IS NULL THEN 'finished' ELSE 'jobs' END, length(CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END) FROM mqlite_finished AS c
+     WHERE seq > $1 AND seq <= $2 AND $3 IN ('', group_id)
+       AND $4 IN ('', message_id || '') AND NOT (coalesce(reason, '') = 'erased' AND body_size = 0 AND subject = '' AND correlation_id = '' AND reply_to = '' AND content_type = '' AND group_id IS NULL AND CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END = '') ORDER BY seq;
+
+-- stored_copies.SELECT_CANDIDATES[history] (no_lock, uses_jobs_table)
+    SELECT seq, queue_id, 'history', length(CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END) FROM mqlite_finished AS c
+     WHERE seq > $1 AND seq <= $2 AND $3 IN ('', group_id)
+       AND $4 IN ('', message_id || '') AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = c.seq) IS NULL ORDER BY seq;
+
+-- stored_copies.SELECT_CANDIDATES[messages] (no_lock, uses_jobs_table)
+    SELECT seq, queue_id, CASE state WHEN 'dead_lettered' THEN 'dead_letters' ELSE 'messages' END, length(CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END) FROM mqlite_messages AS c
+     WHERE seq > $1 AND seq <= $2 AND $3 IN ('', group_id)
+       AND $4 IN ('', message_id || '') AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = c.seq) IS NULL ORDER BY seq;
+
+-- stored_copies.SELECT_DELIVERED (no_lock)
+    SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS wanted (message_id)
+     CROSS JOIN LATERAL (
+        SELECT id, fingerprint, scheduled_at FROM mqlite_payloads WHERE id = coalesce(
+    (
+    SELECT d.payload_id FROM mqlite_messages AS d
+     WHERE (left(d.message_id, 100) = left(wanted.message_id, 100) AND d.message_id = wanted.message_id) AND d.message_id <> ''
+       AND (SELECT k.fingerprint FROM mqlite_payloads AS k WHERE k.id = d.payload_id) IS NOT NULL
+       AND (SELECT q.id FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL) IS NOT NULL LIMIT 1),
+    (
+    SELECT d.payload_id FROM mqlite_finished AS d
+     WHERE (left(d.message_id, 100) = left(wanted.message_id, 100) AND d.message_id = wanted.message_id) AND d.message_id <> ''
+       AND (SELECT k.fingerprint FROM mqlite_payloads AS k WHERE k.id = d.payload_id) IS NOT NULL
+       AND (SELECT q.id FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL) IS NOT NULL LIMIT 1)) OFFSET 0) AS p;
+
+-- stored_copies.SELECT_KEYS (no_lock)
+    SELECT id, idempotency_key, fingerprint, scheduled_at, conflicts FROM mqlite_payloads
+     WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND fingerprint IS NOT NULL;
+
+-- stored_copies.SELECT_LOCKED (no_lock)
+SELECT queue_id, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- stored_copies.SELECT_OWNERS (no_lock)
+    SELECT id, name, coalesce(deleted_at, 0) FROM mqlite_queues
+    UNION ALL SELECT -1 - h.topic_id, coalesce(t.name, ''), CASE WHEN t.id IS NULL THEN 1 ELSE 0 END
+      FROM mqlite_topic_histories AS h LEFT JOIN mqlite_topics AS t ON t.id = h.topic_id;
+
+-- stored_copies.SELECT_PROPERTIES[finished] (no_lock)
+SELECT seq, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- stored_copies.SELECT_PROPERTIES[history] (no_lock)
+SELECT seq, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- stored_copies.SELECT_PROPERTIES[messages] (no_lock)
+SELECT seq, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
+-- stored_copies.SELECT_WINDOW[finished] (no_lock)
+    SELECT count(*), max(seq) FROM (
+        SELECT seq FROM mqlite_finished WHERE seq > $1 ORDER BY seq LIMIT nullif($2::bigint, -1)) AS next;
+
+-- stored_copies.SELECT_WINDOW[history] (no_lock)
+    SELECT count(*), max(seq) FROM (
+        SELECT seq FROM mqlite_finished WHERE seq > $1 AND seq <= 0 ORDER BY seq LIMIT nullif($2::bigint, -1)) AS next;
+
+-- stored_copies.SELECT_WINDOW[messages] (no_lock)
+    SELECT count(*), max(seq) FROM (
+        SELECT seq FROM mqlite_messages WHERE seq > $1 ORDER BY seq LIMIT nullif($2::bigint, -1)) AS next;
 
 -- stored_events.DELETE (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_task_events WHERE seq IN (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))));

@@ -28,7 +28,7 @@ from mqlite.queue import AsyncMQ
 from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.reports import log
-from mqlite.requests.base import run_requests, run_requests_async
+from mqlite.requests.base import RequestGenerator, run_requests, run_requests_async
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child import Child
 from mqlite.supervisor.processes import resident_memory_bytes
@@ -107,20 +107,24 @@ def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     if core := getattr(mq, "core", None):  # A broker's client has no `core`.
         core.store.delegate_maintenance()  # The supervisor runs the maintenance instead.
     address = StoreAddress.from_handle(mq, from_environment=application.open_mq is None)
-    child = Child(link, workers, address)
+    run = workers._begin_run(False, is_command=True)
+    child = Child(link, workers, address, run)
+    start = workers._start(run, mq)
     if isinstance(mq, AsyncMQ):
-        asyncio.run(_serve_async(child, workers, mq))
+        asyncio.run(_serve_async(child, workers, mq, start))
         return
     with mq:
         # Create or update what the application has declared, such as its schedules.
-        run_requests(mq, workers.establish(mq, waits=False))
+        run_requests(mq, start)
         with workers._continuing_replays(mq):
             child.serve(mq, prepare_main_thread=end_read_transactions)
 
 
-async def _serve_async(child: Child, workers: Workers, mq: AsyncMQ) -> None:
+async def _serve_async(
+    child: Child, workers: Workers, mq: AsyncMQ, start: RequestGenerator[None]
+) -> None:
     async with mq:
-        await run_requests_async(mq, workers.establish(mq, waits=False))
+        await run_requests_async(mq, start)
         with workers._continuing_replays(mq):
             await child.serve_async(mq)
 

@@ -28,7 +28,9 @@ from mqlite.types.activity import CONTENT_REMAINS_WARNING, BulkProgress
 from mqlite.types.integers import Int64
 
 CURSOR_PREFIX: Final = "erase:"
-_PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", "payloads")
+_ORPHAN_TABLES: Final = ("mqlite_payloads", "mqlite_failures", "mqlite_job_notes")
+"""A completion can leave rows here for maintenance. Nothing reads them, and no selector finds them."""
+_PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
 
 
@@ -75,7 +77,7 @@ def erase_next(request: BulkStep) -> TransactionPlan[BulkProgress]:
     check_erasure(request)
     scope = yield from _read_scope(request.queue, with_history=False).run()
     progress = yield from _run_pages(
-        request, scope, skipped={"payloads"} if request.dry_run else set()
+        request, scope, skipped={*_ORPHAN_TABLES} if request.dry_run else set()
     )
     if scope.topic and not request.cursor:
         warning = (
@@ -109,7 +111,7 @@ def is_meant_to_erase(request: BulkStep, selection: JobSelection) -> bool:
 def check_remains(request: BulkStep, selection: JobSelection) -> TransactionPlan[BulkProgress]:
     """Continues a bulk delete with a search that ends at the first match that the delete has left."""
     scope = yield from _read_scope(request.queue, with_history=True).run()
-    skipped = {"payloads"}
+    skipped = {*_ORPHAN_TABLES}
     if selection.states == job_states.ALL:
         skipped.add("jobs")
     if selection.with_plain_messages and scope.queues == [request.queue]:
@@ -154,9 +156,9 @@ def _run_page(
     )
     selection = JobSelection(criteria=criteria, is_erasure=True)
     place = _PLACES[position.place]
-    if place == "payloads":  # Concurrent completions can leave one behind, which no selector finds.
+    if place in _ORPHAN_TABLES:
         position.number = yield from janitor.delete_orphans_chunk(
-            "mqlite_payloads", position.number, stored_copies.WINDOW_ROWS
+            place, position.number, stored_copies.WINDOW_ROWS
         ).run()
         return BulkProgress()
     if place == "jobs":

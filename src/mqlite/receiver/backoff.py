@@ -27,6 +27,8 @@ _PERMANENT_ERRORS: Final = (
 )
 _FIRST_BACKOFF_MS: Final = 250
 _MAX_BACKOFF_MS: Final = 5000
+_MIN_POSTPONEMENT_MS: Final = 1000
+_MAX_POSTPONEMENT_MS: Final = 30_000
 
 
 def wait_until(clock: Clock, at: int, wake: threading.Event) -> None:
@@ -58,3 +60,10 @@ def backoff_ms(failures: int, error: BaseException | None = None) -> int:
     pause_ms = backoff(failures, _FIRST_BACKOFF_MS, _MAX_BACKOFF_MS, HALF_TO_FULL)
     retry_after_ms = min((getattr(error, "retry_after", None) or 0) * 1000, _MAX_BACKOFF_MS)
     return max(int(pause_ms), retry_after_ms)
+
+
+def postponement_ms(waited_ms: int, max_wait_ms: int) -> int:
+    """Returns the next delay of a message that waits for a worker of another release."""
+    return min(
+        max(waited_ms // 10, _MIN_POSTPONEMENT_MS), _MAX_POSTPONEMENT_MS, max_wait_ms - waited_ms
+    )

@@ -41,6 +41,8 @@ retry, so the default nine retries take about 17 minutes in total."""
 DEFAULT_MAX_BACKOFF_MS: Final = 3_600_000
 BACKOFF_JITTER: Final = 0.25
 """Each delay varies by this share, so that jobs do not all retry together."""
+DEFAULT_UNKNOWN_WAIT: Final = "1h"
+"""How long a job or message waits for a worker of a release that knows it."""
 
 RetryDelay = Duration | Callable[[BaseMessage], Duration]
 

@@ -40,6 +40,8 @@ class Route(NamedTuple):
     check_result: Callable[[Any, Any], RequestGenerator[Any]] | None = None
     """Takes the message and what its handler has returned, and returns the value to use instead. It
     runs after the `around_job` hooks, which may still change that value."""
+    is_placeholder: bool = False
+    """Whether the handler only reports that no handler of the application fits."""
 
 
 Router = Callable[[BaseMessage], Route]

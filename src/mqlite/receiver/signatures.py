@@ -74,6 +74,10 @@ def is_generator(handler: Handler) -> bool:
     """Returns whether calling the handler only creates a generator, sync or async."""
     if _result_comes_from(handler, inspect.isgeneratorfunction):
         return True
+    return is_async_generator(handler)
+
+
+def is_async_generator(handler: Handler) -> bool:
     return _result_comes_from(handler, inspect.isasyncgenfunction)
 
 

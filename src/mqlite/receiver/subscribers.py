@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from mqlite.durations import format_rfc3339
+from mqlite.durations import format_rfc3339, to_ms
 from mqlite.errors import Closed, InvalidArgument, MqliteError, NotFound, PermissionDenied
 from mqlite.receiver import reconciler
 from mqlite.receiver.options import (
@@ -16,6 +16,7 @@ from mqlite.receiver.options import (
     DEFAULT_BACKOFF_MS,
     DEFAULT_MAX_BACKOFF_MS,
     DEFAULT_RETRIES,
+    DEFAULT_UNKNOWN_WAIT,
     ReceiverOptions,
 )
 from mqlite.receiver.reports import log
@@ -26,7 +27,7 @@ from mqlite.requests.replays import ContinueReplay, finish_replay, log_period, p
 from mqlite.requests.settings import ConfigFields, to_stored_settings
 from mqlite.requests.topics import CheckSubscription, DeclareSubscription, SubscriptionCheck
 from mqlite.types.queues import QueueSettings, replay_cancel_advice
-from mqlite.types.times import When
+from mqlite.types.times import Duration, When
 
 _REPLAY_RETRY_S: Final = 1.0
 
@@ -41,6 +42,9 @@ _SETTINGS_BY_TASK_OPTION: Final = {
 class SubscriberOptions(ReceiverOptions, QueueSettings, total=False):
     """The options of `Workers.subscriber`: those of a handler, and the settings of its queue."""
 
+    update: bool
+    unknown_wait: Duration
+
 
 class DeclaredSubscription(NamedTuple):
     """A declared subscription. `settings` has only the declared ones, in their stored form."""
@@ -52,6 +56,9 @@ class DeclaredSubscription(NamedTuple):
     since: Mapping[str, Any]
     """The request's field for `since`, if that is declared."""
     declares_retry_delay: bool
+    updates_at_start: bool
+    unknown_wait_ms: int
+    declares_unknown_wait: bool
 
     def default_settings(self) -> dict[str, Any]:
         """Returns the settings of a new subscription, as far as they are not declared."""
@@ -66,7 +73,7 @@ class DeclaredSubscription(NamedTuple):
             "retry_jitter": BACKOFF_JITTER,
         }
 
-    def establish(self, *, waits: bool = True) -> RequestGenerator[None]:
+    def establish(self, *, waits: bool, is_start: bool) -> RequestGenerator[None]:
         """Makes the stored subscription match this one. Without the permission, it warns of
         differences, and raises NotFound if the subscription is missing. Unless it `waits`, a late
         subscription is only recorded, for `continue_replay`."""
@@ -82,7 +89,15 @@ class DeclaredSubscription(NamedTuple):
                 ' its messages; declare retry_initial_delay="2s", or 0 to keep it so',
                 self.name,
             )
-        if stored.exists and not stored.differences:
+        only_checks = is_start and not self.updates_at_start
+        if only_checks and stored.differences:
+            log.warning(
+                "the subscription %r differs from its declaration: %s; if this release is the newer"
+                " one, call workers.prepare(mq)",
+                self.name,
+                self._describe(stored.differences),
+            )
+        if stored.exists and (only_checks or not stored.differences):
             if self.since and waits:
                 with suppress(PermissionDenied):
                     yield from finish_replay(self.name)
@@ -203,5 +218,10 @@ def split_declaration(
         to_stored_settings(settings),
         past_time_fields(since, "since"),
         declares_retry_delay="retry_initial_delay" in options or "retry_delay" in options,
+        updates_at_start=checks.validate_bool(handler_options.pop("update", True), "update"),
+        unknown_wait_ms=to_ms(
+            handler_options.pop("unknown_wait", DEFAULT_UNKNOWN_WAIT), "unknown_wait"
+        ),
+        declares_unknown_wait="unknown_wait" in options,
     )
     return subscription, handler_options

@@ -28,6 +28,7 @@ from mqlite.receiver import reconciler
 from mqlite.receiver.dispatcher.run_loop import HARD_STOP_MS
 from mqlite.receiver.execution.outcome_resolver import describe_exception
 from mqlite.receiver.execution.tracing import trace_failure
+from mqlite.receiver.frontend.runs import WorkerRun
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S, catch_stop_signals
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.outcomes import Outcome, Reject, reject_as_interrupted
@@ -58,7 +59,9 @@ _UNKNOWN_CLAIM_TIME: Final = 0
 class Child:
     """Passes batches from the supervisor to the executor, and reports their outcomes back."""
 
-    def __init__(self, link: SupervisorLink, workers: Workers, connection_settings: Any) -> None:
+    def __init__(
+        self, link: SupervisorLink, workers: Workers, connection_settings: Any, run: WorkerRun
+    ) -> None:
         """`workers` is the application's registry of handlers. `connection_settings` tell the
         supervisor how to open the database."""
         self._link = link
@@ -66,6 +69,9 @@ class Child:
         self._shared_slots = SharedBatchSlots(link.launch.shared_memory_handle)
         self._shared_slots.close_descriptor()
         self._workers = workers
+        self._run = run
+        workers._undecodable.deadlines = link.launch.undecodable_deadlines
+        workers._undecodable.on_recorded = lambda *entry: link.send(protocol.Undecodable(*entry))
         self._connection_settings = connection_settings
         self._handlers_by_queue = {handler.lane.queue: handler for handler in workers.prepare()}
         self._batches_by_slot: dict[int, ChildBatch] = {}
@@ -146,6 +152,8 @@ class Child:
                 self._workers.pool,
                 self._connection_settings,
                 has_tracing_hooks=bool(hooks.installed_hooks),
+                declared_filters=self._workers._declared_filters(),
+                is_stop_requested=self._run.is_stop_requested,
             )
         )
         new_daemon_thread(partial(self._listen, request_exit), "mqlite supervisor link").start()

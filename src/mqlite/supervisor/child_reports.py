@@ -127,7 +127,10 @@ class ChildReportReader:
                         )
             case protocol.WarnOnce(keys, text) if process_warnings.is_first(*keys):
                 log.warning("%s", text)
+            case protocol.Undecodable(key, deadline, now):
+                child.undecodable.record(key, deadline, now)
             case protocol.Hello():
+                self._pool.dispatcher.declared_filters = frame.declared_filters
                 child.hello = frame
                 self._on_child_ready(child)
             case protocol.Failed():

@@ -13,6 +13,7 @@ import msgspec
 
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.state import Batch, Claim, ClaimState
+from mqlite.receiver.undecodable import UndecodableMessages
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_state import ChildLifecycle
 from mqlite.supervisor.encoding import READ_BYTES, FrameDecoder, encode_frame
@@ -35,6 +36,8 @@ class ChildOptions(NamedTuple):
     """The environment variables that the worker command was started with. They are copied before
     the application is imported, so a child does not inherit the application's changes to them.
     Each child therefore reads the application's settings afresh."""
+    undecodable: UndecodableMessages
+    """What the earlier children have refused."""
     max_jobs: int = 0
     """The child is replaced after this many handler calls; 0 means no limit."""
     max_memory_bytes: int = 0
@@ -142,6 +145,7 @@ class ChildHandle(ChildLifecycle):
         finally:
             self.shared_slots.close_descriptor()
         self.process.socket.setblocking(False)
+        self.undecodable = options.undecodable
         self.isolated = isolated
         """Whether the child runs only one batch at a time, because the batch might crash it."""
         self.hello: protocol.Hello | None = None
@@ -171,6 +175,7 @@ class ChildHandle(ChildLifecycle):
                 self.shared_slots.memory_handle,
                 options.max_memory_bytes,
                 joins_running_worker,
+                self.undecodable.deadlines,
             )
         )
 

@@ -51,6 +51,7 @@ class Launch(_Frame):
     joins_running_worker: bool
     """Whether the child joins a worker that is already running. It must then not write the
     application's schedules, because a newer release may have updated them."""
+    undecodable_deadlines: dict[str, int] = {}
 
 
 class StartJobs(_Frame):
@@ -223,6 +224,9 @@ class Hello(_Frame):
     connection_settings: Any
     """The connection settings with which the supervisor can open the child's database."""
     has_tracing_hooks: bool = True
+    declared_filters: dict[str, str] = {}
+    is_stop_requested: bool = False
+    """Whether the application has called `stop` during the start."""
 
     def has_same_queues_and_pool(self, other: Hello) -> bool:
         """Tasks may come and go, but none may lose the retries for which it is prefetched."""
@@ -334,6 +338,14 @@ class WarnOnce(_Frame):
     text: str
 
 
+class Undecodable(_Frame):
+    """The arguments of a call of `UndecodableMessages.record`."""
+
+    key: str
+    deadline: int | None
+    now: int
+
+
 class SettlementStarted(_Frame, tag="SettlingFrame"):
     """A handler is about to settle (for example, complete) its message itself."""
 
@@ -390,6 +402,7 @@ ToSupervisor = (
     | SettlementStarted
     | SettlementEnded
     | WarnOnce
+    | Undecodable
     | Retire
     | StopWorker
     | TracingInterrupted

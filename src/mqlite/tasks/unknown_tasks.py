@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from mqlite.durations import to_ms
 from mqlite.errors import MqliteError, Unavailable
+from mqlite.receiver.backoff import postponement_ms
 from mqlite.receiver.outcomes import Reject, Release, release_with_reason
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route
@@ -21,11 +22,6 @@ from mqlite.tasks.context import TaskScope
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX
 from mqlite.types.times import Duration
 
-DEFAULT_UNKNOWN_WAIT: Final = "1h"
-"""How long a job whose task is unknown waits for a worker that knows the task."""
-
-_MIN_DELAY_MS: Final = 1000
-_MAX_DELAY_MS: Final = 30_000
 _MAX_LOGGED_REASONS: Final = 1000
 _MAX_LISTED_TASKS: Final = 10
 NOTEBOOK_ADVICE: Final = (
@@ -50,6 +46,7 @@ class UnknownTasks:
             handler=lambda message: self.postpone_or_reject(message, reason, declared),
             around_job_context=TaskScope,
             omit_attempt_logs=True,
+            is_placeholder=True,
         )
 
     def postpone_or_reject(
@@ -68,11 +65,9 @@ class UnknownTasks:
             log.warning(
                 "%s; its jobs wait up to %g s for a newer worker%s", reason, max_wait_s, advice
             )
-        growing_delay_ms = max(waited_ms // 10, _MIN_DELAY_MS)
-        delay_ms = min(growing_delay_ms, _MAX_DELAY_MS, remaining_ms)
         return release_with_reason(
             f"{UNKNOWN_TASK_REASON_PREFIX}: {reason}; waiting for a newer worker{advice}",
-            delay_ms / 1000,
+            postponement_ms(waited_ms, self._max_wait_ms) / 1000,
         )
 
 

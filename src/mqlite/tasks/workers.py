@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from mqlite.receiver.frontend.workers import Workers
@@ -20,6 +20,10 @@ class TaskWorkers(Workers):
         yields the requests that create the queues and schedules."""
         super().__init__(**options)
         self._startup_requests = startup_requests
+        self.queues_by_plain_task: dict[str, str] = {}
+
+    def _name_plain_handlers(self) -> Iterator[str]:
+        return (task for task, queue in self.queues_by_plain_task.items() if queue in self._workers)
 
     def route(self, queue: str, router: Router, *, uses_loop: bool, **options: Any) -> None:
         """Declares a queue whose `router` picks the task for each message. `uses_loop` says whether
@@ -29,8 +33,10 @@ class TaskWorkers(Workers):
         queue_handler = self._workers[queue]
         vars(queue_handler)["__qualname__"] = "tasks"
 
-    def establish(self, mq: Any, *, waits: bool = True) -> RequestGenerator[None]:
+    def establish(
+        self, mq: Any, *, waits: bool = True, is_start: bool = False
+    ) -> RequestGenerator[None]:
         """Yields the database requests that a worker makes before it takes its first job."""
         if self._schedules or self._subscriptions:  # Tasks declare neither of these.
-            yield from super().establish(mq, waits=waits)
+            yield from super().establish(mq, waits=waits, is_start=is_start)
         yield from self._startup_requests(mq)

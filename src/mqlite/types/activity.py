@@ -194,6 +194,8 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Whether it supports `job_stack`."""
     feature_level: JsonSafeCount = 0
     """Which features it supports; see `FEATURE_LEVEL`."""
+    filters: dict[str, str] = {}
+    """The filter that it declares for each of its subscriptions."""
 
     def _serves_its_queues(self) -> bool:
         return not self.problem

@@ -26,6 +26,7 @@ from mqlite.cli.worker.reload import run_with_reload
 from mqlite.cli.worker.running import WorkerOutcome, run_in_process, run_supervised
 from mqlite.durations import to_ms
 from mqlite.receiver.options import MAX_CONCURRENCY, MAX_WEIGHT
+from mqlite.receiver.undecodable import UndecodableMessages
 from mqlite.stores.urls import is_server_url
 from mqlite.supervisor.children import ChildOptions
 
@@ -96,6 +97,7 @@ def worker(
         entry_module="mqlite.cli.worker_child",
         arguments=arguments,
         environment=os.environ.copy(),
+        undecodable=UndecodableMessages(),
         max_jobs=option_values["max_jobs_per_child"] or 0,
         max_memory_bytes=_parse_size(option_values["max_memory_per_child"]),
     )

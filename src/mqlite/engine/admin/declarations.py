@@ -2,17 +2,38 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
+import msgspec
 from msgspec.structs import asdict
 
 from mqlite.engine.admin import queues, topics
 from mqlite.engine.catalog import Queue, Topic, require_queue, resolve_queue
 from mqlite.engine.names import check_name
-from mqlite.engine.steps import MARK_SAFE_TO_RETRY, OperationSteps, ResolveName, fetch, operation
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    OperationSteps,
+    ResolveName,
+    Statement,
+    fetch,
+    operation,
+)
 from mqlite.errors import InvalidArgument
+from mqlite.types.activity import WORKER_DEAD_AFTER_MS, WorkerReport
 from mqlite.types.queues import QueueConfig
+
+_MAX_NAMED_WORKERS: Final = 10
+
+SELECT_LIVE_REPORTS: Final = Sql.no_lock(
+    "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
+)
+SELECT_FILTERS: Final = Sql.no_lock(
+    "SELECT q.name, s.expr FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id"
+)
 
 
 @operation()
@@ -40,10 +61,55 @@ def declare_subscription(
     """Creates or updates a subscription. `defaults` apply only to a new backing queue. Returns a
     warning, if there is one. Raises InvalidArgument, NameConflict."""
     is_new = (yield ResolveName(name)) is None
+    replaced = None if is_new else (yield from _describe_replaced_filter(topic, name, expr))
     filter_warning = yield from topics.subscribe(topic, name, expr, is_late=is_late).create_steps()
     changes = {**defaults, **settings} if is_new else settings
     settings_warning = yield from update_queue(name, changes).create_steps()
-    return "; ".join(filter(None, (filter_warning, settings_warning))) or None
+    return "; ".join(filter(None, (replaced, filter_warning, settings_warning))) or None
+
+
+def _describe_replaced_filter(topic: str, name: str, expr: str) -> OperationSteps[str | None]:
+    found = yield from check_subscription(topic, name, expr, {}).create_steps()
+    if found is None or (stored := found[0].get("expr")) is None:
+        return None
+    # A worker that reports no filter, such as one of 0.6, relies on the stored one.
+    ids = [
+        each.id
+        for each in (yield from _live_workers())
+        if name in each.queues and each.filters.get(name, stored) == stored
+    ]
+    if not ids:
+        return None
+    return (
+        f"the filter {stored!r} of subscription {name!r} was replaced by {expr!r} while in use by"
+        f" {_name_workers(ids)}; unless this release is the newer one, events are lost until that one calls"
+        " prepare. With subscriber(update=False), a restart changes no filter"
+    )
+
+
+def describe_filter_disagreements() -> OperationSteps[list[str]]:
+    """Names the live workers that declare another filter than the stored one."""
+    ids_by_declaration = defaultdict(list)
+    for worker in (yield from _live_workers()):
+        for declaration in worker.filters.items():
+            ids_by_declaration[declaration].append(worker.id)
+    stored = dict((yield Statement(SELECT_FILTERS))) if ids_by_declaration else {}
+    return [
+        f"subscription {name!r} has the filter {stored[name]!r}, but {expr!r} is declared by"
+        f" {_name_workers(ids)}; finish the deploy, or call prepare with the newer release"
+        for (name, expr), ids in sorted(ids_by_declaration.items())
+        if stored.get(name, expr) != expr
+    ]
+
+
+def _live_workers() -> OperationSteps[list[WorkerReport]]:
+    reports = yield from fetch(str, SELECT_LIVE_REPORTS, (yield GET_TIME) - WORKER_DEAD_AFTER_MS)
+    return [msgspec.json.decode(each, type=WorkerReport) for each in reports]
+
+
+def _name_workers(ids: list[str]) -> str:
+    more = ", and more" if ids[_MAX_NAMED_WORKERS:] else ""
+    return ", ".join(f"worker {each!r}" for each in sorted(ids)[:_MAX_NAMED_WORKERS]) + more
 
 
 @operation(read_only=True)

@@ -16,7 +16,7 @@ from mqlite.integrations.django.compat import (
     base,
 )
 from mqlite.integrations.django.options import options_of, without_context_parameter
-from mqlite.receiver.options import ReceiverOptions, validate_receiver_options
+from mqlite.receiver.options import DEFAULT_UNKNOWN_WAIT, ReceiverOptions, validate_receiver_options
 from mqlite.receiver.signatures import is_async
 from mqlite.requests.checks import to_positive_ms
 from mqlite.requests.queues import build_create_request
@@ -24,7 +24,7 @@ from mqlite.stores.sqlite.transactions.django_write_lock import AtomicLock
 from mqlite.tasks.properties import PropertiesFunction, validate_inherited_names
 from mqlite.tasks.retries import MAX_ATTEMPTS
 from mqlite.tasks.rules import TaskRules
-from mqlite.tasks.unknown_tasks import DEFAULT_UNKNOWN_WAIT, UnknownTasks
+from mqlite.tasks.unknown_tasks import UnknownTasks
 
 _DEFAULT_EXTRA_ATTEMPTS: Final = 2
 """By default, a task that does not set `retries` survives this many worker crashes."""

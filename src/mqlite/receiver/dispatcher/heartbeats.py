@@ -58,6 +58,7 @@ class ReportedDispatcher(Protocol):
     groups: Sequence[LaneGroup]
     lanes: dict[str, QueueLane]
     snapshots: SnapshotSender
+    declared_filters: dict[str, str]
 
     @property
     def stopping(self) -> bool: ...
@@ -263,6 +264,7 @@ class Heartbeats:
             process_mark=self._process_mark,
             sends_stacks=True,
             feature_level=FEATURE_LEVEL,
+            filters=self._dispatcher.declared_filters,
         )
         requested_at = self._clock.elapsed()
         reply = self._mq.do(

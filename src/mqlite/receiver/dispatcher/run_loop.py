@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import os
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -87,6 +87,9 @@ class Dispatcher:
         mq._serve_worker()
         self.error: BaseException | None = None
         """The first error that stopped the dispatcher."""
+        self.on_first_error: Callable[[BaseException], object] = lambda _: None
+        self.declared_filters: dict[str, str] = {}
+        """The filter of each subscriber, for the heartbeats."""
         self.groups = groups
         self.lanes = lanes = groups[0].lanes
         """A lane for each queue, by name. All groups serve the same queues, so the first group's
@@ -229,6 +232,8 @@ class Dispatcher:
             if self.error is None and not (self.stopping and isinstance(error, MqliteError)):
                 self.error = error
         self.stop()
+        if self.error is error:
+            self.on_first_error(error)
 
     def _on_dispatcher_error(self, error: Exception) -> None:
         log.error("the dispatcher has failed", exc_info=error)

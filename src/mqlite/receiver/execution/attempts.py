@@ -9,17 +9,23 @@ should happen to the message.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+)
 from typing import Any
 
 from mqlite.api.messages import BaseMessage
+from mqlite.errors import InvalidArgument
 from mqlite.receiver.current_messages import current_messages
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
 from mqlite.receiver.execution import log_capture
 from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
 from mqlite.receiver.execution.parking import park
-from mqlite.receiver.execution.payloads import make_call_preparer
+from mqlite.receiver.execution.payloads import OnUndecodable, make_call_preparer
 from mqlite.receiver.execution.single_starts import flush_lease_to_disk
 from mqlite.receiver.execution.tracing import prepare_with_tracing
 from mqlite.receiver.followers import release_behind_failures
@@ -32,7 +38,7 @@ from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.requests import hooks
 from mqlite.requests.base import run_requests, run_requests_async
 
-AroundJob = Callable[[Any], AbstractContextManager[object]]
+AroundJob = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 """A hook that wraps a handler call. It receives the message, or the list for a batch handler."""
 
 
@@ -51,6 +57,7 @@ class QueueHandler:
         *,
         routed: bool = False,
         around_job_hooks: Sequence[AroundJob] = (),
+        on_undecodable: OnUndecodable | None = None,
     ) -> None:
         self.lane = lane
         self.is_async = not routed and is_async(handler)
@@ -59,7 +66,9 @@ class QueueHandler:
         self._handler = handler
         self._router: Router | None = handler if routed else None
         self._around_job_hooks = around_job_hooks
-        self._prepare_call = make_call_preparer(handler, lane.settings.type, lane.settings.batch)
+        self._prepare_call = make_call_preparer(
+            handler, lane.settings.type, lane.settings.batch, on_undecodable
+        )
         self._outcome_resolver = OutcomeResolver(lane)
 
     def keep_tracebacks(self) -> None:
@@ -105,7 +114,7 @@ class QueueHandler:
             # A router's error must fail only this attempt, and must not stop the worker. So route
             # the message to a handler that returns the error.
             router_error = error  # Python unbinds `error` when the `except` block ends
-            return Route(handler=lambda _: router_error)
+            return Route(handler=lambda _: router_error, is_placeholder=True)
 
     def call(self, batch: Batch) -> list[HandlerResult]:
         """Calls a handler that is a plain function, and returns a result for each message of the
@@ -185,7 +194,7 @@ class QueueHandler:
                 if not self._around_job_hooks:
                     returned = (await handler(*args)) if args else None
                 else:
-                    with self._enter_hooks(batch, messages):
+                    async with await self._enter_async_hooks(batch, messages):
                         returned = (await handler(*args)) if args else None
             except Parked as parked:
                 returned = parked.outcome
@@ -224,15 +233,37 @@ class QueueHandler:
         handler = self._handler if route is None else route.handler
         return handler, messages
 
+    def _call_hooks(
+        self, batch: Batch, messages: list[BaseMessage]
+    ) -> Iterator[tuple[AroundJob, Any]]:
+        """Yields the route's own hook, if any, and the `around_job` hooks, each with its context manager."""
+        route = batch.claims[0].route
+        if route is not None and route.around_job_context is not None:
+            yield route.around_job_context, route.around_job_context(messages[0])
+        for hook in self._around_job_hooks:
+            yield hook, hook(messages if self.lane.settings.batch else messages[0])
+
     def _enter_hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
-        """Enters the route's context manager, if any, and then the `around_job` hooks. Returns the
-        stack that exits them."""
+        """Returns the stack that exits the hooks."""
         route = batch.claims[0].route
         with ExitStack() as stack:
-            if route is not None and route.around_job_context is not None:
-                stack.enter_context(route.around_job_context(messages[0]))
-            for hook in self._around_job_hooks:
-                stack.enter_context(hook(messages if self.lane.settings.batch else messages[0]))
+            for hook, manager in self._call_hooks(batch, messages):
+                if not is_async_manager(type(manager)):
+                    stack.enter_context(manager)
+                elif not (route and route.is_placeholder):
+                    # The worker's start cannot know what a plain hook will return.
+                    raise plain_handler_error(
+                        hook, messages[0].subject if route else name_of(self._handler)
+                    )
+            return stack.pop_all()
+
+    async def _enter_async_hooks(self, batch: Batch, messages: list[BaseMessage]) -> AsyncExitStack:
+        async with AsyncExitStack() as stack:
+            for _, manager in self._call_hooks(batch, messages):
+                if is_async_manager(type(manager)):
+                    await stack.enter_async_context(manager)
+                else:
+                    stack.enter_context(manager)
             return stack.pop_all()
 
     def resolve_outcomes(
@@ -269,3 +300,18 @@ class QueueHandler:
 def _should_log_attempt(batch: Batch) -> bool:
     route = batch.claims[0].route
     return log.isEnabledFor(logging.INFO) and not (route and route.omit_attempt_logs)
+
+
+def is_async_manager(class_: object) -> bool:
+    return hasattr(class_, "__aenter__") and not hasattr(class_, "__enter__")
+
+
+def name_of(function: Any) -> str:
+    return str(getattr(getattr(function, "func", function), "__name__", type(function).__name__))
+
+
+def plain_handler_error(hook: AroundJob, handler_name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"the around_job hook {name_of(hook)!r} is async, so it cannot wrap the plain function"
+        f" {handler_name!r}; make that function async, or the hook plain"
+    )

@@ -44,10 +44,14 @@ ResultMapper = Callable[[Any], list[HandlerResult]]
 """Takes what the handler returned or raised, and returns the result for each message."""
 CallPreparer = Callable[[Sequence[BaseMessage]], tuple[HandlerArgs, ResultMapper]]
 """Takes the messages for one handler call, and returns what is needed before and after the call."""
+OnUndecodable = Callable[[BaseMessage, InvalidPayload], HandlerResult]
 
 
 def make_call_preparer(
-    handler: Handler, payload_type: Any = None, batch_size: int = 0
+    handler: Handler,
+    payload_type: Any = None,
+    batch_size: int = 0,
+    on_undecodable: OnUndecodable | None = None,
 ) -> CallPreparer:
     """Inspects a handler once, and returns the function that prepares each of its calls.
 
@@ -61,7 +65,7 @@ def make_call_preparer(
     if payload_type is None:
         check_message_handler(handler)
         return _pass_message_list if batch_size else _pass_one_message
-    return _make_decoding_preparer(handler, payload_type, is_batch=bool(batch_size))
+    return _make_decoding_preparer(handler, payload_type, on_undecodable, is_batch=bool(batch_size))
 
 
 def _pass_one_message(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, ResultMapper]:
@@ -74,7 +78,9 @@ def _pass_message_list(messages: Sequence[BaseMessage]) -> tuple[HandlerArgs, Re
     return args, partial(_map_batch_results, passed_count=len(messages), decode_errors={})
 
 
-def _make_decoding_preparer(handler: Handler, payload_type: Any, *, is_batch: bool) -> CallPreparer:
+def _make_decoding_preparer(
+    handler: Handler, payload_type: Any, on_undecodable: OnUndecodable | None, *, is_batch: bool
+) -> CallPreparer:
     """Returns the preparer for a handler that takes payloads."""
     _check_callable(handler)
     also_takes_message = _count_arguments(handler, max_count=2) == 2
@@ -93,6 +99,8 @@ def _make_decoding_preparer(handler: Handler, payload_type: Any, *, is_batch: bo
             try:
                 payloads.append(decode_body(decode, message))
                 valid_messages.append(message)
+            except InvalidPayload as error:
+                decode_errors[index] = on_undecodable(message, error) if on_undecodable else error
             except BaseException as error:
                 decode_errors[index] = error
         if not payloads:  # no call is made, so each message's result is its decode error

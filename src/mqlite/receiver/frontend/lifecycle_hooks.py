@@ -4,14 +4,22 @@ job."""
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import Any, get_origin
 
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.execution.attempts import AroundJob
+from mqlite.receiver.execution.attempts import AroundJob, is_async_manager, plain_handler_error
 from mqlite.receiver.outcomes import Handler
 from mqlite.receiver.reports import log
-from mqlite.receiver.signatures import effective_signature, is_async, is_generator
+from mqlite.receiver.signatures import (
+    effective_signature,
+    is_async,
+    is_async_generator,
+    is_generator,
+    return_type_of,
+)
 
 
 class Hooks:
@@ -31,9 +39,21 @@ class Hooks:
 
     def add_around(self, hook: Handler) -> None:
         _check_signature(hook, "around_job", argument_count=1)
-        if is_async(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
-            raise InvalidArgument("around_job takes a plain function, also for async handlers")
-        self.around.append(contextmanager(hook) if is_generator(hook) else hook)
+        if is_async(hook):
+            raise InvalidArgument(
+                "an async around_job function must yield once, where the handler runs"
+            )
+        if is_async_generator(hook):
+            hook = asynccontextmanager(hook)
+        elif is_generator(hook):
+            hook = contextmanager(hook)
+        self.around.append(hook)
+
+    def check_plain_handlers(self, names: Iterable[str]) -> None:
+        """Raises InvalidArgument if an async hook would have to wrap one of these sync handlers."""
+        for hook in filter(_is_declared_async, self.around):
+            for name in names:
+                raise plain_handler_error(hook, name)
 
     @property
     def needs_event_loop(self) -> bool:
@@ -64,6 +84,19 @@ class Hooks:
             for hook in self._stop_hooks:
                 with _log_stop_hook_error():
                     await _call_sync_or_async(hook)
+
+
+def _is_declared_async(hook: Any) -> bool:
+    """Whether the hook's declaration shows that it returns an async context manager."""
+    while isinstance(hook, partial):
+        hook = hook.func
+    if isinstance(hook, type):
+        return is_async_manager(hook)
+    functions = (hook, type(hook).__call__)
+    returned = return_type_of(hook)
+    return any(is_async_generator(inspect.unwrap(each)) for each in functions) or is_async_manager(
+        get_origin(returned) or returned
+    )
 
 
 async def _call_sync_or_async(hook: Handler) -> None:

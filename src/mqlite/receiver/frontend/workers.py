@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from contextlib import closing, contextmanager
 from functools import partial, update_wrapper
 from typing import (
     Any,
     ParamSpec,
-    Protocol,
     TypeVar,
     Unpack,
     overload,
@@ -24,12 +23,14 @@ from typing import (
 from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 from mqlite.cron import Cron
 from mqlite.errors import InvalidArgument, WrongProcess
+from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.execution.attempts import QueueHandler
 from mqlite.receiver.execution.payloads import (
     annotated_payload_type,
     infer_payload_type,
     make_call_preparer,
 )
+from mqlite.receiver.frontend.background import BackgroundWorkers
 from mqlite.receiver.frontend.declared import (
     BatchHandlerDecorator,
     HandlerDecorator,
@@ -42,6 +43,7 @@ from mqlite.receiver.frontend.receivers import (
     require_sync_handle,
     start_dispatcher,
 )
+from mqlite.receiver.frontend.runs import DispatcherControl, WorkerRun
 from mqlite.receiver.frontend.shutdown import (
     DispatcherStarter,
     run_until_stopped,
@@ -66,6 +68,7 @@ from mqlite.receiver.schedules import (
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import QueueLane
 from mqlite.receiver.subscribers import DeclaredSubscription, SubscriberOptions, split_declaration
+from mqlite.receiver.undecodable import UndecodableMessages
 from mqlite.requests import base
 from mqlite.requests.schedules import build_schedule_config
 from mqlite.runtime.threads import new_daemon_thread
@@ -76,19 +79,6 @@ from mqlite.types.times import Duration, When
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
-
-
-class DispatcherControl(Protocol):
-    """What `Workers` needs from the `Dispatcher` that receives its messages. In a child process of
-    `mqlite worker`, the dispatcher is in the parent process, and a proxy takes its place."""
-
-    @property
-    def running(self) -> Mapping[str, int]:
-        """How many handlers are running, by queue."""
-
-    def stop(self) -> None: ...
-
-    def abandon(self) -> None: ...
 
 
 class Workers:
@@ -108,6 +98,7 @@ class Workers:
         self._workers: dict[str, Worker[Any, ..., Any]] = {}
         """The declared handlers, by the name of their queue."""
         self._subscriptions: dict[str, DeclaredSubscription] = {}
+        self._undecodable = UndecodableMessages()
         self._schedules: list[CronFunction] = []
         self._lanes: list[QueueLane] = []
         """The settings and counters of each queue, once the handlers have been started."""
@@ -174,7 +165,11 @@ class Workers:
 
         A worker's start, or `prepare(mq)`, creates the topic and the subscription, which retries a
         message nine times with a growing pause. After that it updates only the filter and the
-        settings that are given here. Raises InvalidArgument.
+        settings that are given here. With `update=False`, only `prepare` updates them.
+
+        A message that cannot be decoded waits an hour for a worker of another release if `expr` rejects
+        it, and is otherwise a dead letter. With `unknown_wait`, every such message waits that long.
+        Raises InvalidArgument.
         """
         subscription, handler_options = split_declaration(topic, name, expr, since, options)
         validate_receiver_options(name, handler_options)
@@ -220,7 +215,8 @@ class Workers:
 
         The function receives the message, or a list of messages for a batch. It must either yield
         once or return a context manager. If the handler raises, its exception appears at the
-        `yield`. If the function itself raises, the job fails.
+        `yield`. If the function itself raises, the job fails. If all handlers are async, the
+        generator or context manager may be async too.
         """
         self.hooks.add_around(hook)
         return hook
@@ -326,20 +322,73 @@ class Workers:
         to set `wait_for_queues`. A missing queue is normally an error, but with `wait_for_queues`
         the dispatcher waits until the queue is created.
         """
-        starter = self._make_dispatcher_starter(mq, wait_for_queues)
-        base.run_requests(mq, self.establish(mq, waits=False))
-        with self._continuing_replays(mq), self.hooks.lifespan():
-            return run_until_stopped(starter, handle_signals=handle_signals)
+        return self._run(self._begin_run(handle_signals, is_command=wait_for_queues), mq)
 
     async def run_here_async(
         self, mq: AsyncBaseMQ, *, handle_signals: bool, wait_for_queues: bool = False
     ) -> bool:
         """`run_here` for an async handle."""
-        starter = self._make_dispatcher_starter(mq, wait_for_queues)
-        await base.run_requests_async(mq, self.establish(mq, waits=False))
+        return await self._run_async(
+            self._begin_run(handle_signals, is_command=wait_for_queues), mq
+        )
+
+    def background(self, mq: BaseMQ | AsyncBaseMQ) -> BackgroundWorkers:
+        """Run all handlers during a `with` block, or `async with` for an async handle, and drain them
+        at its end. It installs no signal handlers.
+
+        The subscriptions exist when the block begins, and a permanent error is raised there. During an
+        outage the block begins anyway, and the start is retried. A later permanent error is logged,
+        makes the result's `healthy` false, and is raised at the end of the block.
+        """
+        _check_handle(mq, "background")
+        return BackgroundWorkers(self, mq)
+
+    def _begin_run(self, handles_signals: bool, *, is_command: bool = False) -> WorkerRun:
+        """From now on, `stop` applies to the new run."""
+        run = WorkerRun(handles_signals=handles_signals, is_command=is_command)
+        self.attach(run)
+        return run
+
+    def _run(self, run: WorkerRun, mq: BaseMQ) -> bool:
+        starter = self._make_dispatcher_starter(run, mq)
+        with closing(self._start(run, mq)) as requests:
+            base.run_requests(mq, requests)
+        if run.is_stop_requested:
+            return True
+        with self._continuing_replays(mq), self.hooks.lifespan():
+            return run_until_stopped(starter, handle_signals=run.handles_signals)
+
+    async def _run_async(self, run: WorkerRun, mq: AsyncBaseMQ) -> bool:
+        starter = self._make_dispatcher_starter(run, mq)
+        with closing(self._start(run, mq)) as requests:
+            await base.run_requests_async(mq, requests)
+        if run.is_stop_requested:
+            return True
         with self._continuing_replays(mq):
             async with self.hooks.lifespan_async():
-                return await run_until_stopped_async(starter, handle_signals=handle_signals)
+                return await run_until_stopped_async(starter, handle_signals=run.handles_signals)
+
+    def _start(self, run: WorkerRun, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
+        """Yields the requests that precede the first receive."""
+        mq._serve_worker()
+        requests = partial(self.establish, mq, waits=False, is_start=True)
+        # Without subscribers, the command reports an outage at its start by its exit status.
+        exits = self.pool.until_empty or (run.is_command and not self._declared_filters())
+        return requests() if exits else run.start(requests)
+
+    def _declared_filters(self) -> dict[str, str]:
+        return {
+            queue: each.expr
+            for queue, each in self._subscriptions.items()
+            if queue in self._workers
+        }
+
+    def _name_plain_handlers(self) -> Iterator[str]:
+        return (
+            getattr(each, "__name__", each.queue)
+            for each in self
+            if not (each.routed or each.uses_loop)
+        )
 
     @contextmanager
     def _continuing_replays(self, mq: BaseMQ | AsyncBaseMQ) -> Iterator[None]:
@@ -356,13 +405,14 @@ class Workers:
             stopped.set()
 
     def establish(
-        self, mq: BaseMQ | AsyncBaseMQ, *, waits: bool = True
+        self, mq: BaseMQ | AsyncBaseMQ, *, waits: bool = True, is_start: bool = False
     ) -> base.RequestGenerator[None]:
         """Create or update the declared subscriptions and cron schedules. This generator yields the
-        necessary requests, and its caller runs them on `mq`. It `waits` for late subscriptions' replays."""
+        necessary requests, and its caller runs them on `mq`. It `waits` for late subscriptions' replays.
+        With `is_start`, it changes no subscription that has `update=False`."""
         for queue, subscription in self._subscriptions.items():
             if queue in self._workers:  # `limit` may have removed its handler.
-                yield from subscription.establish(waits=waits)
+                yield from subscription.establish(waits=waits, is_start=is_start)
         # With direct access to the database, do this even if no schedule is declared, to warn about
         # stored schedules whose function is gone. A broker (`mq.remote`) requires an extra
         # permission for reading schedules, which a worker without schedules should not need.
@@ -399,16 +449,18 @@ class Workers:
         """
         if mq is None:
             return self._make_queue_handlers()
-        if not isinstance(mq, BaseMQ | AsyncBaseMQ):
-            raise InvalidArgument(
-                f"prepare takes a handle from mqlite.open or mqlite.connect, got {type(mq).__name__}"
-            )
+        _check_handle(mq, "prepare")
         self.declared()  # Raises if there is nothing to prepare.
         if isinstance(mq, AsyncBaseMQ):
             return base.run_requests_async(mq, self.establish(mq))
         return base.run_requests(mq, self.establish(mq))
 
     def _make_queue_handlers(self) -> list[QueueHandler]:
+        self.hooks.check_plain_handlers(self._name_plain_handlers())
+        on_undecodable = {
+            queue: partial(self._undecodable.postpone_or_reject, each)
+            for queue, each in self._subscriptions.items()
+        }
         queue_handlers = [
             QueueHandler(
                 QueueLane(validate_receiver_options(worker.queue, worker.options), self.pool),
@@ -417,6 +469,7 @@ class Workers:
                 worker if worker.args or worker.keywords else worker.func,
                 routed=worker.routed,
                 around_job_hooks=self.hooks.around,
+                on_undecodable=on_undecodable.get(worker.queue),
             )
             for worker in self.declared()
         ]
@@ -428,19 +481,27 @@ class Workers:
         self._dispatcher, self._pid = run, os.getpid()
 
     def _make_dispatcher_starter(
-        self, mq: BaseMQ | AsyncBaseMQ, wait_for_queues: bool
+        self, run: WorkerRun, mq: BaseMQ | AsyncBaseMQ
     ) -> DispatcherStarter:
         """Returns a function that starts a dispatcher for all handlers."""
-        queue_handlers = self.prepare()
-        # The `mqlite worker` command must stop if the database keeps refusing its credentials, so
-        # that it can be restarted with new ones. Only that command sets `wait_for_queues`.
-        is_worker_command = wait_for_queues
+
+        def on_starting(dispatcher: Dispatcher) -> None:
+            dispatcher.declared_filters = self._declared_filters()
+            run.attach(dispatcher)
+
         return partial(
             start_dispatcher,
             mq,
-            queue_handlers,
+            self.prepare(),
             self.pool,
-            self.attach,
-            wait_for_queues=wait_for_queues,
-            stop_if_login_refused=is_worker_command,
+            on_starting,
+            wait_for_queues=run.is_command,
+            stop_if_login_refused=run.is_command,
+        )
+
+
+def _check_handle(mq: object, method: str) -> None:
+    if not isinstance(mq, BaseMQ | AsyncBaseMQ):
+        raise InvalidArgument(
+            f"{method} takes a handle from mqlite.open or mqlite.connect, got {type(mq).__name__}"
         )

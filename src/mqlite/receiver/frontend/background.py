@@ -1,0 +1,191 @@
+"""Runs handlers next to a program's main work, such as a web server."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import os
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Self
+
+from mqlite.api.operations import AsyncBaseMQ, BaseMQ
+from mqlite.errors import InvalidArgument, MqliteError, Unsupported
+from mqlite.receiver.dispatcher.run_loop import Dispatcher
+from mqlite.receiver.frontend.runs import WorkerRun
+from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S
+from mqlite.receiver.reports import log
+from mqlite.requests.base import RequestGenerator
+from mqlite.requests.receiving import Peek
+from mqlite.runtime.threads import new_daemon_thread
+
+if TYPE_CHECKING:
+    from mqlite.receiver.frontend.workers import Workers
+
+
+class _BackgroundRun(WorkerRun):
+    """A run whose error no caller is waiting for."""
+
+    def __init__(self, workers: Workers, wake_caller: Callable[[], object]) -> None:
+        super().__init__()
+        self.error: BaseException | None = None
+        self.has_block_begun = False
+        self.is_starting = True
+        self.pid = os.getpid()
+        self._queues = [each.queue for each in workers]
+        self._wake_caller = wake_caller
+
+    def start(self, requests: Callable[[], RequestGenerator[None]]) -> RequestGenerator[None]:
+        def establish_and_check() -> RequestGenerator[None]:
+            yield from requests()
+            # Otherwise only the first receive would find a missing queue or permission.
+            for queue in self._queues:
+                with suppress(Unsupported):
+                    yield Peek(queue=queue, max=1, body_bytes=1, explain=True)
+
+        yield from super().start(establish_and_check)
+        self.is_starting = False
+
+    def report_retry(self, error: MqliteError) -> None:
+        super().report_retry(error)
+        self._begin_block()
+
+    def attach(self, dispatcher: Dispatcher) -> None:
+        dispatcher.on_first_error = self._fail
+        super().attach(dispatcher)
+        self._begin_block()
+
+    @contextmanager
+    def keeping_error(self) -> Iterator[None]:
+        try:
+            yield
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:
+            self._fail(error)
+        finally:
+            self.is_stop_requested = True
+            self._wake_caller()
+
+    def _begin_block(self) -> None:
+        self.has_block_begun = True
+        self._wake_caller()
+
+    def _fail(self, error: BaseException) -> None:
+        if self.error is None:
+            self.error = error
+            if self.has_block_begun:
+                log.error("the background handlers have stopped: %s", error, exc_info=error)
+
+
+class BackgroundWorkers:
+    """The context manager that `Workers.background` returns."""
+
+    def __init__(self, workers: Workers, mq: BaseMQ | AsyncBaseMQ) -> None:
+        self._workers = workers
+        self._mq: Any = mq
+        self._run: _BackgroundRun | None = None
+
+    @property
+    def healthy(self) -> bool:
+        """False once the handlers have stopped for good. It stays true during an outage, from which
+        they recover on their own."""
+        run = self._run
+        if run is None or run.is_stop_requested or run.error or run.pid != os.getpid():
+            return False
+        return not (run.dispatcher and run.dispatcher.stopping)
+
+    def __enter__(self) -> Self:
+        if isinstance(self._mq, AsyncBaseMQ):
+            raise InvalidArgument("mq is async: write `async with workers.background(mq)`")
+        if self._workers.needs_loop:
+            raise InvalidArgument(
+                "a handler or hook is async: write `async with`, and pass an async handle"
+            )
+        ready = threading.Event()
+        run = self._begin(ready.set)
+
+        def work() -> None:
+            with run.keeping_error():
+                self._workers._run(run, self._mq)
+
+        self._thread = new_daemon_thread(
+            partial(contextvars.copy_context().run, work), "mqlite background"
+        )
+        try:
+            self._thread.start()
+            while not ready.wait(SIGNAL_POLL_S):
+                pass
+        except BaseException:
+            self._end().abandon()
+            raise
+        return self._raise_start_error(run)
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        run = self._end()
+        if run.pid != os.getpid():  # A forked process has none of the run's threads.
+            return
+        try:
+            run.stop()
+            while self._thread.is_alive():
+                self._thread.join(SIGNAL_POLL_S)
+        except BaseException:
+            run.abandon()
+            raise
+        if run.error and not error_type:
+            raise run.error
+
+    async def __aenter__(self) -> Self:
+        if not isinstance(self._mq, AsyncBaseMQ):
+            raise InvalidArgument(
+                "mq is not async: write `with workers.background(mq)`, or pass an async handle"
+            )
+        ready = asyncio.Event()
+        run = self._begin(ready.set)
+
+        async def work() -> None:
+            with run.keeping_error():
+                await self._workers._run_async(run, self._mq)
+
+        self._task = asyncio.create_task(work())
+        try:
+            await ready.wait()
+        except BaseException:
+            self._end()
+            await self._cancel()
+            raise
+        return self._raise_start_error(run)
+
+    async def __aexit__(self, error_type: object, *_: object) -> None:
+        run = self._end()
+        run.stop()
+        if run.is_starting:  # Its request may hang for as long as the outage lasts.
+            await self._cancel()
+        elif not self._task.done():
+            await self._task
+        if run.error and not error_type:
+            raise run.error
+
+    async def _cancel(self) -> None:
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def _begin(self, wake_caller: Callable[[], object]) -> _BackgroundRun:
+        if self._run is not None:
+            raise InvalidArgument("this block has already begun; call background again for another")
+        self._run = _BackgroundRun(self._workers, wake_caller)
+        self._workers.attach(self._run)
+        return self._run
+
+    def _end(self) -> _BackgroundRun:
+        run, self._run = self._run, None
+        assert run is not None
+        return run
+
+    def _raise_start_error(self, run: _BackgroundRun) -> Self:
+        if run.error and not run.has_block_begun:
+            self._end()
+            raise run.error
+        return self

@@ -1,0 +1,69 @@
+"""Two releases of one subscriber run at the same time."""
+
+import pytest
+
+import mqlite
+from mqlite import testing
+from mqlite.requests.activity import Heartbeat
+from mqlite.types.activity import WorkerReport
+
+OLD, NEW = 'subject == "placed"', 'subject != ""'
+
+
+def release(expr, type_, handler=lambda _: None, **options):
+    workers = mqlite.Workers()
+    workers.subscriber("orders", "billing", expr=expr, type=type_, update=False, **options)(handler)
+    return workers
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 5, "batch_per_group": 5}])
+def test_a_new_event_and_its_group_wait_without_an_attempt(world, mq, options):
+    seen = []
+    old = release(OLD, int, seen.append, **options)
+    new = release(
+        NEW,
+        int | str,
+        lambda value, message: seen.append((value, message.delivery_count)),
+        max_delivery_count=1,
+    )
+    new.prepare(mq)
+    mq.publish("orders", json="new", subject="shipped", group_id="ada")
+    mq.publish("orders", json=1, subject="placed", group_id="ada")
+    with mq.blocking() if mq.remote else world.handle.blocking() as handle:
+        for workers in old, old, new:
+            testing.work(handle, workers, raise_errors=True)
+            world.later(30_000)
+    assert seen == [("new", 1), (1, 1)]
+
+
+@pytest.mark.parametrize(
+    ("subject", "options", "minutes"),
+    [
+        ("shipped", {}, 60),
+        ("placed", {}, 0),
+        ("placed", {"unknown_wait": "5m"}, 5),
+        ("shipped", {"unknown_wait": 0}, 0),
+    ],
+)
+def test_the_wait_counts_from_the_first_refusal(subject, options, minutes):
+    old = release(OLD, int, **options)
+    with testing.open_memory() as mq:
+        release(NEW, str).prepare(mq)
+        mq.publish("orders", json="new", subject=subject)
+        testing.later(mq, "2h")
+        for _ in range(minutes):
+            assert testing.work(mq, old)["billing"].released == 1
+            testing.later(mq, "1m")
+        testing.work(mq, old)
+        assert mq.peek("billing")[0].dead_letter_reason == "InvalidPayload"
+
+
+def test_disputed_filters_are_named_while_their_worker_lives(world, mq, caplog):
+    release(NEW, int).prepare(mq)
+    mq.do(Heartbeat(worker=WorkerReport(id="web-1", queues=["billing"], filters={"billing": NEW})))
+    assert not mq.status().warnings
+    release(OLD, int).prepare(mq)
+    assert "in use by worker 'web-1'" in caplog.text
+    assert "declared by worker 'web-1'" in mq.status().warnings[0]
+    world.later(31_000)
+    assert "declared by" not in str(mq.status().warnings)

@@ -1,0 +1,151 @@
+"""Handlers next to a program's main work, and starts during an outage."""
+
+import asyncio
+import signal
+import threading
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+
+import pytest
+
+import mqlite
+from mqlite import testing
+from support.external import free_port
+from support.patience import PATIENCE_S, eventually, start
+
+
+@pytest.fixture
+def mq(tmp_path):
+    with mqlite.open(tmp_path / "mq.db") as mq:
+        yield mq
+
+
+def subscribed(handler=lambda _: None, **options):
+    workers = mqlite.Workers()
+    workers.subscriber("orders", "billing", **options)(handler)
+    return workers
+
+
+def test_each_block_subscribes_and_drains(mq):
+    started, before = threading.Semaphore(0), signal.getsignal(signal.SIGTERM)
+
+    def bill(_):
+        started.release()
+        eventually(lambda: not consumers.healthy)
+
+    workers = subscribed(bill)
+    for _ in range(2):
+        with workers.background(mq) as consumers:
+            mq.publish("orders", "x")
+            assert started.acquire(timeout=PATIENCE_S)
+            assert consumers.healthy
+            assert signal.getsignal(signal.SIGTERM) == before
+        assert mq.stats("billing").total == 0
+        workers.stop()
+
+
+def test_a_permanent_error_is_raised_before_the_block(mq):
+    mq.create_queue("billing")
+    mq.worker("missing")(lambda _: None)
+    for workers, error in (subscribed(), mqlite.NameConflict), (mq.workers, mqlite.NotFound):
+        with pytest.raises(error), workers.background(mq):
+            pytest.fail("the block began")
+
+
+def test_a_later_error_is_logged_and_raised_at_the_end(mq, caplog):
+    async def main():
+        async with subscribed(on_error=lambda *_: None).background(
+            mqlite.AsyncEmbedded(mq.opened)
+        ) as consumers:
+            mq.unsubscribe("orders", "billing")
+            await asyncio.to_thread(eventually, lambda: "handlers have stopped" in caplog.text)
+            assert not consumers.healthy
+
+    with pytest.raises(mqlite.NotFound):
+        asyncio.run(main())
+
+
+@pytest.mark.slow
+def test_a_start_is_retried_until_it_is_stopped_or_succeeds(mq, caplog):
+    workers, address = subscribed(), f"127.0.0.1:{free_port()}"
+    with mqlite.connect(f"http://{address}", token="mqk_a") as client:
+        running = start(workers.run, client)
+        eventually(lambda: "cannot start" in caplog.text)
+        workers.stop()
+        assert running.result(PATIENCE_S)
+        with workers.background(client) as consumers, mq.serving(address, tokens=["mqk_a"]):
+            eventually(mq.list_workers)
+            assert consumers.healthy
+            workers.stop()
+
+
+def test_a_stop_during_the_start_is_obeyed(mq, tmp_path):
+    workers = subscribed()
+    workers.on_child_start(workers.stop)
+    assert start(workers.run, mq).result(PATIENCE_S)
+
+    app = mqlite.App(tmp_path / "mq.db")
+    app.task(lambda: None, name="nothing")
+
+    async def main():
+        running = asyncio.create_task(app.arun())
+        await asyncio.sleep(0)
+        app.stop()
+        return await asyncio.wait_for(running, PATIENCE_S)
+
+    assert asyncio.run(main())
+    app.close()
+
+
+async def commit(message):
+    yield
+    raise OSError("commit failed")
+
+
+def annotated(message) -> AbstractAsyncContextManager[None]:
+    return asynccontextmanager(commit)(message)
+
+
+class Commit(AbstractAsyncContextManager):
+    def __init__(self, message):
+        pass
+
+    async def __aexit__(self, *_):
+        raise OSError("commit failed")
+
+
+@pytest.mark.parametrize(
+    "hook", [commit, partial(commit), asynccontextmanager(commit), annotated, Commit]
+)
+def test_async_hooks(hook):
+    app = mqlite.App()
+    app.around_job(hook)
+
+    @app.task(name="pay", retries=0)
+    async def pay():
+        pass
+
+    def plain(_):
+        pass
+
+    with testing.open_app(app) as mq:
+        with pytest.raises(mqlite.JobFailed, match="commit failed"):
+            pay.enqueue().result()
+        mq.enqueue("default", subject="unknown")
+        assert testing.work(app)["default"].released == 1
+
+        app.task(plain, name="plain")
+        workers = subscribed(plain)
+        workers.around_job(hook)
+        for run in partial(testing.work, app), partial(workers.run, mq):
+            with pytest.raises(mqlite.InvalidArgument, match="plain function 'plain'"):
+                run()
+
+
+def test_an_undeclared_async_hook_is_not_skipped(mq):
+    workers = subscribed()
+    workers.around_job(lambda message: Commit(message.text))
+    workers.prepare(mq)
+    mq.publish("orders", "x")
+    with pytest.raises(mqlite.InvalidArgument, match="is async"):
+        testing.work(mq, workers, raise_errors=True)
