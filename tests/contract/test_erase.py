@@ -266,9 +266,14 @@ def test_the_command_needs_manage_and_fails_if_a_match_stays(tmp_path):
             "erase",
             "--prop=tenant=acme",
             f"--endpoint={url}",
-            f"--token={token}",
         ]
-        ran = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
+        ran = subprocess.run(
+            command,
+            env=os.environ | {"MQLITE_TOKEN": token},
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_S,
+        )
         return ran.returncode, ran.stdout
 
     with mqlite.open(tmp_path / "mq.db") as mq, mq.serving(tokens=["mqk_a"]) as url:

@@ -10,6 +10,12 @@ from mqlite.types.activity import WorkerReport
 OLD, NEW = 'subject == "placed"', 'subject != ""'
 
 
+@pytest.fixture
+def mq(world):
+    with world.mq.blocking() as mq:
+        yield mq
+
+
 def release(expr, type_, handler=lambda _: None, **options):
     workers = mqlite.Workers()
     workers.subscriber("orders", "billing", expr=expr, type=type_, update=False, **options)(handler)
@@ -29,10 +35,9 @@ def test_a_new_event_and_its_group_wait_without_an_attempt(world, mq, options):
     new.prepare(mq)
     mq.publish("orders", json="new", subject="shipped", group_id="ada")
     mq.publish("orders", json=1, subject="placed", group_id="ada")
-    with mq.blocking() if mq.remote else world.handle.blocking() as handle:
-        for workers in old, old, new:
-            testing.work(handle, workers, raise_errors=True)
-            world.later(30_000)
+    for workers in old, old, new:
+        testing.work(mq, workers, raise_errors=True)
+        world.later(30_000)
     assert seen == [("new", 1), (1, 1)]
 
 

@@ -32,6 +32,29 @@ _RUN: Final = "sqlite_autoindex_mqlite_runs_1"
 _TOPIC: Final = "sqlite_autoindex_mqlite_topics_1 (name=?)"
 
 HOT: Final[dict[str, list[str]]] = {
+    "job_graph.DETACH": [ROWID],
+    "stored_copies.SELECT_WINDOW[history]": ["rowid (rowid>? AND rowid<?)"],
+    "stored_copies.SELECT_WINDOW[messages]": ["rowid (rowid>?)"],
+    "stored_copies.SELECT_WINDOW[finished]": ["rowid (rowid>?)"],
+    "stored_copies.SELECT_CANDIDATES[history]": ["rowid (rowid>? AND rowid<?)", ROWID],
+    "stored_copies.SELECT_CANDIDATES[messages]": ["rowid (rowid>? AND rowid<?)", ROWID],
+    "stored_copies.SELECT_CANDIDATES[finished]": ["rowid (rowid>? AND rowid<?)", ROWID],
+    "stored_copies.SELECT_PROPERTIES[history]": [ROWID],
+    "stored_copies.SELECT_PROPERTIES[messages]": [ROWID],
+    "stored_copies.SELECT_PROPERTIES[finished]": [ROWID],
+    "stored_copies.SELECT_LOCKED": [ROWID],
+    "stored_copies.LOCK_FINISHED": [ROWID],
+    "stored_copies.SELECT_KEYS": [ROWID],
+    "stored_copies.SELECT_DELIVERED": [
+        ROWID,
+        "mqlite_messages_id (message_id=?)",
+        "mqlite_finished_id (message_id=?)",
+    ],
+    "stored_copies.MAKE_TOMBSTONE": [ROWID],
+    "stored_copies.SELECT_CALLS": ["sqlite_autoindex_mqlite_cancel_calls_1 (call_key>?)"],
+    "job_selection.SELECT_KNOWN_PROPERTIES": [ROWID, "key (seq=?)"],
+    "publish_payloads.SELECT_CONTENT": [ROWID],
+    "stored_copies.DELETE_FAILURES": ["mqlite_failures_message (seq=?)"],
     # What operators ask for
     "bulk_actions.LOCK_CHUNK": [ROWID],
     "bulk_actions.LOCK_FREE_OF_CHUNK": [ROWID],

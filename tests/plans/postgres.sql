@@ -4676,6 +4676,9 @@ UPDATE mqlite_slots SET per_ms = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_array_ele
         SELECT s.id FROM mqlite_slots AS s WHERE s.seq = mqlite_job_limits.seq AND s.seq IS NOT NULL), 0)
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
+-- stored_copies.DELETE_FAILURES (write, may_wait_for_row_lock)
+DELETE FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
 -- stored_copies.LOCK_FINISHED (for_update, may_wait_for_row_lock)
 SELECT seq, queue_id, payload_id, finished_at, message_id FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE;
 

@@ -30,7 +30,8 @@ def test_a_start_hook_can_stop_the_worker(site):
     assert site.start(app="shop:workers").wait(PATIENCE_S) == 0
 
 
-def test_the_start_is_retried_except_until_empty(site):
+def test_the_start_is_retried_except_until_empty(site, monkeypatch):
+    monkeypatch.setenv("MQLITE_TOKEN", "mqk_a")
     (site.folder / "shop.py").write_text(PROGRAM)
     address = f"127.0.0.1:{free_port()}"
     command = [
@@ -40,7 +41,6 @@ def test_the_start_is_retried_except_until_empty(site):
         "worker",
         "shop",
         f"--endpoint=http://{address}",
-        "--token=mqk_a",
     ]
     assert (
         subprocess.run([*command, "--until-empty"], cwd=site.folder, timeout=PATIENCE_S).returncode

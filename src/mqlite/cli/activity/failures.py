@@ -174,7 +174,7 @@ def _bulk_command(
         if totals.spared:
             streams.print_note(describe_spared(totals.spared))
         if totals.warning:
-            streams.print_note(describe_warning(totals))
+            streams.print_note(f"warning: {describe_warning(totals)}")
         if (
             action == "delete"
             and prop
@@ -246,6 +246,7 @@ update: Final = _bulk_command(
 @option("--queue", help="only in this queue, or in this topic and its subscriptions")
 @flag("--dry-run", help="only count them")
 def erase(session: CommandSession, prop: tuple[str, ...], **options: Any) -> None:
+    options["dry_run"] = bool(options["dry_run"])
     properties = parse_properties(prop)
     if len(properties) < sum(len(each.split(",")) for each in prop):
         raise streams.CommandError("--prop names a property twice; erase one value at a time")
@@ -270,7 +271,7 @@ def erase(session: CommandSession, prop: tuple[str, ...], **options: Any) -> Non
         if not totals.left:
             session.out.print_confirmation(**summary)
     if totals.warning:
-        streams.print_note(totals.warning)
+        streams.print_note(f"warning: {totals.warning}")
     if totals.left:
         verb = "would be" if options["dry_run"] else "is"
         raise streams.CommandError(

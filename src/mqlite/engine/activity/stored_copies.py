@@ -21,7 +21,7 @@ from mqlite.engine.jobs.cancel_call_enqueueing import SELECT_JOB
 from mqlite.engine.messages import insertion, publish_payloads
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.sizes import split_into_read_batches
-from mqlite.engine.state import failure_history, finished, removal, topic_history
+from mqlite.engine.state import finished, removal, topic_history
 from mqlite.engine.state.jobs import cancel_calls
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list, no_text_index
@@ -119,6 +119,7 @@ MAKE_TOMBSTONE: Final = Sql.write(f"""
        SET outcome = 'canceled', reason = '{_REASON}', payload_id = ?, group_id = NULL, {", ".join(_EMPTY_FIELDS)}
      WHERE seq = ?
 """)
+DELETE_FAILURES: Final = Sql.write(f"DELETE FROM mqlite_failures WHERE {in_list('seq')}")
 SELECT_CALLS: Final = Sql.no_lock(
     "SELECT call_key, length(job) FROM mqlite_cancel_calls WHERE call_key > ? ORDER BY call_key LIMIT ?"
 )
@@ -217,7 +218,7 @@ def _erase_finished(rows: list[_FinishedRow]) -> OperationSteps[None]:
         new_ids = dict(zip(old_ids, inserted, strict=True))
         yield ExecuteMany(MAKE_TOMBSTONE, [(new_ids[id_], seq) for seq, id_ in tombstones.items()])
     yield ExecuteMany(finished.DELETE, [(row.seq,) for row in rows if row.seq not in tombstones])
-    yield from failure_history.delete_history([row.seq for row in rows])
+    yield ExecuteMany(DELETE_FAILURES, [(json.dumps([row.seq for row in rows]),)])
     yield from content.delete_unreferenced_payloads(payload_ids)
 
 

@@ -9,11 +9,12 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
 from mqlite.api.operations import AsyncBaseMQ, BaseMQ
 from mqlite.errors import InvalidArgument, MqliteError, Unsupported
 from mqlite.receiver.dispatcher.run_loop import Dispatcher
+from mqlite.receiver.frontend.declared import Worker
 from mqlite.receiver.frontend.runs import WorkerRun
 from mqlite.receiver.frontend.shutdown import SIGNAL_POLL_S
 from mqlite.receiver.reports import log
@@ -21,14 +22,26 @@ from mqlite.requests.base import RequestGenerator
 from mqlite.requests.receiving import Peek
 from mqlite.runtime.threads import new_daemon_thread
 
-if TYPE_CHECKING:
-    from mqlite.receiver.frontend.workers import Workers
+
+class _Registry(Protocol):
+    """What this module needs from `Workers`."""
+
+    @property
+    def needs_loop(self) -> bool: ...
+
+    def __iter__(self) -> Iterator[Worker[Any, ..., Any]]: ...
+
+    def attach(self, run: WorkerRun) -> None: ...
+
+    def _run(self, run: WorkerRun, mq: BaseMQ) -> bool: ...
+
+    async def _run_async(self, run: WorkerRun, mq: AsyncBaseMQ) -> bool: ...
 
 
 class _BackgroundRun(WorkerRun):
     """A run whose error no caller is waiting for."""
 
-    def __init__(self, workers: Workers, wake_caller: Callable[[], object]) -> None:
+    def __init__(self, workers: _Registry, wake_caller: Callable[[], object]) -> None:
         super().__init__()
         self.error: BaseException | None = None
         self.has_block_begun = False
@@ -83,7 +96,7 @@ class _BackgroundRun(WorkerRun):
 class BackgroundWorkers:
     """The context manager that `Workers.background` returns."""
 
-    def __init__(self, workers: Workers, mq: BaseMQ | AsyncBaseMQ) -> None:
+    def __init__(self, workers: _Registry, mq: BaseMQ | AsyncBaseMQ) -> None:
         self._workers = workers
         self._mq: Any = mq
         self._run: _BackgroundRun | None = None
