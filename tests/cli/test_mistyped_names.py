@@ -47,6 +47,7 @@ CASES = [
     ("resume ordrs", call("resume_queue", "ordrs"), QUEUE, 1),
     ("redrive ordrs", call("redrive", "ordrs"), QUEUE, 1),
     ("replay ordrs --since 1h", call("replay", "ordrs", since="1h"), QUEUE, 1),
+    ("erase --queue ordrs --group-id 7", call("erase", queue="ordrs", group_id="7"), QUEUE, 1),
     ("purge-dlq ordrs --all", call("purge", "ordrs"), QUEUE, 1),
     ("jobs enqueue ordrs x", call("enqueue", "ordrs"), QUEUE, 1),
     ("publish evnts x", call("publish", "evnts", "x"), TOPIC, 1),

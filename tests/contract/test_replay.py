@@ -339,7 +339,8 @@ def test_a_delete_by_property_erases_from_the_history(world, mq, orders):
     with pytest.warns(UserWarning, match="history of topic 'orders'.*history of topic 'news'"):
         assert mq.delete_matching(jobs_only=True, **acme) == 0
     assert mq.delete_matching(dry_run=True, **acme) == 6
-    assert mq.delete_matching(queue="billing", **acme) == 2
+    with pytest.warns(UserWarning, match="use erase"):
+        assert mq.delete_matching(queue="billing", **acme) == 2
     assert mq.delete_matching(queue="news", **acme) == 2
     assert mq.delete_matching(**acme) == 2
     assert texts(mq.peek("orders") + mq.peek("news")) == ["other", "other"]
