@@ -235,7 +235,8 @@ def test_another_tenants_child_goes_on(is_rerun):
 
 
 @pytest.mark.slow
-def test_it_waits_for_a_running_handler_and_erases_its_job(tmp_path):
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_it_waits_for_a_running_handler_and_erases_its_job(tmp_path, is_repeated):
     workers, started, go_on = mqlite.Workers(), threading.Event(), threading.Event()
     with mqlite.open(tmp_path / "mq.db") as mq:
         task = mqlite.App(mq, inherit_properties=["tenant"]).task(lambda: None, name="mail")
@@ -249,27 +250,29 @@ def test_it_waits_for_a_running_handler_and_erases_its_job(tmp_path):
         workers.prepare(mq)
         mq.publish("orders", properties=ACME)
         running = start(workers.run, mq)
-        eventually(lambda: started.is_set() and mq.list_workers())
+        eventually(lambda: started.is_set() and any(each.running for each in mq.list_workers()))
+        if is_repeated:
+            mq.delete_matching(properties=ACME)
         result = mq.erase(properties=ACME, progress=lambda totals: totals.cursor or go_on.set())
         workers.stop()
         running.result(PATIENCE_S)
-        assert result.counts == {"billing": {"messages": 1}, "default": {"jobs": 1}}
+        assert (result.count, result.counts["default"]) == (2 - is_repeated, {"jobs": 1})
 
 
 @pytest.mark.slow
 def test_the_command_needs_manage_and_fails_if_a_match_stays(tmp_path):
-    def erase(token):
+    def erase(token, *flags):
         command = [
             sys.executable,
             "-m",
             "mqlite",
             "erase",
             "--prop=tenant=acme",
-            f"--endpoint={url}",
+            *flags,
         ]
         ran = subprocess.run(
             command,
-            env=os.environ | {"MQLITE_TOKEN": token},
+            env=os.environ | {"MQLITE_TOKEN": token, "MQLITE_ENDPOINT": url},
             capture_output=True,
             text=True,
             timeout=PATIENCE_S,
@@ -281,8 +284,15 @@ def test_the_command_needs_manage_and_fails_if_a_match_stays(tmp_path):
         mq.send("q", properties=ACME)
         mq.create_schedule("report", queue="q", cron="0 0 29 2 *", properties=ACME)
         key = mq.create_key(mqlite.generate_key_id(), name="app", permissions=["send", "listen"])
-        assert erase(key.token) == (1, "")
+        assert erase(key.token) == erase("mqk_a", "--queue=other", "--queue=q") == (1, "")
         status, output = erase("mqk_a")
         assert (status, output.split()[:3]) == (1, ["q", "messages=1", "left:"])
         mq.delete_schedule("report", queue="q")
         assert erase("mqk_a")[0] == 0
+
+
+def test_buffered_publishes_are_erased(world, mq, orders):
+    mq.publish("orders", "other", wait=False)
+    eventually(lambda: mq.peek("mail"))
+    mq.publish("orders", properties=ACME, wait=False)
+    assert mq.erase(properties=ACME).count == 3

@@ -2,6 +2,7 @@
 
 import asyncio
 import signal
+import socket
 import threading
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
@@ -10,6 +11,7 @@ import pytest
 
 import mqlite
 from mqlite import testing
+from mqlite.receiver.frontend import runs
 from support.external import free_port
 from support.patience import PATIENCE_S, eventually, start
 
@@ -149,3 +151,44 @@ def test_an_undeclared_async_hook_is_not_skipped(mq):
     mq.publish("orders", "x")
     with pytest.raises(mqlite.InvalidArgument, match="is async"):
         testing.work(mq, workers, raise_errors=True)
+
+
+def test_a_raised_complete_commits(mq):
+    async def bill(_):
+        raise mqlite.Complete
+
+    workers = subscribed(bill)
+    workers.around_job(commit)
+    workers.prepare(mq)
+    mq.publish("orders", "x")
+    with pytest.raises(OSError, match="commit failed"):
+        asyncio.run(testing.work_async(mqlite.AsyncEmbedded(mq.opened), workers, raise_errors=True))
+
+
+def test_a_stop_reaches_a_scheduled_run_but_no_later_one(mq):
+    workers, app = subscribed(lambda _: workers.stop()), mqlite.App(mq)
+    app.task(lambda: None, name="nothing")
+    run = partial(workers.run_async, mqlite.AsyncEmbedded(mq.opened))
+
+    async def main():
+        for begin, stop in (run, workers.stop), (app.arun, app.stop):
+            running = asyncio.create_task(begin())
+            stop()
+            await running
+        workers.prepare(mq)
+        for wrap in asyncio.create_task, lambda call: call:
+            mq.publish("orders", "x")
+            workers.stop()
+            await wrap(run())
+            assert mq.stats("billing").total == 0
+
+    asyncio.run(asyncio.wait_for(main(), PATIENCE_S))
+
+
+def test_a_silent_broker_delays_neither_end_of_the_block(monkeypatch, caplog):
+    monkeypatch.setattr(runs, "_SILENCE_S", 0)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        client = mqlite.connect(f"http://127.0.0.1:{silent.getsockname()[1]}")
+        with subscribed().background(client):
+            assert "does not respond" in caplog.text
+    client.close()

@@ -34,13 +34,13 @@ def test_the_start_is_retried_except_until_empty(site, monkeypatch):
     monkeypatch.setenv("MQLITE_TOKEN", "mqk_a")
     (site.folder / "shop.py").write_text(PROGRAM)
     address = f"127.0.0.1:{free_port()}"
+    monkeypatch.setenv("MQLITE_ENDPOINT", f"http://{address}")
     command = [
         sys.executable,
         "-m",
         "mqlite",
         "worker",
         "shop",
-        f"--endpoint=http://{address}",
     ]
     assert (
         subprocess.run([*command, "--until-empty"], cwd=site.folder, timeout=PATIENCE_S).returncode

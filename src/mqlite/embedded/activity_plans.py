@@ -179,7 +179,7 @@ def bulk_step(
     """Applies a bulk action to the next chunk of matching messages. The result has a cursor from
     which to continue, unless this was the last chunk."""
     if request.erase:
-        progress = yield from erasing.erase_next(request)
+        progress = yield from erasing.erase_next(request, database.publish_buffer)
         if not (progress.cursor or request.dry_run):
             yield from finished_counts.discard()
             database.recent_counts.clear()

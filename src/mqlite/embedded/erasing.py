@@ -13,6 +13,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec.structs import replace
 
+from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.engine import catalog
 from mqlite.engine.activity import bulk_actions, stored_copies
 from mqlite.engine.jobs import job_search
@@ -21,7 +22,13 @@ from mqlite.engine.maintenance import janitor
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.names import check_name
 from mqlite.engine.state import job_states, topic_history
-from mqlite.engine.steps import OperationSteps, ResolveName, TransactionPlan, operation
+from mqlite.engine.steps import (
+    BlockingCall,
+    OperationSteps,
+    ResolveName,
+    TransactionPlan,
+    operation,
+)
 from mqlite.errors import InvalidArgument
 from mqlite.requests.bulk import BulkStep, add_progress, check_erasure
 from mqlite.types.activity import CONTENT_REMAINS_WARNING, BulkProgress
@@ -72,13 +79,18 @@ def _read_scope(name: str, *, with_history: bool) -> OperationSteps[_Scope]:
     return _Scope([name], {id_ for id_, each in names.items() if each in included}, names, topic)
 
 
-def erase_next(request: BulkStep) -> TransactionPlan[BulkProgress]:
+def erase_next(request: BulkStep, buffer: BackgroundPublisher) -> TransactionPlan[BulkProgress]:
     """Raises InvalidArgument, NotFound."""
     check_erasure(request)
     scope = yield from _read_scope(request.queue, with_history=False).run()
+    running: tuple[int, ...] = ()
+    if not (request.cursor or request.dry_run):
+        yield BlockingCall(buffer.wait_until_written)
+        running = yield from stored_copies.find_handlers_without_message(scope.queues).run()
     progress = yield from _run_pages(
         request, scope, skipped={*_ORPHAN_TABLES} if request.dry_run else set()
     )
+    progress = replace(progress, stopping_messages=progress.stopping_messages + running)
     if scope.topic and not request.cursor:
         warning = (
             f"{request.queue!r} is only one subscription; for the history and the other"

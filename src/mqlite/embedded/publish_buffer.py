@@ -279,6 +279,16 @@ class BackgroundPublisher:
             self._write([entry])
         return results
 
+    def wait_until_written(self) -> None:
+        """Waits for the messages that were accepted before this call. Raises Unavailable."""
+        began = monotonic()
+        while self.pending_messages and (self.meter.oldest_accepted_at_s or 0) <= began:
+            if monotonic() > began + _CLOSE_TIMEOUT_S:
+                raise Unavailable(
+                    "buffered publishes are still being written; try again", reason="overloaded"
+                )
+            time.sleep(_BATCH_PAUSE_S)
+
     def flush_and_close(self) -> None:
         """Stops accepting messages and waits until all are written.
 

@@ -193,7 +193,7 @@ def erase(
         name_checks.log_hint("nothing matches, so there is nothing to erase")
     if progress is not None:
         progress(total)
-    elif total.left:
+    elif total.left and not dry_run:
         get_logger("mqlite").warning(
             "the erasure is incomplete: %s", "; ".join(total.left[:_MAX_NAMED_JOBS])
         )
@@ -291,7 +291,7 @@ def _delete_until_empty(
 
     total, problems = BulkProgress(), []
     what, action = ("jobs or messages", "erasure") if request.erase else ("jobs", "delete")
-    for _ in range(_MAX_PASSES):
+    for index in range(_MAX_PASSES):
         count_before = total.count
         total = without(CONTENT_REMAINS_WARNING, replace(total, spared=()))
         total = yield from _run_pass(
@@ -299,12 +299,16 @@ def _delete_until_empty(
         )
         is_empty = total.count == count_before and JOBS_REMAIN_WARNING not in total.warning
         total = without(JOBS_REMAIN_WARNING, total)
-        if is_empty or request.dry_run:
+        # The handler of a message that an earlier call has removed may still add matches.
+        must_wait = index == 0 and total.stopping_messages
+        if request.dry_run or (is_empty and not must_wait):
+            total = replace(total, stopping_messages=())
             break
         total = yield from _wait_until_stopped(total)
         if total.stopping or total.stopping_messages:
             problems.append(
                 f"matching {what} may remain; repeat the {action} when its {'handlers' if request.erase else 'jobs'} have stopped"
+                + (", which `mqlite workers list` shows" if request.erase else "")
             )
             break
     else:
@@ -336,7 +340,7 @@ def _describe_schedules(request: BulkStep) -> RequestGenerator[list[str]]:
     if request.erase and request.queue and schedules:
         queues |= {each.name for each in (yield ListSubscriptions()) if each.topic == request.queue}
     return [
-        f"a schedule has {'these properties' if request.properties else 'this id'} too: "
+        f"a schedule has {'these properties' if request.properties else 'this group or message id'} too: "
         + shlex.join(["mqlite", "schedules", "delete", each.name, "--queue", each.queue])
         for each in schedules
         if has_values(each.message, request.properties, request.group_id, request.message_id)

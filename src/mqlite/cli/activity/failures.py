@@ -241,11 +241,21 @@ update: Final = _bulk_command(
     " Fails if a match has to stay.",
 )
 @option("--prop", multiple=True, metavar="k=v", help="those with these properties")
-@option("--group-id", metavar="key", help="those with this ordering key; needs --queue")
-@option("--message-id", metavar="id", help="those with this message id; needs --queue")
-@option("--queue", help="only in this queue, or in this topic and its subscriptions")
+@option(
+    "--group-id", multiple=True, metavar="key", help="those with this ordering key; needs --queue"
+)
+@option(
+    "--message-id", multiple=True, metavar="id", help="those with this message id; needs --queue"
+)
+@option("--queue", multiple=True, help="only in this queue, or in this topic and its subscriptions")
 @flag("--dry-run", help="only count them")
 def erase(session: CommandSession, prop: tuple[str, ...], **options: Any) -> None:
+    for name in "group_id", "message_id", "queue":
+        options[name], *others = options[name] or [None]
+        if others:
+            raise streams.CommandError(
+                f"--{name.replace('_', '-')} is repeated; erase one value at a time"
+            )
     options["dry_run"] = bool(options["dry_run"])
     properties = parse_properties(prop)
     if len(properties) < sum(len(each.split(",")) for each in prop):

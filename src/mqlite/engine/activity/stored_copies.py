@@ -15,6 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mqlite.engine import columns, content
+from mqlite.engine.activity import workers
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs.cancel_call_enqueueing import SELECT_JOB
@@ -286,3 +287,16 @@ def find_cancel_calls(
 @operation(logged_as="bulk_chunk")
 def delete_cancel_calls(keys: Sequence[str]) -> OperationSteps[None]:
     return cancel_calls.delete(keys)
+
+
+@operation(read_only=True)
+def find_handlers_without_message(queues: Sequence[str]) -> OperationSteps[tuple[int, ...]]:
+    """Returns the removed messages that workers still report as running. The queue "" stands for all."""
+    seqs = {
+        job.seq_number
+        for worker in (yield from workers.list_workers().create_steps())
+        for job in worker.running
+        if worker.state != "dead" and ("" in queues or job.queue in queues)
+    }
+    rows = (yield Statement(SELECT_LOCKED, (json.dumps([*seqs]),))) if seqs else []
+    return tuple(seqs - {MessageRef(*ref_columns).seq for _, *ref_columns in rows})

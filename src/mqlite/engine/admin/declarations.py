@@ -82,8 +82,8 @@ def _describe_replaced_filter(topic: str, name: str, expr: str) -> OperationStep
         return None
     return (
         f"the filter {stored!r} of subscription {name!r} was replaced by {expr!r} while in use by"
-        f" {_name_workers(ids)}; unless this release is the newer one, events are lost until that one calls"
-        " prepare. With subscriber(update=False), a restart changes no filter"
+        f" {_name_workers(ids)}. That is expected in a deploy. If an old release has done it, call"
+        " prepare with the new one, or it will miss events"
     )
 
 

@@ -16,6 +16,7 @@ from contextlib import (
     AsyncExitStack,
     ExitStack,
 )
+from functools import partial
 from typing import Any
 
 from mqlite.api.messages import BaseMessage
@@ -30,7 +31,15 @@ from mqlite.receiver.execution.single_starts import flush_lease_to_disk
 from mqlite.receiver.execution.tracing import prepare_with_tracing
 from mqlite.receiver.followers import release_behind_failures
 from mqlite.receiver.job_log_attributes import set_current_job
-from mqlite.receiver.outcomes import Handler, HandlerResult, Outcome, Parked, ParkOutcome, Reject
+from mqlite.receiver.outcomes import (
+    Complete,
+    Handler,
+    HandlerResult,
+    Outcome,
+    Parked,
+    ParkOutcome,
+    Reject,
+)
 from mqlite.receiver.reports import log
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
@@ -261,7 +270,8 @@ class QueueHandler:
         async with AsyncExitStack() as stack:
             for _, manager in self._call_hooks(batch, messages):
                 if is_async_manager(type(manager)):
-                    await stack.enter_async_context(manager)
+                    await manager.__aenter__()
+                    stack.push_async_exit(partial(_exit_async_hook, manager))
                 else:
                     stack.enter_context(manager)
             return stack.pop_all()
@@ -300,6 +310,15 @@ class QueueHandler:
 def _should_log_attempt(batch: Batch) -> bool:
     route = batch.claims[0].route
     return log.isEnabledFor(logging.INFO) and not (route and route.omit_attempt_logs)
+
+
+async def _exit_async_hook(manager: Any, error_type: Any, error: Any, traceback: Any) -> bool:
+    if isinstance(
+        error, Complete
+    ):  # A rollback would lose the work of a message that is completed.
+        await manager.__aexit__(None, None, None)
+        return False
+    return bool(await manager.__aexit__(error_type, error, traceback))
 
 
 def is_async_manager(class_: object) -> bool:

@@ -50,7 +50,9 @@ class _BackgroundRun(WorkerRun):
         self._queues = [each.queue for each in workers]
         self._wake_caller = wake_caller
 
-    def start(self, requests: Callable[[], RequestGenerator[None]]) -> RequestGenerator[None]:
+    def start(
+        self, mq: Any, requests: Callable[[], RequestGenerator[None]]
+    ) -> RequestGenerator[None]:
         def establish_and_check() -> RequestGenerator[None]:
             yield from requests()
             # Otherwise only the first receive would find a missing queue or permission.
@@ -58,7 +60,7 @@ class _BackgroundRun(WorkerRun):
                 with suppress(Unsupported):
                     yield Peek(queue=queue, max=1, body_bytes=1, explain=True)
 
-        yield from super().start(establish_and_check)
+        yield from super().start(mq, establish_and_check)
         self.is_starting = False
 
     def report_retry(self, error: MqliteError) -> None:

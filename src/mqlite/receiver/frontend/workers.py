@@ -43,7 +43,7 @@ from mqlite.receiver.frontend.receivers import (
     require_sync_handle,
     start_dispatcher,
 )
-from mqlite.receiver.frontend.runs import DispatcherControl, WorkerRun
+from mqlite.receiver.frontend.runs import DispatcherControl, WorkerRun, stop_scheduled_run
 from mqlite.receiver.frontend.shutdown import (
     DispatcherStarter,
     run_until_stopped,
@@ -374,7 +374,7 @@ class Workers:
         requests = partial(self.establish, mq, waits=False, is_start=True)
         # Without subscribers, the command reports an outage at its start by its exit status.
         exits = self.pool.until_empty or (run.is_command and not self._declared_filters())
-        return requests() if exits else run.start(requests)
+        return requests() if exits else run.start(mq, requests)
 
     def _declared_filters(self) -> dict[str, str]:
         return {
@@ -423,11 +423,13 @@ class Workers:
         """Stop receiving messages; see `Receiver.stop`."""
         if dispatcher := self._current_dispatcher():
             dispatcher.stop()
+        stop_scheduled_run(lambda: self._dispatcher)
 
     def abandon(self) -> None:
         """Like `stop`, but do not wait for running handlers; see `Receiver.abandon`."""
         if dispatcher := self._current_dispatcher():
             dispatcher.abandon()
+        stop_scheduled_run(lambda: self._dispatcher)
 
     def _current_dispatcher(self) -> DispatcherControl | None:
         if self._dispatcher is not None and os.getpid() != self._pid:
