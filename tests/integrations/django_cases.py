@@ -253,10 +253,10 @@ class Cases(SimpleTestCase):
     def test_inherited_properties_reach_follow_up_jobs(self) -> None:
         self.configure(INHERIT_PROPERTIES=["tenant"])
         first = job(fan_out)
-        first.message.properties |= {"tenant": "acme"}
+        first.message.properties |= {"tenant": "heir"}
         self.mq.enqueue_batch([first])
         testing.work(self.mq)
-        assert len(self.mq.list_jobs(properties={"tenant": "acme"})) == 3
+        assert len(self.mq.list_jobs(properties={"tenant": "heir"})) == 3
 
     def test_strict_steps_does_not_call_a_step_again(self) -> None:
         result = self.worked(pay.enqueue())

@@ -119,9 +119,9 @@ def test_each_incident_is_resolved_in_two_commands(tmp_path):
         others = {job.id for job in mq.list_jobs() if job.properties.get("tenant") != "acme"}
         enqueue("upload")
         eventually(lambda: states().count("blocked") == 2)
-        assert "would_delete=21" in run("bulk delete")
-        erased = run("bulk delete")
-        assert "deleted=21" in erased
+        assert "would_erase=21" in run("erase")
+        erased = run("erase")
+        assert "erased=21" in erased
         assert (tmp_path / "refused").exists()
         assert "remain" not in erased
         worker.terminate()

@@ -232,15 +232,25 @@ def test_a_full_disk_is_reported_until_space_is_freed(tmp_path: Path) -> None:
         subprocess.run(["umount", str(disk)], check=True)
 
 
-def test_batched_publications_with_an_unknown_outcome_are_not_retried(mq: Any, wire: Wire) -> None:
+@pytest.fixture(params=[b"INSERT INTO", COMMIT], ids=["autocommit", "transaction"])
+def commit(mq, request):
+    """Creates a topic, and returns the statement with which a publish to it commits."""
+    mq.subscribe("t", "s")
+    if request.param == COMMIT:
+        mq.create_topic("t", retain="1d")
+    mq.publish("t", "the name is known now")
+    return request.param
+
+
+def test_batched_publications_with_an_unknown_outcome_are_not_retried(
+    mq: Any, wire: Wire, commit
+) -> None:
     async def publish() -> list[Any]:
         requests = [Publish(topic="t", messages=[mqlite.Publication()]) for _ in range(3)]
         sends = [dispatch_async(mq.core, request) for request in requests]
         return await asyncio.gather(*sends, return_exceptions=True)
 
-    mq.subscribe("t", "s")
-    mq.publish("t", "the name is known now")
-    wire.cut = COMMIT
+    wire.cut = commit
     unknown = asyncio.run(publish())
     assert {type(outcome) for outcome in unknown} == {OutcomeUnknown}
     assert mq.stats("s").total == 4
@@ -248,11 +258,11 @@ def test_batched_publications_with_an_unknown_outcome_are_not_retried(mq: Any, w
     assert ids == {message.message_id for message in mq.peek("s")[1:]}
 
 
-def test_a_publish_with_an_unknown_outcome_reports_its_message_ids(mq: Any, wire: Wire) -> None:
-    mq.subscribe("t", "s")
-    mq.publish("t", "the name is known now")
+def test_a_publish_with_an_unknown_outcome_reports_its_message_ids(
+    mq: Any, wire: Wire, commit
+) -> None:
     for bodies in (["x"], ["x", "y"]):
-        wire.cut = COMMIT
+        wire.cut = commit
         with pytest.raises(OutcomeUnknown) as unknown:
             mq.publish_batch("t", bodies)
         for id_ in str(unknown.value).partition("message_id: ")[2].split(", "):
@@ -260,11 +270,9 @@ def test_a_publish_with_an_unknown_outcome_reports_its_message_ids(mq: Any, wire
 
 
 def test_buffered_publications_are_written_once_after_a_cut_commit(
-    mq: Any, wire: Wire, caplog: pytest.LogCaptureFixture
+    mq: Any, wire: Wire, commit, caplog: pytest.LogCaptureFixture
 ) -> None:
-    mq.subscribe("t", "s")
-    mq.publish("t", "the name is known now")
-    wire.cut = COMMIT
+    wire.cut = commit
     for body in ("x", "y", "z"):
         mq.publish("t", body, wait=False)
     mq.core.publish_buffer.flush_and_close()
@@ -273,9 +281,7 @@ def test_buffered_publications_are_written_once_after_a_cut_commit(
     assert "not published" not in caplog.text
 
 
-def test_batched_publications_of_threads_are_not_retried(mq: Any, wire: Wire) -> None:
-    mq.subscribe("t", "s")
-    mq.publish("t", "the name is known now")
+def test_batched_publications_of_threads_are_not_retried(mq: Any, wire: Wire, commit) -> None:
     together = threading.Barrier(32)
 
     def publish() -> None:
@@ -283,7 +289,7 @@ def test_batched_publications_of_threads_are_not_retried(mq: Any, wire: Wire) ->
         with suppress(OutcomeUnknown):
             mq.publish("t", "x")
 
-    wire.cut = COMMIT
+    wire.cut = commit
     for published in [start(publish) for _ in range(32)]:
         published.result()
     assert wire.cut is None

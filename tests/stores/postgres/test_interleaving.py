@@ -49,7 +49,8 @@ def overtaken(
             except StopIteration as stop:
                 return stop.value
             answer = yield step
-            if pending and getattr(step, "sql", None) is after:
+            statements = step if type(step) is tuple else [step]
+            if pending and any(getattr(each, "sql", None) is after for each in statements):
                 pending.pop()()
 
     return mq.core.store.run(replace(operation, create_steps=start))

@@ -85,7 +85,7 @@ def test_they_wait_for_a_locked_row_instead_of_losing_the_lease(server, mq, tabl
 
 def test_a_batch_of_jobs_that_count_starts_shares_its_statements(server, mq):
     mq.enqueue_batch(mqlite.job("q", limit=STARTS) for _ in range(8))
-    with at_most(server, 8 * 5):
+    with at_most(server, 8 * 5 + 3):  # Without results, the completion first tries plain messages.
         messages = mq.receive("q", max_messages=8)
         mq.complete_batch("q", messages)
     assert len(messages) == 8

@@ -330,7 +330,7 @@ def compute_head_flags(queue_id: int, groups: Sequence[str | None]) -> Operation
         if len(batch) == 1:
             rows = yield Statement(SELECT_NONEMPTY_GROUP, (queue_id, batch[0]))
         else:
-            rows = yield Statement(SELECT_NONEMPTY_GROUPS, (json.dumps(batch), queue_id))
+            rows = yield bind(SELECT_NONEMPTY_GROUPS, groups=json.dumps(batch), queue_id=queue_id)
         nonempty_groups.update(group for (group,) in rows)
     # In a transaction that the application owns, the new messages stay invisible until the
     # application commits. Another transaction might remove a group's older messages meanwhile. That

@@ -43,6 +43,7 @@ class _BackgroundRun(WorkerRun):
 
     def __init__(self, workers: _Registry, wake_caller: Callable[[], object]) -> None:
         super().__init__()
+        self.retries_unknown_errors = True
         self.error: BaseException | None = None
         self.has_block_begun = False
         self.is_starting = True

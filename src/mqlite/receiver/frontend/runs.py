@@ -47,6 +47,8 @@ class WorkerRun:
         self.handles_signals = handles_signals
         self.is_command = is_command
         """`mqlite worker` waits for missing queues, and exits to read new credentials."""
+        self.retries_unknown_errors = False
+        """Whether an error without a class, such as a proxy's page, is an outage and not a wrong address."""
         self.dispatcher: Dispatcher | None = None
         self.is_stop_requested = False
         self.task: object = None
@@ -93,7 +95,10 @@ class WorkerRun:
                         )
                     )
                 except errors.MqliteError as error:
-                    if not _is_outage(error) or (self.is_command and is_login_refusal(error)):
+                    is_unknown = self.retries_unknown_errors and type(error) is errors.MqliteError
+                    if not (is_unknown or _is_outage(error)) or (
+                        self.is_command and is_login_refusal(error)
+                    ):
                         raise
                     if failures == 1 and self.handles_signals and not mq.remote:
                         stack.enter_context(catch_stop_signals(self.stop))
@@ -163,6 +168,4 @@ def _is_outage(error: errors.MqliteError) -> bool:
         errors.Canceled,
         errors.TransactionConflict,
     )
-    return not isinstance(error, errors.Closed) and (
-        isinstance(error, transient) or type(error) is errors.MqliteError
-    )
+    return not isinstance(error, errors.Closed) and isinstance(error, transient)

@@ -371,6 +371,7 @@ class Workers:
     def _start(self, run: WorkerRun, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
         """Yields the requests that precede the first receive."""
         mq._serve_worker()
+        run.retries_unknown_errors |= bool(self._declared_filters())
         requests = partial(self.establish, mq, waits=False, is_start=True)
         # Without subscribers, the command reports an outage at its start by its exit status.
         exits = self.pool.until_empty or (run.is_command and not self._declared_filters())
