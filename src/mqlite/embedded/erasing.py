@@ -16,10 +16,9 @@ from msgspec.structs import replace
 from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.engine import catalog
 from mqlite.engine.activity import bulk_actions, stored_copies
-from mqlite.engine.jobs import job_search
-from mqlite.engine.jobs.job_selection import JobSelection
+from mqlite.engine.jobs import job_search, job_selection
 from mqlite.engine.maintenance import janitor
-from mqlite.engine.messages.views.browse import PeekCriteria
+from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_name
 from mqlite.engine.state import job_states, topic_history
 from mqlite.engine.steps import (
@@ -100,7 +99,7 @@ def erase_next(request: BulkStep, buffer: BackgroundPublisher) -> TransactionPla
     return progress
 
 
-def is_meant_to_erase(request: BulkStep, selection: JobSelection) -> bool:
+def is_meant_to_erase(request: BulkStep, selection: job_selection.JobSelection) -> bool:
     """Whether a bulk delete selects as an erasure does, and so leaves no match on purpose."""
     return (
         request.action == "delete"
@@ -120,7 +119,9 @@ def is_meant_to_erase(request: BulkStep, selection: JobSelection) -> bool:
     )
 
 
-def check_remains(request: BulkStep, selection: JobSelection) -> TransactionPlan[BulkProgress]:
+def check_remains(
+    request: BulkStep, selection: job_selection.JobSelection
+) -> TransactionPlan[BulkProgress]:
     """Continues a bulk delete with a search that ends at the first match that the delete has left."""
     scope = yield from _read_scope(request.queue, with_history=True).run()
     skipped = {*_ORPHAN_TABLES}
@@ -163,10 +164,10 @@ def _run_page(
     request: BulkStep, scope: _Scope, position: _Position
 ) -> TransactionPlan[BulkProgress]:
     """Advances `position`, and clears its `number` and `text` at the end of a place."""
-    criteria = PeekCriteria(
+    criteria = browse.PeekCriteria(
         properties=request.properties, group_id=request.group_id, message_id=request.message_id
     )
-    selection = JobSelection(criteria=criteria, is_erasure=True)
+    selection = job_selection.JobSelection(criteria=criteria, is_erasure=True)
     place = _PLACES[position.place]
     if place in _ORPHAN_TABLES:
         position.number = yield from janitor.delete_orphans_chunk(

@@ -44,7 +44,14 @@ from mqlite.engine.state.state_ranges import (
     INDEX_RANGE_CONDITIONS,
 )
 from mqlite.engine.statements import LockKeySpec, Sql, no_text_index
-from mqlite.engine.steps import IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Row, Statement
+from mqlite.engine.steps import (
+    IN_APP_TRANSACTION,
+    ExecuteMany,
+    OperationSteps,
+    Row,
+    Statement,
+    bind,
+)
 
 
 def overtaken_seq_sql(message: str) -> str:
