@@ -12,7 +12,7 @@ OLD, NEW = 'subject == "placed"', 'subject != ""'
 
 @pytest.fixture
 def mq(world):
-    with world.mq.blocking() as mq:
+    with (world.mq if isinstance(world.mq, mqlite.MQ) else world.handle).blocking() as mq:
         yield mq
 
 
