@@ -303,6 +303,12 @@ CREATE INDEX mqlite_task_events_job ON mqlite_task_events (seq, ordinal);
 CREATE INDEX mqlite_task_events_named ON mqlite_task_events (event_id, seq) WHERE event_id <> '';
 CREATE INDEX mqlite_task_events_root ON mqlite_task_events (root_seq, id);
 
+-- One row for each event that was emitted inside a step.
+CREATE TABLE mqlite_event_steps (
+    id        INTEGER PRIMARY KEY,
+    step_name TEXT NOT NULL
+) STRICT;
+
 -- One row for each link from a job to a predecessor or a child.
 CREATE TABLE mqlite_dependencies (
     job_id   TEXT NOT NULL,

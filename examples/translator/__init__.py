@@ -8,5 +8,5 @@ curl localhost:8000/acme/documents/ID
 curl -N localhost:8000/acme/documents/ID/events    # or open .../ID/view in a browser
 curl -X POST localhost:8000/acme/documents/ID/cancel
 curl -X POST localhost:8000/acme/documents/ID/rerun
-curl -X PUT localhost:8000/acme/hold
+curl -X PUT localhost:8000/acme/pause
 """

@@ -18,8 +18,7 @@ app = mqlite.App("translator.db", concurrency=16, inherit_properties=["tenant"])
 def page(tenant: str, document_id: str, number: int, text: str) -> str:
     task = mqlite.current_task()
     try:
-        with urlopen(API_URL, text.encode(), timeout=30) as response:
-            translation: str = response.read().decode()
+        return task.step("translate", translate, number, text)
     except HTTPError as error:
         if error.code == 429:
             task.pause_limit(int(error.headers["Retry-After"]))
@@ -27,8 +26,15 @@ def page(tenant: str, document_id: str, number: int, text: str) -> str:
         if error.code == 422:
             raise reject(document_id, "the API has rejected a page") from None
         raise
-    task.emit({"page": number, "text": translation}, id="translated")
-    return translation
+
+
+def translate(number: int, text: str) -> str:
+    lines: list[str] = []
+    with urlopen(API_URL, text.encode(), timeout=30) as response:
+        for line in response:
+            lines.append(line.decode())
+            mqlite.current_task().emit({"page": number, "text": lines[-1]})
+    return "".join(lines)
 
 
 def reject(document_id: str, reason: str) -> mqlite.Reject:
@@ -37,7 +43,7 @@ def reject(document_id: str, reason: str) -> mqlite.Reject:
     return mqlite.Reject(reason)
 
 
-@app.task(priority=1)
+@app.task(priority=1, retain="30d", keep_workflow=True)
 def document(tenant: str, upload_id: str) -> list[str]:
     task = mqlite.current_task()
     try:

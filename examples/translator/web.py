@@ -1,5 +1,5 @@
 """The routes. A real service takes the tenant from the user's credentials, not from the path, and
-lets only its operators hold a tenant."""
+lets only its operators pause a tenant."""
 
 import json
 from collections.abc import AsyncIterator
@@ -50,7 +50,8 @@ async def events(
         yield "retry: 500\n\n"
         with suppress(TimeoutError):  # The browser reconnects, before a proxy cuts it off.
             async for event in job.aevents(after=last_event_id, timeout="25s"):
-                yield f"id: {event.number}\ndata: {json.dumps(event.value)}\n\n"
+                data = event.value | {"step": event.step, "run": event.run}
+                yield f"id: {event.number}\ndata: {json.dumps(data)}\n\n"
             yield f"event: end\ndata: {(await job.astatus()).state}\n\n"
 
     return StreamingResponse(stream(), media_type="text/event-stream")
@@ -75,13 +76,13 @@ async def rerun(tenant: str, id: UUID) -> dict[str, str]:
     return {"id": (await document.get_job(job).arerun()).id}
 
 
-@api.put("/{tenant}/hold", status_code=204)
-async def hold(tenant: str) -> None:
+@api.put("/{tenant}/pause", status_code=204)
+async def pause(tenant: str) -> None:
     await app.amq.pause_property("tenant", tenant)
 
 
-@api.delete("/{tenant}/hold", status_code=204)
-async def release(tenant: str) -> None:
+@api.delete("/{tenant}/pause", status_code=204)
+async def resume(tenant: str) -> None:
     await app.amq.resume_property("tenant", tenant)
 
 

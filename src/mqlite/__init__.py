@@ -149,6 +149,7 @@ if TYPE_CHECKING:
         SubscriptionInfo as SubscriptionInfo,
         TopicInfo as TopicInfo,
     )
+    from .types.reruns import RerunPlan as RerunPlan
     from .types.schedules import Schedule as Schedule, ScheduleRun as ScheduleRun
     from .types.values import StoredValue as StoredValue
     from .wire.responses import BrokerStatus as BrokerStatus
@@ -178,6 +179,7 @@ else:
         "types.job_steps": "JobStep",
         "types.controls": "LimitInfo PausedProperty PausedTask",
         "types.jobs": "Job JobPage Limit OutJob",
+        "types.reruns": "RerunPlan",
         "types.keys": "AccessKey CreatedKey KeyPage generate_key_id",
         "types.messages": """
             DeliveryStatus Failure MessageData MessageStatus MoveResult OutMessage PeekedMessage

@@ -141,6 +141,10 @@ ENDPOINTS = [
         f"/mqlite.v1.QueueService/{name}"
         for name in ["ListPausedProperties", "SaveEvents", "ReadEvents", "GetTimeline"]
     ),
+    *(
+        f"/mqlite.v1.AdminService/{name}"
+        for name in ["PreviewRerun", "GetRerunCalls", "ListRerunSteps"]
+    ),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

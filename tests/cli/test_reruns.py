@@ -38,6 +38,7 @@ def test_both_jobs_name_each_other(ok):
         (["old", "--from-step=pack"], "no stored step 'pack'; it has 'charge', 'ship'"),
         (["old", "--kwargs={"], "--kwargs must be JSON"),
         (["old", "--kwargs=[]"], "kwargs must be a dict"),
+        (["old", "--resume", "--dry-run"], "continues only a canceled job"),
         (["private"], "were not kept"),
         (["nobody"], "does not exist"),
     ],
@@ -61,3 +62,13 @@ def test_the_app_tells_which_arguments_are_needed(process, tmp_path, database, m
     assert (refused.returncode, unchecked.returncode) == (1, 0)
     assert "needs 'cents' in kwargs" in refused.stderr
     assert "lacks any lost one" in unchecked.stderr
+
+
+def test_the_command_says_which_completed_steps_run_again(cli, ok):
+    command = ("jobs", "rerun", "old", "--keep=ship")
+    said = "completed steps that run again: charge\n"
+    assert ok(*command, "--dry-run") == f"kept steps: ship\n{said}dry run: nothing was enqueued\n"
+    assert json.loads(ok(*command, "--dry-run", "--output=json"))["repeated"] == ["charge"]
+    assert "reruns" not in ok("jobs", "show", "old")
+    assert said in cli(*command).err
+    assert said in cli(*command, "--output=json").err

@@ -14,7 +14,7 @@ import mqlite
 from console.tab import Tab
 from console.test_steps import bar, held
 from contract.test_job_events import emit, lease
-from mqlite import AttemptReport
+from mqlite import AttemptReport, testing
 from mqlite.embedded import Embedded
 from mqlite.requests.activity import ListAttempts
 from mqlite.requests.resumable import Gather, Park, SaveCheckpoint
@@ -200,7 +200,6 @@ def test_a_job_is_rerun_from_a_step(tab: Tab, mq: Embedded) -> None:
     tab.go("#/jobs/order")
     tab.click("Rerun")
     expect(tab.page.get_by_role("option")).to_have_text(["The start", "charge", "label"])
-    tab.answer("Rerun")
     tab.see("holds its unique key")
     tab.check_looks()
     tab.answer("Cancel")
@@ -208,6 +207,7 @@ def test_a_job_is_rerun_from_a_step(tab: Tab, mq: Embedded) -> None:
     mq.cancel_job(holder.id)
     bar(tab, "label").click()
     tab.click("Rerun from here")
+    tab.see("Completed steps that run again: label")
     tab.fill("Arguments to replace", '{"city": "Bern"}')
     tab.answer("Rerun")
     tab.see("which may stand for the old arguments")
@@ -217,6 +217,77 @@ def test_a_job_is_rerun_from_a_step(tab: Tab, mq: Embedded) -> None:
     assert "Bern" in mq.get_job(rerun).arguments
     tab.click("order")
     expect(tab.page.get_by_role("link", name=rerun)).to_be_visible()
+
+
+def test_a_rerun_shows_what_it_repeats_and_offers_no_refused_step(tab: Tab, mq: Embedded) -> None:
+    mq.enqueue("orders", id="order", retain="30d")
+    save(mq, first := held(mq), "<b>charge")
+    mq.do(Gather(**first, name="pages", jobs=[mqlite.job("orders")]))
+    mq.complete(*held(mq).values())
+    save(mq, second := held(mq), "publish")
+    mq.complete(*second.values())
+    mq.clock.advance(2 * 86_400_000)
+    mq.maintain()
+    tab.go("#/jobs/order")
+    bar(tab, "publish").click()
+    tab.see("result of publish")
+    expect(tab.page.get_by_role("button", name="Rerun from here")).to_have_count(0)
+    tab.click("Rerun")
+    expect(tab.page.get_by_role("option")).to_have_text(["The start", "<b>charge", "pages"])
+    tab.see("Completed steps that run again: <b>charge, pages, publish")
+    tab.page.get_by_label("Keep <b>charge").check()
+    tab.see("Kept steps: <b>charge")
+    tab.check_looks()
+    tab.answer("Rerun")
+    expect(bar(tab, "<b>charge")).to_have_attribute("aria-label", "<b>charge, kept")
+
+
+def test_a_canceled_job_is_resumed(tab: Tab, mq: Embedded) -> None:
+    mq.enqueue("orders", id="order")
+    save(mq, held(mq), "charge")
+    mq.cancel_job("order")
+    mq.clock.advance(1000)
+    tab.go("#/jobs/order")
+    tab.click("Rerun")
+    tab.see("No completed step runs again")
+    tab.see("new idempotency key")
+    tab.answer("Rerun")
+    expect(bar(tab, "charge")).to_have_attribute("aria-label", "charge, kept")
+
+
+def test_a_parent_explains_its_pauses_and_its_childs_failure(tab: Tab, mq: Embedded) -> None:
+    app = mqlite.App(mq, retries=0)
+
+    @app.task(name="page")
+    def page():
+        raise KeyError("no such language")
+
+    document = app.task(
+        lambda: mqlite.current_task().gather("pages", [page.job()]), name="document"
+    )
+    job = document.using(id="order", properties={"tenant": "a"}).enqueue()
+    mq.pause_task("page")
+    with testing.open_app(app, mq):
+        testing.work(app)
+    mq.pause_property("tenant", "a")
+    tab.go("#/jobs/order")
+    tab.see("It cannot run, because tenant=a is paused")
+    tab.see("1 of its children cannot start, because their task is paused")
+    top, timeline = (tab.page.locator(each) for each in (".identity", ".gantt"))
+    expect(top).to_contain_text(re.compile("order.*tenant=a"))
+    assert top.bounding_box()["y"] < timeline.bounding_box()["y"]
+    tab.check_looks()
+    mq.resume_property("tenant", "a"), mq.resume_task("page")
+    with testing.open_app(app, mq):
+        testing.work(app)
+    job.rerun(id="again")
+    tab.page.reload()
+    tab.see('raise KeyError("no such language")')
+    expect(tab.page.locator(".notice.info")).to_have_text(re.compile("rerun as again.*Retry$"))
+    tab.check_looks()
+    tab.go("#/jobs?state=failed")
+    tab.click("Retry matching")
+    tab.see("Already rerun: order")
 
 
 def test_a_held_property_is_resumed(tab: Tab, mq: Embedded) -> None:
@@ -235,7 +306,7 @@ def test_an_older_broker_still_has_a_timeline(tab: Tab, mq: Embedded) -> None:
     save(mq, first, "charge", 1)
     mq.complete(*first.values(), attempt=report(1000))
     tab.page.route(
-        re.compile("GetTimeline|ReadEvents|ListPausedProperties"),
+        re.compile("ListRerunSteps|GetTimeline|ReadEvents|ListPausedProperties"),
         lambda route: route.fulfill(
             status=404, json={"code": "not_found", "message": "no such path"}
         ),

@@ -1,5 +1,6 @@
 """examples/translator streams to a real browser, through a restarted server and a killed worker."""
 
+import json
 import os
 import signal
 import sys
@@ -18,7 +19,7 @@ start = test_examples.start
 PATIENCE_MS = PATIENCE_S * 1000
 
 
-def test_pages_arrive_once_each_and_can_be_held_and_translated_again(chromium, start):
+def test_pages_arrive_once_each_and_can_be_paused_and_translated_again(chromium, start):
     python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES))
     api_url = python("translator.mock_api", "0").stdout.readline().strip()
     port = str(free_port())
@@ -53,7 +54,7 @@ def test_pages_arrive_once_each_and_can_be_held_and_translated_again(chromium, s
         serve(), work()
         expect_whole_document()
 
-        assert api.put(f"{tenant}/hold").status == 204
+        assert api.put(f"{tenant}/pause").status == 204
         second = f"{tenant}/documents/{api.post(f'{first}/rerun').json()['id']}"
         other = f"{tenant}-other/documents"
         other += f"/{api.post(other, data=['x']).json()['id']}"
@@ -61,5 +62,24 @@ def test_pages_arrive_once_each_and_can_be_held_and_translated_again(chromium, s
         assert api.get(second).json()["pages"] == 0
         assert api.get(second.replace("acme", "acme-other") + "/events").status == 404
         page.goto(f"{second}/view")
-        assert api.delete(f"{tenant}/hold").status == 204
+        assert api.delete(f"{tenant}/pause").status == 204
         expect_whole_document()
+
+
+def test_the_view_shows_only_the_last_run_of_each_step(chromium):
+    events = [("a", 1, "Rent "), ("a", 1, "is high. "), ("b", 1, "You"), ("b", 2, "Leave.")]
+    stream = "".join(
+        f"data: {json.dumps({'page': 1, 'step': step, 'run': run, 'text': text})}\n\n"
+        for step, run, text in events
+    )
+    with chromium.new_context() as browser:
+        page = browser.new_page()
+        page.route("**/view", lambda route: route.fulfill(path=EXAMPLES / "translator/view.html"))
+        page.route(
+            "**/events",
+            lambda route: route.fulfill(
+                content_type="text/event-stream", body=f"{stream}event: end\ndata: completed\n\n"
+            ),
+        )
+        page.goto(f"http://127.0.0.1:{free_port()}/view")
+        expect(page.locator("li")).to_have_text("Rent is high. Leave.", timeout=PATIENCE_MS)

@@ -93,7 +93,7 @@ def store_jobs(mq, chance):
         waiting, canceled = own.enqueue(text, "signal"), own.enqueue(text, "gather signal")
         waiting.signal("first", text)
         own.using(keep_arguments=False).enqueue(text)
-        own.using(unique=marker).enqueue(text * 5)
+        own.using(unique=marker, keep_workflow=True).enqueue(text * 5)
         for ending in "fail", "signal":
             app.enqueue_batch(
                 mqlite.chain(own.job(text, ending), own.job(text), on_cancel=own.job(text))

@@ -339,3 +339,82 @@ def test_the_rerun_of_a_schedules_run_is_no_run(world, mq):
     mq.rerun_job(run)
     finish(mq)
     assert mq.schedule_runs("s", queue="q") == before
+
+
+def bulk_retry(mq, **options):
+    """Returns the count and the jobs that were left out, which a dry run must predict."""
+    results = []
+    for dry_run in (True, False):
+        reports = []
+        count = mq.retry_matching(
+            state="failed", dry_run=dry_run, progress=reports.append, **options
+        )
+        results.append((count, [*reports[-1].already_rerun]))
+    assert results[0] == results[1]
+    return results[0]
+
+
+@pytest.mark.parametrize(
+    ("endings", "expected"),
+    [
+        (["queued"], (0, ["0"])),
+        (["completed"], (0, ["0"])),
+        (["deleted"], (0, ["0"])),
+        (["canceled"], (1, [])),
+        (["failed"], (1, ["0"])),
+        (["failed", "completed"], (0, ["0", "1"])),
+    ],
+)
+def test_a_bulk_retry_leaves_out_a_job_that_was_rerun(mq, endings, expected):
+    mq.enqueue("q", CALL, id="0")
+    finish(mq, "failed")
+    for number, ending in enumerate(endings):
+        new = mq.rerun_job(str(number), id=str(number + 1))
+        if ending == "deleted":
+            mq.delete_matching(job=new.id)
+        elif ending != "queued":
+            finish(mq, ending)
+    assert bulk_retry(mq) == expected
+    if expected[1]:
+        with pytest.warns(UserWarning, match="a rerun has taken over .*: '0'"):
+            mq.retry_matching(queue="q")
+        assert bulk_retry(mq, job="0") == (1, [])
+
+
+@pytest.mark.filterwarnings("ignore:.*has an id of its own")
+@pytest.mark.parametrize("rerun", ["parent", "child"])
+def test_a_bulk_retry_does_not_repeat_a_reruns_work_through_a_gather(mq, rerun):
+    mq.enqueue("q", CALL, id="parent")
+    ask(mq, Gather, one(mq, "q"), name="g", jobs=[job("kids", id="child")])
+    finish(mq, "failed", "kids")
+    save(
+        mq,
+        message := one(mq, "q"),
+        "gather",
+        "g",
+        msgspec.to_builtins(mq.get_job("child")),
+        fatal=True,
+    )
+    message.reject("JobFailed")
+    mq.rerun_job(rerun)
+    assert bulk_retry(mq, restore=True) == (0, ["parent", "child"])
+
+
+def test_a_canceled_job_is_previewed_and_resumed_and_keeps_all_warnings(mq):
+    mq.enqueue("q", CALL, id="old")
+    save(mq, one(mq, "q"), "step", "charge")
+    mq.cancel_job("old")
+    assert (
+        mq.preview_rerun("old").repeated
+        == mq.preview_rerun("old", keep=["charge"]).kept
+        == ["charge"]
+    )
+    [warning] = mq.preview_rerun("old", resume=True).warnings
+    with pytest.warns(UserWarning, match="idempotency key"):
+        mq.rerun_job("old", resume=True, id="new")
+    assert names(mq, "new") == ["charge"]
+    assert "already exists" in mq.preview_rerun("old", id="new").warnings[0]
+    message = one(mq, "q")
+    for text in ("first", "second", "first"):
+        ask(mq, SaveStepErrors, message, errors={0: {"warning": text}})
+    assert mq.get_job("new").warning == f"{warning}. first. second"

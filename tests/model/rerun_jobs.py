@@ -70,7 +70,7 @@ class RerunJobModel(ControlledJobModel):
         given = self._rerun_of(job, new_id)
         try:
             with warnings.catch_warnings():
-                warnings.filterwarnings("ignore", "the new job needs signal")
+                warnings.filterwarnings("ignore", "the new job needs signal|.*has an id of its own")
                 real = self.mq.rerun_job(job.given.id, from_step=from_step, id=new_id)
         except mqlite.InvalidArgument as error:
             if "holds its unique key" in str(error):

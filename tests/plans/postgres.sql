@@ -110,9 +110,6 @@ DELETE FROM mqlite_cancel_steps WHERE call_key = ANY (ARRAY(SELECT jsonb_array_e
 -- cancel_calls.LOCK_CALLS (skip_locked)
 SELECT call_key, status FROM mqlite_cancel_calls WHERE call_key = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) FOR UPDATE SKIP LOCKED;
 
--- cancel_calls.SELECT_CHILDREN (no_lock)
-SELECT after_id FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND place < 0;
-
 -- cancel_calls.SELECT_KEYS (no_lock)
 SELECT call_key, step_id FROM mqlite_cancel_steps WHERE step_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
 
@@ -268,9 +265,15 @@ SELECT topic FROM mqlite_subscriptions WHERE queue_id = $1;
 
 -- checkpoint_listing.SELECT_CHILD_STATES (no_lock, uses_jobs_table)
     SELECT j.seq, CASE WHEN j.retain_ms = -1 THEN NULL WHEN j.phase <> 'open' THEN j.phase
-        ELSE CASE (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, length(j.error), coalesce(length(j.result), 0)
+        ELSE CASE (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq) WHEN 'active' THEN 'queued' WHEN 'locked' THEN 'running' WHEN 'deferred' THEN 'deferred' WHEN 'scheduled' THEN 'scheduled' WHEN 'dead_lettered' THEN 'failed' END END, length(j.error), coalesce(length(j.result), 0),
+           CASE WHEN j.forget_at = 0 THEN coalesce(CASE WHEN (SELECT pause.task FROM mqlite_paused_tasks AS pause WHERE pause.task = j.subject) IS NOT NULL THEN 'task'
+        WHEN CASE WHEN (SELECT digest FROM mqlite_paused_properties WHERE digest > '' ORDER BY digest LIMIT 1) IS NOT NULL THEN (
+        SELECT own.digest FROM mqlite_job_properties AS own WHERE own.seq = j.seq
+           AND (SELECT pause.digest FROM mqlite_paused_properties AS pause WHERE pause.digest = own.digest) IS NOT NULL LIMIT 1) END IS NOT NULL THEN 'property' END,
+               CASE WHEN j.limit_key <> '' AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) > $1 THEN 'limit' END,
+               (SELECT 'queue' FROM mqlite_queues AS q WHERE q.id = j.queue_id AND q.paused = 1)) END
       FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.after_id
-     WHERE d.job_id = $1 AND d.place >= $2 AND d.place < $3 ORDER BY d.place;
+     WHERE d.job_id = $2 AND d.place >= $3 AND d.place < $4 ORDER BY d.place;
 
 -- checkpoint_listing.SELECT_GATHER (no_lock)
 SELECT id, children FROM mqlite_checkpoints WHERE job_id = $1 AND name = $2 AND kind = 'gather';
@@ -388,6 +391,11 @@ SELECT length(CAST($1 AS TEXT));
      WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND a.forget_at + 0 = 0 AND j.phase || '' = 'blocked' AND j.parked_in > 0
        AND d.place >= j.parked_in * -10000 AND d.place < (j.parked_in - 1) * -10000;
 
+-- child_jobs.SELECT_RERUNS (no_lock, uses_jobs_table)
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND j.forget_at + 0 = 0 AND (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq + 0 AND note.kind = 'rerun_of' LIMIT 1) IS NOT NULL;
+
 -- child_jobs.SELECT_WAITING_AHEAD (no_lock)
     SELECT job_id, subject FROM (
         SELECT job_id, subject, state FROM mqlite_messages
@@ -432,7 +440,7 @@ UPDATE mqlite_finished SET queue_id = 0 WHERE seq = ANY (ARRAY(SELECT jsonb_arra
        AND child.error = 'its parent was canceled';
 
 -- chunks.SELECT_IF_TOO_LARGE (no_lock, uses_jobs_table)
-SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_task_events WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($8::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(data)), 0) FROM mqlite_task_events WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($9::text::jsonb)::bigint))) > 33554432;
+SELECT 1 WHERE (SELECT coalesce(sum(body_size), 0) FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(body_size), 0) FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_failures WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($3::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($4::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_dependencies AS d ON d.after_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($5::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT 1 FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($6::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(c.value)), 0) FROM mqlite_jobs AS j JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($7::text::jsonb)::bigint))) > 33554432 OR (SELECT 1 FROM mqlite_task_events WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($8::text::jsonb)::bigint)) LIMIT 1 OFFSET 4000) IS NOT NULL OR (SELECT coalesce(sum(length(data)), 0) FROM mqlite_task_events WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($9::text::jsonb)::bigint))) > 33554432 OR (SELECT coalesce(sum(length(data)), 0) FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($10::text::jsonb)::bigint))) > 33554432;
 
 -- claim_sql.ANY_READY (no_lock)
 SELECT 1 FROM mqlite_messages AS this WHERE
@@ -2056,6 +2064,12 @@ UPDATE mqlite_checkpoints SET id = -id WHERE job_id = $1 AND name = $2 AND kind 
     VALUES ($1, $2, $3, 'completed', $4, $5)
     ON CONFLICT (job_id, name, kind) DO UPDATE SET value = excluded.value;
 
+-- hidden_records.SELECT_ALL (no_lock)
+SELECT id, job_id, kind FROM mqlite_checkpoints WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND id + 0 < 0;
+
+-- hidden_records.SELECT_VALUES (no_lock)
+SELECT id, value FROM mqlite_checkpoints WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
+
 -- insertion.INSERT_MESSAGES_PREFIX + GROUPED_PLACEHOLDERS (write, may_wait_for_row_lock)
 INSERT INTO mqlite_messages (queue_id, state, sort_at, visible_at, enqueued_at, ttl_ms, expires_at, group_id, body_size, message_id, subject, correlation_id, reply_to, content_type, priority, payload_id, properties, body, line, head, job_id) VALUES  ($1, $2, $3, $4, $5, $6, $7, nullif($8, ''), $9, $10, $11, $12, $13, $14, $15, nullif($16, 0), $17, $18, $19, $20, '');
 
@@ -2138,6 +2152,9 @@ DELETE FROM mqlite_locks WHERE hash = ANY (ARRAY(SELECT jsonb_array_elements_tex
 -- janitor.DELETE_ORPHANS[mqlite_canceled_runs] (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_canceled_runs WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_canceled_runs.id);
 
+-- janitor.DELETE_ORPHANS[mqlite_event_steps] (write, may_wait_for_row_lock)
+    DELETE FROM mqlite_event_steps WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_task_events AS e WHERE e.id = mqlite_event_steps.id);
+
 -- janitor.DELETE_ORPHANS[mqlite_failures] (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_failures WHERE id > $1 AND id <= $2 AND
     NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_failures.seq)
@@ -2178,6 +2195,9 @@ DELETE FROM mqlite_receipts WHERE seq = $1 AND digest = $2;
 
 -- janitor.SELECT_ANY_ORPHAN[mqlite_canceled_runs] (no_lock, uses_jobs_table)
 SELECT 1 FROM mqlite_canceled_runs WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = mqlite_canceled_runs.id) LIMIT 1;
+
+-- janitor.SELECT_ANY_ORPHAN[mqlite_event_steps] (no_lock)
+SELECT 1 FROM mqlite_event_steps WHERE id > $1 AND id <= $2 AND NOT EXISTS (SELECT 1 FROM mqlite_task_events AS e WHERE e.id = mqlite_event_steps.id) LIMIT 1;
 
 -- janitor.SELECT_ANY_ORPHAN[mqlite_failures] (no_lock, uses_jobs_table)
 SELECT 1 FROM mqlite_failures WHERE id > $1 AND id <= $2 AND
@@ -2220,6 +2240,9 @@ SELECT 1 FROM mqlite_schedule_limits WHERE id > $1 AND id <= $2 AND NOT EXISTS (
 
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_canceled_runs] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_canceled_runs WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
+
+-- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_event_steps] (no_lock)
+SELECT max(id) FROM (SELECT id FROM mqlite_event_steps WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
 
 -- janitor.SELECT_LAST_ID_IN_CHUNK[mqlite_failures] (no_lock)
 SELECT max(id) FROM (SELECT id FROM mqlite_failures WHERE id > $1 ORDER BY id LIMIT nullif($2::bigint, -1)) AS chunk;
@@ -2367,6 +2390,10 @@ SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_a
         (seq, root_seq, ordinal, run, run_id, run_offset, attempt, emitted_at, event_id, data) VALUES
  ($1, $2, $3, $4, $5, $6, $7, $8, $9, $10);
 
+-- job_events.INSERT_STEPS (write, may_wait_for_row_lock)
+    INSERT INTO mqlite_event_steps (id, step_name)
+    SELECT id, $1 FROM mqlite_task_events WHERE seq = $2 AND ordinal > $3 AND ordinal <= $4;
+
 -- job_events.LOCK_ROOT_AND_SELECT_LAST (advisory, may_wait_for_row_lock, locks engine)
     SELECT ordinal, run, run_id, run_offset FROM mqlite_task_events
      WHERE CAST($1 AS TEXT) <> '' AND seq = $2 ORDER BY ordinal DESC LIMIT 1;
@@ -2377,7 +2404,8 @@ SELECT job_id, call_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_a
      WHERE d.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND d.place < 0 AND child.parent_id = d.job_id;
 
 -- job_events.SELECT_EVENTS (no_lock, uses_jobs_table)
-    SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at
+    SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at,
+           (SELECT s.step_name FROM mqlite_event_steps AS s WHERE s.id = e.id)
       FROM mqlite_task_events AS e JOIN mqlite_jobs AS j ON j.seq = e.seq
      WHERE e.id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY e.id;
 
@@ -2526,11 +2554,14 @@ DELETE FROM mqlite_job_notes WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_
         SELECT id FROM mqlite_job_notes WHERE seq = $1 AND kind = $2
          ORDER BY id DESC LIMIT 1 OFFSET $3);
 
--- job_notes.MOVE_LINKS (write, may_wait_for_row_lock)
-UPDATE mqlite_job_notes SET seq = $1 WHERE seq = $2 AND kind IN ('rerun', 'rerun_of');
+-- job_notes.MOVE_LASTING (write, may_wait_for_row_lock)
+UPDATE mqlite_job_notes SET seq = $1 WHERE seq = $2 AND kind IN ('rerun', 'rerun_of', 'workflow', 'warning');
 
--- job_notes.SELECT_RERUNS (no_lock)
-SELECT data FROM mqlite_job_notes WHERE seq = $1 AND kind = 'rerun' ORDER BY id;
+-- job_notes.SELECT_OF_JOBS (no_lock)
+SELECT seq, data FROM mqlite_job_notes WHERE kind = $1 AND seq = ANY (ARRAY(SELECT jsonb_array_elements_text($2::text::jsonb)::bigint));
+
+-- job_notes.SELECT_OF_KIND (no_lock)
+SELECT data FROM mqlite_job_notes WHERE seq = $1 AND kind = $2 ORDER BY id;
 
 -- job_phases.ACTIVATE (write, may_wait_for_row_lock)
     UPDATE mqlite_messages SET state = 'active' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND state || '' = 'deferred'
@@ -2618,10 +2649,7 @@ SELECT (SELECT CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.prope
 UPDATE mqlite_job_properties SET properties = $1 WHERE seq = $2 AND properties <> '';
 
 -- job_reruns.PROTECT_ORIGINAL (keep, may_wait_for_row_lock, uses_jobs_table)
-    SELECT priority, retain_ms, expire_running, keep_arguments, if_failed, former_key, debounce_key,
-           concurrency, rate, per_ms, arguments
-      FROM mqlite_jobs WHERE job_id = $1 AND retain_ms <> -1
- FOR KEY SHARE;
+SELECT seq FROM mqlite_jobs WHERE job_id = $1 FOR KEY SHARE;
 
 -- job_reruns.SELECT_LIMIT_OPTIONS (no_lock)
 SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = $1;
@@ -2630,6 +2658,11 @@ SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = $1;
     SELECT CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_messages WHERE seq = $1
     UNION ALL
     SELECT CASE WHEN payload_id IS NULL THEN body ELSE (SELECT p.body FROM mqlite_payloads AS p WHERE p.id = payload_id) END, message_id, coalesce(group_id, ''), subject, correlation_id, reply_to, content_type, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properties FROM mqlite_payloads AS p WHERE p.id = payload_id) END, priority FROM mqlite_finished WHERE seq = $1;
+
+-- job_reruns.SELECT_OPTIONS (no_lock, uses_jobs_table)
+    SELECT priority, retain_ms, expire_running, keep_arguments, if_failed, former_key, debounce_key,
+           concurrency, rate, per_ms, arguments, lease_until, followed
+      FROM mqlite_jobs WHERE job_id = $1 AND retain_ms <> -1;
 
 -- job_results.SELECT_FREED_BYTES (no_lock)
     SELECT coalesce(sum(body_size), 0) FROM mqlite_messages
@@ -2673,11 +2706,13 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
 
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
     SELECT job_id, lease_until, (
-    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0
+    SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL, (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = mqlite_jobs.seq + 0 AND note.kind = 'workflow' LIMIT 1) IS NOT NULL
+      FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0
  FOR UPDATE SKIP LOCKED;
 
 -- job_retention.SELECT_EXPIRED (skip_locked, uses_jobs_table)
-    SELECT seq, job_id FROM mqlite_jobs
+    SELECT seq, job_id, awaited FROM mqlite_jobs
      WHERE forget_at > 0 AND forget_at <= $1 ORDER BY forget_at LIMIT nullif($2::bigint, -1)
  FOR UPDATE SKIP LOCKED;
 
@@ -2821,7 +2856,7 @@ SELECT j.error, j.result,
         WHERE note.seq = j.seq AND note.kind = 'canceled_by' ORDER BY note.id DESC LIMIT 1) END,
     (SELECT note.data FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'updated_by' ORDER BY note.id DESC LIMIT 1),
-    (SELECT note.data FROM mqlite_job_notes AS note
+    (SELECT note.id FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'warning' ORDER BY note.id DESC LIMIT 1),
     (SELECT note.data FROM mqlite_job_notes AS note
         WHERE note.seq = j.seq AND note.kind = 'rerun_of' ORDER BY note.id DESC LIMIT 1),
@@ -2915,7 +2950,9 @@ UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jso
     UPDATE mqlite_jobs SET phase = 'open' WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
-              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq);
+              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq),
+              (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = mqlite_jobs.seq + 0 AND note.kind = 'workflow' LIMIT 1) IS NOT NULL;
 
 -- job_updates.COPY_ARGUMENTS (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET arguments = (
@@ -3020,6 +3057,24 @@ SELECT seq FROM mqlite_jobs WHERE call_id >= 0 AND phase >= $1
 SELECT seq FROM mqlite_jobs WHERE call_id >= 0 AND phase <= $1
             AND (phase, seq) > ($1, $2)
          ORDER BY phase ASC, seq ASC LIMIT nullif($3::bigint, -1);
+
+-- kept_workflows.LOCK_CHILDREN (skip_locked, uses_jobs_table)
+    SELECT job_id FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0
+ FOR UPDATE SKIP LOCKED;
+
+-- kept_workflows.REPLACE_BODY (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_job_notes SET data = $1 WHERE seq = $2 AND kind = 'workflow'
+       AND 1 = (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = $3);
+
+-- kept_workflows.RESET_RETENTION (write, may_wait_for_row_lock, uses_jobs_table)
+    UPDATE mqlite_jobs SET forget_at = greatest(finished_at + retain_ms, lease_until + 20000)
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)));
+
+-- kept_workflows.SELECT_PARENTS (no_lock, uses_jobs_table)
+    SELECT d.after_id, j.job_id, j.awaited, CASE WHEN (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq + 0 AND note.kind = 'workflow' LIMIT 1) IS NOT NULL THEN j.forget_at END
+      FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+     WHERE d.after_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND d.place + 0 < 0;
 
 -- key_guards.SELECT_JOB_IDS (no_lock, uses_jobs_table)
     SELECT (SELECT q.name FROM mqlite_queues AS q WHERE q.id = queue_id), seq, job_id FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint))
@@ -3875,6 +3930,25 @@ DELETE FROM mqlite_messages WHERE seq = $1;
     SELECT seq, lock_token, locked_until FROM mqlite_messages
      WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND queue_id = $2 AND state || '' = 'locked';
 
+-- replaced_jobs.SELECT_FAILED_PARENTS (no_lock, uses_jobs_table)
+    SELECT child.seq, parent.seq FROM mqlite_jobs AS child
+     JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
+     WHERE child.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND parent.phase || '' = 'failed'
+       AND parent.enqueued_at <= child.enqueued_at;
+
+-- replaced_jobs.SELECT_FATAL_CHILDREN (no_lock, uses_jobs_table)
+    SELECT j.seq, child.seq FROM mqlite_jobs AS j
+     JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id
+     JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
+     JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND c.fatal = 1 AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children
+       AND child.phase || '' = 'failed';
+
+-- replaced_jobs.SELECT_RERUNS (no_lock, uses_jobs_table)
+    SELECT j.job_id, j.seq, j.phase FROM mqlite_jobs AS j
+     WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq + 0 AND note.kind = 'rerun_of' LIMIT 1) IS NOT NULL;
+
 -- replay_cancels.LOCK_COPIES (for_update, may_wait_for_row_lock)
 SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) FOR UPDATE;
 
@@ -4006,18 +4080,23 @@ UPDATE mqlite_replays SET queue_id = $1, state = $2, subscribes = $3, expr = $4,
  FOR KEY SHARE;
 
 -- rerun_records.SELECT_CHILD_IDS (no_lock)
-SELECT after_id FROM mqlite_dependencies WHERE job_id = $1 AND place >= $2 AND place < $3 ORDER BY place;
+SELECT place, after_id FROM mqlite_dependencies WHERE job_id = $1 AND place < 0;
+
+-- rerun_records.SELECT_LINKED (no_lock, uses_jobs_table)
+    SELECT job_id, phase, error = 'not needed: no job before it has failed' FROM mqlite_jobs
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND enqueued_at <= $2 AND followed + awaited > 0 AND retain_ms >= 0;
 
 -- rerun_records.SELECT_RECORDS (no_lock)
     SELECT id, kind, name, state, saved_at, children, call_id, coalesce(length(value), 0),
-           CASE WHEN kind = 'wait' THEN value END
+           CASE WHEN kind = 'wait' THEN value END, fatal
       FROM mqlite_checkpoints WHERE job_id = $1;
-
--- rerun_records.SELECT_VALUES (no_lock)
-SELECT id, value FROM mqlite_checkpoints WHERE id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));
 
 -- rerun_records.SET_CALL_ID (write, may_wait_for_row_lock)
 UPDATE mqlite_checkpoints SET call_id = $1 WHERE id = $2;
+
+-- rerun_warnings.SELECT_CREATED (no_lock, uses_jobs_table)
+    SELECT job_id, parent_id FROM mqlite_jobs
+     WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND parent_id <> '' AND retain_ms <> -1;
 
 -- restoring.INSERT_FINISHED (write, may_wait_for_row_lock)
     INSERT INTO mqlite_finished (
@@ -4760,6 +4839,11 @@ SELECT seq, CASE WHEN payload_id IS NULL THEN properties ELSE (SELECT p.properti
 -- stored_events.DELETE (write, may_wait_for_row_lock, uses_jobs_table)
     DELETE FROM mqlite_task_events WHERE seq IN (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))));
 
+-- stored_events.DELETE_STEPS (write, may_wait_for_row_lock, uses_jobs_table)
+    DELETE FROM mqlite_event_steps WHERE id IN (
+        SELECT e.id FROM mqlite_jobs AS j JOIN mqlite_task_events AS e ON e.seq = j.seq
+         WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))));
+
 -- stored_events.MOVE[root_seq] (write, may_wait_for_row_lock)
 UPDATE mqlite_task_events SET root_seq = $1 WHERE root_seq = $2;
 
@@ -5218,6 +5302,9 @@ UPDATE mqlite_messages SET state = 'deferred', visible_at = $1, sort_at = 0 WHER
 
 -- waits.LOCK_MESSAGES (skip_locked)
 SELECT queue_id, expires_at, seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) ORDER BY seq FOR UPDATE SKIP LOCKED;
+
+-- waits.SELECT_CHILDREN (no_lock)
+SELECT after_id FROM mqlite_dependencies WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND place < 0;
 
 -- waits.SELECT_CHILDREN_OF_CANCELED (no_lock, uses_jobs_table)
     SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent

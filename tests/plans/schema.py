@@ -33,6 +33,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_job_properties": "property of a job, indexed by a digest",
     "mqlite_job_notes": "log or stack of a run, warning, link to a rerun, or operator who changed a job",
     "mqlite_task_events": "event that a job has emitted",
+    "mqlite_event_steps": "event that was emitted inside a step",
     "mqlite_dependencies": "link from a job to a predecessor or a child",
     "mqlite_checkpoints": "step, checkpoint, wait or signal of a job",
     "mqlite_cancel_calls": "`on_cancel` job that is not enqueued yet",

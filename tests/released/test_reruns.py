@@ -1,15 +1,19 @@
-"""Workers of 0.5.0 run the jobs on both sides of a rerun."""
+"""Reruns next to the workers and brokers of earlier releases."""
 
 import os
 import subprocess
 import sys
+from contextlib import ExitStack, suppress
 
 import pytest
 
 import mqlite
+from mqlite import testing
+from released.test_additions import rows
 from released.test_rollback import source_of
 from support import postgres
-from support.patience import PATIENCE_S
+from support.external import free_port
+from support.patience import PATIENCE_S, eventually, start
 
 pytestmark = pytest.mark.slow
 
@@ -61,3 +65,52 @@ def test_an_older_worker_runs_the_original_and_its_rerun(store, tmp_path):
             shown = subprocess.check_output(show, env=environment, text=True, timeout=PATIENCE_S)
             assert "invoice" in shown
         assert mq.examine() == []
+
+
+@pytest.mark.parametrize("store", ["file", "postgres"])
+def test_tasks_and_reruns_work_through_a_0_6_broker(store, tmp_path):
+    url = postgres.fresh_schema() if store == "postgres" else str(tmp_path / "mq.db")
+    address, app = f"127.0.0.1:{free_port()}", mqlite.App()
+
+    @app.task(unique=True)
+    def speak(text: str) -> None:
+        mqlite.current_task().step("speak", mqlite.current_task().emit, text)
+
+    environment = os.environ | {
+        "MQLITE_DB": url,
+        "MQLITE_TOKENS": "off",
+        "PYTHONPATH": str(source_of("0.6.0")),
+    }
+    command = [sys.executable, "-m", "mqlite", "serve", "--addr", address]
+    with mqlite.open(url) as mq, mqlite.connect(f"http://{address}") as old:
+        with testing.open_app(app, mq):
+            speak.using(id="kept", keep_workflow=True).enqueue("x" * 5000).result()
+        with subprocess.Popen(command, env=environment) as broker, ExitStack() as stack:
+            stack.callback(broker.kill)
+            eventually(lambda: responds(old))
+            remote = mqlite.App(old)
+            task = remote.task(speak.function, unique=True)
+            stack.callback(start(remote.run, handle_signals=False).result)
+            stack.callback(remote.stop)
+            job = task.enqueue("hello")
+            assert [(e.value, e.step) for e in job.events(timeout=PATIENCE_S)] == [("hello", "")]
+            with pytest.warns(UserWarning, match="may stand for the old arguments"):
+                job.rerun(kwargs={"text": "again"}).result(PATIENCE_S)
+            for refused in (
+                job.preview_rerun,
+                lambda: job.rerun(keep="speak", kwargs={"text": ""}),
+                lambda: job.rerun(resume=True),
+                lambda: task.using(keep_workflow=True).enqueue(""),
+            ):
+                with pytest.raises(mqlite.Unsupported):
+                    refused()
+            assert old.delete_matching(job="kept") == 1
+        mq.maintain()
+        assert rows(url, "SELECT seq FROM mqlite_job_notes WHERE kind = 'workflow'") == []
+        assert rows(url, "SELECT id FROM mqlite_event_steps") == []
+        assert mq.examine() == []
+
+
+def responds(client):
+    with suppress(mqlite.Unavailable):
+        return client.list_queues()

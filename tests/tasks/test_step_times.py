@@ -108,3 +108,21 @@ def test_a_step_costs_one_statement_and_a_report_is_bounded(mq):
     assert naming == ["INSERT INTO mqlite_checkpoints", "UPDATE mqlite_jobs SET"]
     names = [step.name for step in mq.do(GetTimeline(id=job.id)).attempts[0].steps]
     assert names == ["load", *(f"row {n}" for n in (*range(99), *range(200, 300)))]
+
+
+@pytest.mark.parametrize("notices", [False, True])
+def test_a_preview_names_the_step_that_a_cancel_has_interrupted(mq, notices):
+    app = mqlite.App(mq)
+
+    def cancel():
+        mq.cancel_job(current_task().id)
+        eventually(lambda: current_task().canceled or not notices)
+
+    task = app.task(lambda: current_task().step("charge", cancel), name="pay")
+    with working(app):
+        for job in [task.enqueue() for _ in range(5)]:
+            eventually(
+                lambda job=job: (
+                    job.status().finished and job.preview_rerun(resume=True).repeated == ["charge"]
+                )
+            )

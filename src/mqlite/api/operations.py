@@ -256,6 +256,7 @@ class BaseMQ(TransactionOperations, BaseHandle):
     list_children = make_sync_method(resumable.list_children)
     retry_job = make_sync_method(jobs.retry_job)
     rerun_job = make_sync_method(reruns.rerun_job)
+    preview_rerun = make_sync_method(reruns.preview_rerun)
     report_progress = make_sync_method(jobs.report_progress)
 
     receive = _receive_method(receiving.receive)
@@ -404,6 +405,7 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     list_children = make_async_method(resumable.list_children)
     retry_job = make_async_method(jobs.retry_job)
     rerun_job = make_async_method(reruns.rerun_job)
+    preview_rerun = make_async_method(reruns.preview_rerun)
     report_progress = make_async_method(jobs.report_progress)
 
     receive = _async_receive_method(receiving.receive)

@@ -34,7 +34,7 @@ from mqlite.cli.parsing.parameter_types import DURATION, POSITIVE_INTEGER, Integ
 from mqlite.cli.parsing.parameters import flag, option, positional
 from mqlite.cli.streams import CommandError
 from mqlite.cli.times import format_time, parse_future_time
-from mqlite.errors import PermissionDenied
+from mqlite.errors import PermissionDenied, Unsupported
 from mqlite.queue import MQ
 from mqlite.requests import task_facts
 from mqlite.requests.base import run_requests
@@ -48,6 +48,7 @@ from mqlite.types.jobs import (
     JobState,
     Limit,
 )
+from mqlite.types.reruns import RerunPlan
 
 _job_id_argument: Final = positional("job_id", "<id>")
 _CONCURRENCY_OR_RATE: Final = Integer(1, MAX_CONCURRENCY_OR_RATE)
@@ -423,24 +424,66 @@ def retry(session: CommandSession, job_id: str) -> None:
 
 @session_command(
     "jobs rerun",
-    help="Enqueue a new job from a finished one, which stays as it is, and print the new id.",
+    help="Enqueue a new job from a finished one, which stays as it is, and print the new id."
+    " It also says which completed steps will run again.",
 )
 @_job_id_argument
 @option(
     "--from-step", metavar="name", help="keep what was stored before this step (default: nothing)"
 )
+@option(
+    "--keep", multiple=True, metavar="name", help="also keep this completed step; may be repeated"
+)
+@flag("--resume", help="continue a canceled job, and keep all that it had finished")
+@flag("--dry-run", help="only show which steps would be kept and repeated")
 @option("--kwargs", metavar="json", help="an object with the arguments to replace or add")
 @option(
     "--id", help="the new job's id; if that rerun exists, nothing is enqueued (default: a UUID)"
 )
-def rerun(session: CommandSession, job_id: str, kwargs: str | None, **options: Any) -> None:
-    arguments = None if kwargs is None else parse_json(kwargs, "--kwargs")
+def rerun(
+    session: CommandSession, job_id: str, kwargs: str | None, dry_run: bool, **options: Any
+) -> None:
+    options["kwargs"] = None if kwargs is None else parse_json(kwargs, "--kwargs")
+    options["resume"] = bool(options["resume"])
     get_declared_tasks()  # Importing them makes their parameters known.
     with session.connect_existing() as mq:
-        job = mq.rerun_job(job_id, kwargs=arguments, **options)
-    _print_outcome(session, "jobs-rerun", job)
-    if arguments and task_facts.list_parameters(job.subject) is None:
+        if dry_run:
+            _print_plan(session, mq.preview_rerun(job_id, **options))
+            job = mq.get_job(job_id) if options["kwargs"] else None
+        else:
+            try:
+                notes = _describe_repeated(mq.preview_rerun(job_id, **options))
+            except Unsupported:
+                notes = ["this broker is too old to say which steps run again"]
+            job = mq.rerun_job(job_id, **options)
+            _print_outcome(session, "jobs-rerun", job)
+            for note in () if job.duplicate else notes:
+                streams.print_note(note)
+    if job and options["kwargs"] and task_facts.list_parameters(job.subject) is None:
         streams.print_note("the names in --kwargs were not checked; pass --app to check them")
+
+
+def _print_plan(session: CommandSession, plan: RerunPlan) -> None:
+    if session.out.is_json:
+        session.out.print_json(plan)
+        return
+    session.out.print_line(f"kept steps: {_join_steps(plan.kept)}")
+    for line in (*_describe_repeated(plan), *(f"warning: {text}" for text in plan.warnings)):
+        session.out.print_line(line)
+    session.out.print_line("dry run: nothing was enqueued")
+
+
+def _describe_repeated(plan: RerunPlan) -> list[str]:
+    unfinished = {*plan.unfinished}
+    completed = [name for name in plan.repeated if name not in unfinished]
+    lines = [f"completed steps that run again: {_join_steps(completed)}"]
+    if unfinished:
+        lines.append(f"unfinished steps that run again: {_join_steps(plan.unfinished)}")
+    return lines
+
+
+def _join_steps(names: list[str]) -> str:
+    return ", ".join(map(format_value, names)) or "(none)"
 
 
 @session_command(

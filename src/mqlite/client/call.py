@@ -35,6 +35,7 @@ _OPTIONAL_FIELD_DEFAULTS: Final[dict[str, Any]] = {
     "call_id": 0,
     "only_record": False,
     "served_queues": [],
+    "steps": [],
     "strict_order": False,
 }
 """The request fields that the client may drop if an older broker does not know them. Resetting a

@@ -47,7 +47,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     controls.ResumeTask: "name",
     controls.PauseProperty: "name value",
     controls.ResumeProperty: "name value",
-    reruns.RerunJob: "id new_id from_step",
+    reruns.RerunJob: "id new_id from_step keep resume",
     controls.SetLimit: "key concurrency rate per_ms paused pause_ms",
     controls.ResetLimit: "key",
     controls.UpdateJob: "id priority scheduled_at_ms delay_ms",

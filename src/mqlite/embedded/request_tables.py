@@ -18,6 +18,7 @@ from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.operator_log import current_operator
 from mqlite.engine.activity import (
     job_inspection,
+    job_reruns,
     limit_overrides,
     name_hints,
     property_pauses,
@@ -38,7 +39,6 @@ from mqlite.engine.admin import (
 )
 from mqlite.engine.jobs import (
     checkpoint_listing,
-    job_reruns,
     job_retry,
     job_signals,
     job_tracking,
@@ -135,6 +135,8 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     jobs.FindJobs: lambda r: activity_plans.find_jobs(r),
     activity.ListWorkers: lambda r: workers.list_workers(),
     activity.DrainWorker: lambda r: workers.drain_worker(r.id),
+    reruns.GetRerunCalls: lambda r: job_reruns.read_rerun_calls(r),
+    reruns.ListRerunSteps: lambda r: job_reruns.list_rerun_steps(r.id),
     activity.GetTimeline: lambda r: related_jobs.read_timeline(r.id, r.related),
     activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
     activity.RequestStack: lambda r: job_inspection.request_stack(r.id),
@@ -313,16 +315,10 @@ _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], Transaction
     controls.ResumeProperty: lambda database, r: activity_plans.change_counts(
         database, property_pauses.resume(r.name, r.value)
     ),
-    reruns.RerunJob: lambda database, r: job_reruns.rerun_job(
-        r.id,
-        new_id=r.new_id,
-        from_step=r.from_step,
-        kwargs=r.kwargs,
-        secret={*r.secret},
-        parameters=r.parameters,
-        call_id=r.call_id,
-        max_bytes=database.max_message_bytes,
-    ),
+    reruns.RerunJob: lambda database, r: job_reruns.rerun_job(r, database.max_message_bytes).run(),
+    reruns.PreviewRerun: lambda database, r: job_reruns.preview_rerun(
+        r, database.max_message_bytes
+    ).run(),
     deadletters.Redrive: plans.redrive,
     deadletters.Purge: plans.purge,
     activity.ListFailureGroups: activity_plans.list_failure_groups,

@@ -217,13 +217,15 @@ def _save_step_errors(request: resumable.SaveStepErrors) -> Operation[None]:
         index: encode_result_or_empty(error, field="the error of a step") or None
         for index, error in request.errors.items()
     }
-    warning = ""
+    warnings: list[str] = []
     for error in errors.values():
         match error and msgspec.json.decode(error):
-            case {"warning": str(text)}:
-                warning = text
+            case {"warnings": dict(text_by_cause)}:
+                warnings = [*map(str, text_by_cause.values())]
+            case {"warning": str(text)} if text:
+                warnings = [text]
     saving = job_history.save_errors(
-        request.queue, request.seq_number, request.lock_token, errors, warning
+        request.queue, request.seq_number, request.lock_token, errors, warnings
     )
     saving.is_trial = not errors
     return saving
@@ -234,7 +236,9 @@ def _save_events(request: events.SaveEvents) -> Operation[None]:
         msgspec.structs.replace(each, value=events.encode_event(each.value))
         for each in request.events
     ]
-    batch = job_events.EventBatch(request.run_id, request.offset, request.attempt, checked)
+    batch = job_events.EventBatch(
+        request.run_id, request.offset, request.attempt, checked, request.steps
+    )
     return job_events.save(request.queue, request.seq_number, request.lock_token, batch)
 
 

@@ -393,6 +393,10 @@ class Batch:
         if index >= MAX_TIMED_STEPS:
             self.steps.pop(index - MAX_TIMED_STEPS // 2, None)
 
+    @property
+    def has_step_without_lease(self) -> bool:
+        return any(step.error_type == LockLost.__name__ for step in self.steps.copy().values())
+
     def add_log(self, line: bytes) -> None:
         if self.logs is None:
             self.logs = bytearray()

@@ -351,7 +351,7 @@ def _describe_schedules(request: BulkStep) -> RequestGenerator[list[str]]:
 
 def _log_hints(request: BulkStep, total: BulkProgress) -> RequestGenerator[None]:
     hints = []
-    if not (total.count or total.spared or total.orphaned):
+    if not (total.count or total.spared or total.orphaned or total.already_rerun):
         hints = [f"the filter matched nothing to {request.action}"]
         hints += yield from name_checks.get_filter_hints(
             request.task, request.properties, request.job, request.workflow
@@ -369,7 +369,8 @@ def describe_spared(ids: Sequence[str]) -> str:
 
 
 def describe_warning(total: BulkProgress) -> str:
-    return f"{total.warning}: {_name(total.orphaned)}" if total.orphaned else total.warning
+    left_out = [_name(ids) for ids in (total.already_rerun, total.orphaned) if ids]
+    return f"{total.warning}: {'; '.join(left_out)}" if left_out else total.warning
 
 
 def _name(ids: Sequence[str]) -> str:
@@ -396,6 +397,9 @@ def add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
         warning=_join_warnings(total.warning, step.warning),
         orphaned=(total.orphaned + step.orphaned)[:MAX_JOBS_PER_PAGE],
         stopping=(total.stopping + step.stopping)[:MAX_JOBS_PER_PAGE],
+        already_rerun=tuple(dict.fromkeys(total.already_rerun + step.already_rerun))[
+            :MAX_JOBS_PER_PAGE
+        ],
         cleanups=total.cleanups + step.cleanups,
         counts=total.counts
         | {

@@ -39,6 +39,9 @@ class SaveEvents(Request[None]):
     run_id: Int64 = 0
     offset: Int64 = 0
     attempt: Int64 = 1
+    steps: list[str] = []
+    """The step of each event. A client leaves it out once a broker of version 0.6 has refused it. That
+    broker names an unknown field only if it comes before all raw values."""
     events: list[NewEvent] = []
 
 

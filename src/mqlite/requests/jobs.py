@@ -71,6 +71,7 @@ class JobOptions(MessageFields, total=False):
     if_failed: bool
     expire_running: bool
     keep_arguments: bool
+    keep_workflow: bool
 
 
 class JobFields(JobOptions, SendFields, total=False):
@@ -178,6 +179,8 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
     - `expire_running`: False lets an attempt finish if it started before the `ttl` ended.
     - `keep_arguments`: False keeps the body out of `Job.arguments`, so it is deleted with the
       message.
+    - `keep_workflow`: True keeps the whole body for a rerun, and the child jobs for at least as long
+      as this job.
 
     Raises NotFound, GroupRequired, MessageTooLarge.
     """
@@ -261,6 +264,9 @@ def _move_options_to_job(new_job: OutJob, fields: JobFields) -> None:
     )
     new_job.keep_arguments = checks.validate_bool(
         fields.pop("keep_arguments", True), "keep_arguments"
+    )
+    new_job.keep_workflow = checks.validate_bool(
+        fields.pop("keep_workflow", False), "keep_workflow"
     )
 
 

@@ -69,7 +69,7 @@ class SaveCountedCheckpoint(SaveCheckpoint):
 
 class SaveStepErrors(Request[None]):
     """Stores errors of a running job's steps, by their index. A value of None deletes an error.
-    If a value has the key `warning`, that text becomes `Job.warning`."""
+    If a value has the key `warning`, that text is added to `Job.warning`."""
 
     queue: str = ""
     seq_number: Int64 = 0

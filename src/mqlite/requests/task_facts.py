@@ -17,6 +17,7 @@ from mqlite.requests.base import RequestGenerator
 from mqlite.serialization.encoders import to_json
 from mqlite.serialization.secret_values import has_secret
 from mqlite.types.controls import TaskFacts
+from mqlite.types.messages import OutMessage
 from mqlite.types.values import MAX_KEYS
 
 if TYPE_CHECKING:
@@ -31,6 +32,8 @@ SIGNATURES: Final[dict[str, Signature]] = {}
 """The signatures of this process's tasks, by name. Workers do not store them."""
 VALUE_CHECKS: Final[dict[str, Callable[[str, msgspec.Raw], None]]] = {}
 """For each task with typed arguments, a function that checks the value of a named parameter."""
+KEY_FUNCTIONS: Final[dict[str, Callable[[OutMessage], str]]] = {}
+"""For each task that declares a unique key, a function that computes it from an encoded call."""
 
 
 def store(names: Iterable[str]) -> RequestGenerator[None]:
@@ -66,6 +69,10 @@ def check_values(name: str, kwargs: Mapping[str, msgspec.Raw]) -> None:
     if check := _find_by_any_name(VALUE_CHECKS, name):
         for parameter, value in kwargs.items():
             check(parameter, value)
+
+
+def find_key_function(name: str) -> Callable[[OutMessage], str] | None:
+    return _find_by_any_name(KEY_FUNCTIONS, name)
 
 
 def list_parameters(name: str) -> list[str] | None:

@@ -19,3 +19,8 @@ _time_prefix: Final = lru_cache(maxsize=16)("{:08x}-{:04x}".format)
 def new_uuid(now: int) -> str:
     """Returns a version 7 UUID for this time in epoch milliseconds."""
     return _time_prefix(now >> 16, now & 0xFFFF) + _random_suffix()
+
+
+def looks_generated(text: str) -> bool:
+    """Whether the text has the form of a result of `new_uuid`."""
+    return [*map(len, text.split("-"))] == [8, 4, 4, 4, 12] and text[14] == "7"

@@ -36,6 +36,11 @@ def mask_secrets(body: bytes) -> bytes:
     return _MARKED.sub(f'"{MASK}"'.encode(), body) if has_marked_secret(body) else body
 
 
+def remove_secrets(body: bytes) -> bytes:
+    """Like `mask_secrets`, but the masks stay marked, so that they are never taken for values."""
+    return _MARKED.sub(mark_secret(f'"{MASK}"'.encode()), body) if has_marked_secret(body) else body
+
+
 def restore_marks(
     old_body: bytes, kwargs: dict[str, msgspec.Raw], secret: set[str]
 ) -> dict[str, msgspec.Raw]:

@@ -40,8 +40,9 @@ _OPTIONAL_TABLES: Final[tuple[str, ...]] = (
     "mqlite_task_snoozes",
     "mqlite_first_due",
     "mqlite_used_rates",
+    "mqlite_event_steps",
 )
-"""The tables whose rows only accompany something that version 0.3.0 can also store. If one is
+"""The tables whose rows only accompany something that an earlier version can also store. If one is
 missing, its rows are dropped, as that version would do. Any other insert is refused."""
 _WRITE_TARGET: Final = lazy_regex(r"\s*(INSERT INTO|UPDATE|DELETE FROM) (\w+)")
 _LEADING_WITH: Final = lazy_regex(r"\s*WITH (RECURSIVE )?")

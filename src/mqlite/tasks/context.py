@@ -448,7 +448,7 @@ class TaskContext:
             self._warn_if_context_is_missing("event", name or "emit")
             return None
         writer = self._job_run.event_writer()
-        writer.add(encoded, name)
+        writer.add(encoded, name, self._job_run.enclosing_step_name())
         return writer
 
     def _pause_limit(self, duration: Duration) -> RequestGenerator[None]:

@@ -24,7 +24,7 @@ from mqlite.receiver.signatures import (
     effective_signature,
     may_shift_arguments,
 )
-from mqlite.requests import jobs
+from mqlite.requests import jobs, task_facts
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.serialization.encoders import canonical_json
@@ -81,6 +81,16 @@ class TaskKeys:
     @property
     def has_limit(self) -> bool:
         return self._limit is not None
+
+    def declare_for_reruns(
+        self, decode: Callable[[bytes, dict[str, str]], tuple[Sequence[Any], Mapping[str, Any]]]
+    ) -> None:
+        """Lets this process's reruns compute the unique key from a message's body and properties."""
+        task_facts.KEY_FUNCTIONS.pop(self._task_name, None)
+        if self._unique:
+            task_facts.KEY_FUNCTIONS[self._task_name] = lambda message: self.unique_key_of_call(
+                *decode(message.body, message.properties), default_to_all_arguments=False
+            )
 
     def _check_unique_option(self, unique: object) -> None:
         if isinstance(unique, str):

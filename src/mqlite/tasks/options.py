@@ -43,6 +43,7 @@ class TaskDefaults(TypedDict, total=False):
     ttl: Duration | None
     retain: Duration
     keep_arguments: bool
+    keep_workflow: bool
     keep_logs: bool
     strict_steps: bool
     timezone: str
@@ -84,6 +85,7 @@ class EnqueueOptions(TypedDict, total=False):
     ttl: Duration | None
     retain: Duration
     keep_arguments: bool
+    keep_workflow: bool
     id: str
     unique: str
     debounce: Duration | None

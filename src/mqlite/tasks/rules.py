@@ -31,7 +31,14 @@ from mqlite.types.jobs import OutJob
 from mqlite.types.schedules import ScheduleConfig
 
 _JSON_CONTENT_TYPE: Final = "application/json"
-_OPTIONS_STORED_IN_JOB: Final = ("ttl", "retain", "keep_arguments", "debounce", "max_debounce")
+_OPTIONS_STORED_IN_JOB: Final = (
+    "ttl",
+    "retain",
+    "keep_arguments",
+    "keep_workflow",
+    "debounce",
+    "max_debounce",
+)
 _START_OPTIONS: Final = ("at", "delay", "after")
 
 

@@ -33,10 +33,8 @@ class TaskWorkers(Workers):
         queue_handler = self._workers[queue]
         vars(queue_handler)["__qualname__"] = "tasks"
 
-    def establish(
-        self, mq: Any, *, waits: bool = True, is_start: bool = False
-    ) -> RequestGenerator[None]:
+    def _establish(self, mq: Any, *, waits: bool) -> RequestGenerator[None]:
         """Yields the database requests that a worker makes before it takes its first job."""
         if self._schedules or self._subscriptions:  # Tasks declare neither of these.
-            yield from super().establish(mq, waits=waits, is_start=is_start)
+            yield from super()._establish(mq, waits=waits)
         yield from self._startup_requests(mq)

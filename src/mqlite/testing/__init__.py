@@ -221,7 +221,7 @@ def work(
     require_sync_handle(mq, suggested_method="work_async")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    run_requests(mq, workers.establish(mq, is_start=True))
+    run_requests(mq, workers.establish(mq))
     should_raise = _should_raise(raise_errors)
     runners = [
         InlineRunner(mq, _require_sync_handler(each), raise_errors=should_raise)
@@ -242,7 +242,7 @@ async def work_async(
     require_async_handle(mq, suggested_method="work")
     workers = workers or mq.workers
     queue_handlers = workers.prepare()
-    await run_requests_async(mq, workers.establish(mq, is_start=True))
+    await run_requests_async(mq, workers.establish(mq))
     with mq.blocking() as sync_mq:
         should_raise = _should_raise(raise_errors)
         runners = [

@@ -22,6 +22,7 @@ from mqlite.receiver.outcomes import Complete, HandlerResult, InvalidPayload, Ou
 from mqlite.receiver.replies import build_error_reply, send_replies
 from mqlite.receiver.reports import Counts
 from mqlite.receiver.state import Batch, Claim
+from mqlite.requests.activity import SaveSnapshot
 from mqlite.requests.receiving import Receive
 from mqlite.testing.cancellations import CancellationWatch
 from mqlite.types.activity import AttemptReport
@@ -143,6 +144,9 @@ class InlineRunner:
     def _settle(self, claim: Claim, outcome: Outcome, report: AttemptReport) -> None:
         """Sends the message's reply, if it has one, and stores its outcome."""
         if claim.canceled:  # The release reports that the handler has stopped.
+            if report.steps:  # A rerun's preview names the interrupted step.
+                seq, token = claim.lease
+                self._mq.do(SaveSnapshot(seq_number=seq, lock_token=token, attempt=report))
             self._mq.release_batch(claim.queue, [claim.lease])
             return
         send_replies(self._mq, [claim])

@@ -384,6 +384,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     """Describes each match that an erasure had to leave. The erasure is complete if there is none."""
     stopping_messages: tuple[int, ...] = ()
     """The sequence numbers of up to 1,000 erased messages whose handlers may still be running."""
+    already_rerun: tuple[str, ...] = ()
+    """The ids of up to 1,000 jobs that a retry has left out, because a rerun has taken over their work."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -31,6 +31,8 @@ class JobEvent(msgspec.Struct, kw_only=True):
     id: str = ""
     """The `id` that was passed to `emit`."""
     emitted_at_ms: int = 0
+    step: str = ""
+    """The name of the step that emitted it, if any."""
 
 
 class EventPage(msgspec.Struct, kw_only=True):

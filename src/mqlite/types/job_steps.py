@@ -83,6 +83,8 @@ class ChildPage(msgspec.Struct, kw_only=True, omit_defaults=True):
     next_offset: int = 0
     counts: dict[str, int] = {}
     """The number of children in each state, on all pages. It is returned with `details`."""
+    paused: dict[str, int] = {}
+    """Likewise, the number of children that cannot start, by the values of `Job.paused`."""
 
 
 class StoredError(msgspec.Struct):

@@ -132,6 +132,7 @@ class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     keep_arguments: bool = True
     on_cancel: tuple[CancelCall, ...] = ()
     """Set by `chain`, on the first job of each chain that has an `on_cancel` job."""
+    keep_workflow: bool = False
     _is_task_call: ClassVar[bool] = False
     """Whether an app's task made the job. Its queue is then created on first use."""
 

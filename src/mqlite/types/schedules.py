@@ -36,6 +36,7 @@ class RunJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fi
     limit: Limit | None = None
     expire_running: bool = True
     keep_arguments: bool = True
+    keep_workflow: bool = False
 
 
 class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):

@@ -50,7 +50,11 @@ def events(
 
 
 def _format_event(event: JobEvent, job_id: str) -> str:
-    fields = {"job": "" if event.job_id == job_id else event.job_id, "id": event.id}
+    fields = {
+        "job": "" if event.job_id == job_id else event.job_id,
+        "id": event.id,
+        "step": event.step,
+    }
     return (
         f"{event.number} {format_time(event.emitted_at_ms)} attempt={event.attempt}"
         f" run={event.run}{format_fields(fields)} {_to_json(event.value)}"

@@ -164,6 +164,7 @@ def _bulk_command(
             still_canceled=totals.still_canceled,
             spared=totals.spared,
             orphaned=totals.orphaned,
+            already_rerun=totals.already_rerun,
         )
         if totals.warning and session.out.is_json:
             dependent_fields["warning"] = totals.warning

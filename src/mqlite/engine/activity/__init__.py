@@ -1,4 +1,4 @@
-"""Operations for operators: workers, attempts, failure groups, task statistics and bulk actions."""
+"""Operations for operators: workers, attempts, failure groups, statistics, reruns and bulk actions."""
 
 from typing import TYPE_CHECKING
 
@@ -10,6 +10,7 @@ if not TYPE_CHECKING:
         "bulk_actions",
         "failure_groups",
         "job_inspection",
+        "job_reruns",
         "limit_overrides",
         "name_hints",
         "pausing",

@@ -48,6 +48,9 @@ _STATES_BY_ACTION: Final = {
     "update": job_states.UNFINISHED - {"running"} | {"failed"},
 }
 """The states to which each action can apply."""
+_RERUNS_WARNING: Final = (
+    "jobs whose work a rerun has taken over are left out; to run one anyway, retry it by its id"
+)
 _ORPHANS_WARNING: Final = (
     "children whose parents were canceled or deleted are left out; to run one, retry it by its id"
 )
@@ -74,6 +77,7 @@ class _ProgressTally(msgspec.Struct):
     kept: list[Candidate] = []
     """The matching jobs that remain, because another job or a worker needs them."""
     orphaned: list[Candidate] = []
+    already_rerun: list[Candidate] = []
     stopping: list[str] = []
     cleanups: int = 0
     erased_by_queue: Counter[str] = msgspec.field(default_factory=Counter)
@@ -98,6 +102,7 @@ class _ProgressTally(msgspec.Struct):
             spared=tuple(job.job_id for job in self.kept[:MAX_JOBS_PER_PAGE]),
             warning=warning,
             orphaned=tuple(job.job_id for job in self.orphaned[:MAX_JOBS_PER_PAGE]),
+            already_rerun=tuple(job.job_id for job in self.already_rerun[:MAX_JOBS_PER_PAGE]),
             stopping=tuple(self.stopping[:MAX_JOBS_PER_PAGE]),
             cleanups=self.cleanups,
             counts={queue: {"jobs": count} for queue, count in self.erased_by_queue.items()},
@@ -167,7 +172,7 @@ def apply_to_next_page(
     if dry_run:
         cursor.pending, cursor.needed = [], []
     if not cursor.has_work:
-        chosen, tally.kept, examined, orphaned = yield from bulk_selection.choose_next(
+        chosen, tally.kept, examined, orphaned, rerun = yield from bulk_selection.choose_next(
             action, selection, cursor, PAGE_SIZE, restore=restore, dry_run=dry_run
         )
         if not dry_run:
@@ -183,6 +188,9 @@ def apply_to_next_page(
             yield job_graph.detach([job.seq for job in tally.kept if job.parent_id in ids])
         if action == "cancel" and (job_seqs := [each.seq for each in chosen if each.job_id]):
             tally.cleanups = yield from _count_cleanups(job_seqs).run()
+        if rerun:
+            tally.already_rerun = rerun
+            warnings.append(_RERUNS_WARNING)
         if orphaned:
             tally.orphaned = orphaned
             warnings.append(_ORPHANS_WARNING)

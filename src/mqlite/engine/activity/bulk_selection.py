@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from mqlite.engine.activity import replaced_jobs
 from mqlite.engine.activity.bulk_cursor import BulkCursor
 from mqlite.engine.activity.job_graph import JobGraph, find_orphans
 from mqlite.engine.jobs import fatal_waits, job_search, job_selection
@@ -40,6 +41,7 @@ class BulkChoice(NamedTuple):
     examined: int
     orphaned: list[Candidate]
     """The matching children that a retry leaves out; see `find_orphans`."""
+    already_rerun: list[Candidate]
 
 
 def choose_next(
@@ -69,6 +71,11 @@ def choose_next(
         matches, orphaned = yield from _follow_gathers(
             selection, matches, cursor if dry_run else None
         ).run()
+    already_rerun: list[Candidate] = []
+    if action == "retry" and not selection.job_id and any(each.job_id for each in matches):
+        left_out = yield from _find_already_rerun(selection, matches, named, restore)
+        already_rerun = [each for each in matches if each.seq in left_out]
+        matches = [each for each in matches if each.seq not in left_out]
     cursor.position = end
     cursor.decided = sorted(seq for seq in (*cursor.decided, *related) if seq > end)
 
@@ -87,7 +94,25 @@ def choose_next(
         [each for each in matches if each.seq in spared],
         examined + len(related),
         orphaned,
+        already_rerun,
     )
+
+
+def _find_already_rerun(
+    selection: JobSelection, matches: Sequence[Candidate], named: set[int] | None, restore: bool
+) -> TransactionPlan[set[int]]:
+    graph = yield from replaced_jobs.read_rerun_graph(matches, restore).run()
+    retried: list[Candidate] = []
+    if seqs := sorted(seq for seq in graph.originals if named is None or seq in named):
+        retried = yield from _read_matching(selection, seqs).run()
+        retried, _ = yield from _check_messages(selection, retried, seqs[-1])
+    return graph.find_left_out([each.seq for each in retried])
+
+
+@operation(read_only=True)
+def _read_matching(selection: JobSelection, seqs: Sequence[int]) -> OperationSteps[list[Candidate]]:
+    candidates = yield from job_selection.read_candidates(seqs)
+    return (yield from job_selection.keep_matching(selection, candidates))
 
 
 @operation(read_only=True)
@@ -173,8 +198,7 @@ def _read_page(
     named = yield from job_selection.read_named_jobs(selection)
     if named is not None:
         # A workflow is one page, because a delete removes the job that names it.
-        candidates = yield from job_selection.read_candidates(sorted(named))
-        page = yield from job_selection.keep_matching(selection, candidates)
+        page = yield from _read_matching(selection, sorted(named)).create_steps()
         return page, named, max([cursor.highest_seq, *named]), len(named)
     decided = {*cursor.decided}
     position = cursor.position

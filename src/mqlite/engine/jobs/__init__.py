@@ -15,7 +15,6 @@ if not TYPE_CHECKING:
         "job_enqueueing",
         "job_history",
         "job_events",
-        "job_reruns",
         "job_retry",
         "job_search",
         "job_selection",

@@ -121,4 +121,4 @@ def _find_canceled_steps(key: str) -> OperationSteps[list[int]]:
 def _record_refusal(key: str, warning: str) -> OperationSteps[None]:
     yield ExecuteMany(cancel_calls.SET_STATUS, [("refused", key)])
     canceled = yield from _find_canceled_steps(key)
-    yield from job_notes.add("warning", [(seq, warning) for seq in canceled])
+    yield from job_notes.add_warnings(canceled, [warning])

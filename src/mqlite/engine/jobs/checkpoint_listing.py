@@ -24,7 +24,7 @@ import msgspec
 
 from mqlite.engine.jobs import job_arguments, job_tracking
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.state import job_states
+from mqlite.engine.state import control_sql, job_states
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
@@ -103,9 +103,12 @@ _CHILD_STATE: Final = job_states.state_sql(
     "(SELECT m.state FROM mqlite_messages AS m WHERE m.seq = j.seq)"
 )
 SELECT_CHILD_STATES: Final = Sql.no_lock(f"""
-    SELECT j.seq, {_CHILD_STATE}, length(j.error), coalesce(length(j.result), 0)
+    SELECT j.seq, {_CHILD_STATE}, length(j.error), coalesce(length(j.result), 0),
+           CASE WHEN j.forget_at = 0 THEN coalesce({control_sql.pause_of("j")},
+               CASE WHEN j.limit_key <> '' AND {control_sql.paused_until("j.limit_key")} > :now THEN 'limit' END,
+               (SELECT 'queue' FROM mqlite_queues AS q WHERE q.id = j.queue_id AND q.paused = 1)) END
       FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.after_id
-     WHERE d.job_id = ? AND d.place >= ? AND d.place < ? ORDER BY d.place
+     WHERE d.job_id = :job_id AND d.place >= :first_place AND d.place < :end_place ORDER BY d.place
 """)
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
@@ -118,6 +121,7 @@ class _ChildState(NamedTuple):
     state: JobState
     error_length: int
     result_size: int
+    paused: str | None
 
 
 @operation(read_only=True)
@@ -214,13 +218,20 @@ def list_children(
     first_place = waits.first_child_place(gather_id)
     limit = _page_size(limit)
     counts: Counter[str] = Counter()
+    paused: Counter[str] = Counter()
     if details:
         limit = min(limit, _MAX_CHILDREN_WITH_DETAILS)
         found = yield from fetch(
-            _ChildState, SELECT_CHILD_STATES, job_id, first_place, first_place + child_count
+            _ChildState,
+            SELECT_CHILD_STATES,
+            now=(yield GET_TIME),
+            job_id=job_id,
+            first_place=first_place,
+            end_place=first_place + child_count,
         )
         found = [child for child in found if child.state]  # An erased job has no state.
         counts.update(child.state for child in found)
+        paused.update(child.paused for child in found if child.paused and child.state != "running")
         found.sort(key=lambda child: (child.state != "failed", not child.error_length))
         size_rows = [
             (child.seq, child.result_size, place) for place, child in enumerate(found, first_place)
@@ -246,6 +257,7 @@ def list_children(
         jobs=[child_by_seq[seq] for seq in page_seqs if seq in child_by_seq],
         next_offset=next_offset,
         counts=dict(counts),
+        paused=dict(paused),
     )
 
 

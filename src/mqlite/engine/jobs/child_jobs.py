@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from mqlite.engine import markers
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
-from mqlite.engine.state.jobs import held_jobs, job_properties, waits
+from mqlite.engine.state.jobs import held_jobs, job_notes, job_properties, waits
 from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     ExecuteMany,
@@ -29,6 +29,7 @@ _FIFO_SEARCH_DEPTH: Final = 1000
 """How many messages at the front of a FIFO group are searched for a cycle. A parked job is at the
 front, and reading a whole backlog would slow down every gather."""
 _MAX_NAMED_JOBS: Final = 12
+OWN_ID_ADVICE: Final = "to run the children again, put task.id into their ids, or give them none"
 
 MARK_CHILDREN_AWAITED: Final = Sql.write(f"""
     UPDATE mqlite_jobs
@@ -40,6 +41,10 @@ also sets the `parent_id` of each job that has no parent yet.
 
 The parameters are the parent's id, and the children's ids as a JSON list.
 """
+SELECT_RERUNS: Final = Sql.no_lock(f"""
+    SELECT j.seq FROM mqlite_jobs AS j
+     WHERE {in_list("j.job_id")} AND {no_index("j.forget_at")} = 0 AND {job_notes.exists_sql("rerun_of", "j")}
+""")
 LOCK_CYCLE_SEARCH: Final = Sql.with_advisory_lock(
     "SELECT length(CAST(? AS TEXT))", key=LockKeySpec(parameter_indexes=(0,), kind="engine")
 )
@@ -108,6 +113,9 @@ def enqueue_children(
     # This parent did not create the duplicates, so they do not get it as their `parent_id`.
     if existing_ids := [child.id for child in children if child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [("", json.dumps(existing_ids))])
+        pairs = zip(children, requested, strict=True)
+        if found := [child for child, job in pairs if child.duplicate and child.id == job.id]:
+            yield from _warn_reruns(parent_id, min(found, key=lambda child: child.seq_number))
     # Record that the parent waits for each child. `place` numbers these rows. A parent can gather
     # several times, so each gather uses a separate range of numbers.
     first_place = waits.first_child_place(gather_id)
@@ -117,6 +125,18 @@ def enqueue_children(
         if (yield from require_queue(queue_name)).is_strict_fifo:
             return True
     return bool(existing_ids) or any(job.after or job.message.group_id for job in requested)
+
+
+def _warn_reruns(parent_id: str, found: Job) -> OperationSteps[None]:
+    """Warns the reruns among a job and its ancestors that a child's id has found an earlier job."""
+    ids = yield from waits.select_with_ancestors(parent_id)
+    rows = yield Statement(SELECT_RERUNS, (json.dumps([*ids]),))
+    # The text names no id, so that a loop of gathers adds only one warning.
+    warning = (
+        f"children of task {found.subject!r} did not run again, because their ids found earlier jobs,"
+        f" whose outcomes this rerun uses; {OWN_ID_ADVICE}"
+    )
+    yield from job_notes.add_warnings([seq for (seq,) in rows if seq > found.seq_number], [warning])
 
 
 def _inherit(job: OutJob, properties: dict[str, str]) -> OutJob:

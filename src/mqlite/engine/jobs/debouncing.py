@@ -19,7 +19,7 @@ from mqlite.engine import content
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
 from mqlite.engine.jobs.unique_keys import KeyHolder
 from mqlite.engine.state import job_transitions
-from mqlite.engine.state.jobs import job_properties
+from mqlite.engine.state.jobs import job_properties, kept_workflows
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
@@ -55,6 +55,7 @@ class _PostponedJob(NamedTuple):
     id: str
     keep_arguments: bool
     property_count: int
+    keep_workflow: bool
 
 
 def debounce_delay_ms(job: OutJob, waited_ms: int = 0) -> int:
@@ -130,14 +131,17 @@ def merge_into_stored_jobs(
     postponed = yield from postpone(due_at_by_seq)
     duplicate_by_seq = {original.seq: duplicate for original, duplicate in duplicates.items()}
     yield from job_properties.delete(job.seq for job in postponed if job.property_count)
-    yield from job_properties.store(
-        {
-            job.seq: replace(
-                duplicate_by_seq[job.seq], id=job.id, keep_arguments=job.keep_arguments
-            )
-            for job in postponed
-        }
-    )
+    merged = {
+        job.seq: replace(
+            duplicate_by_seq[job.seq],
+            id=job.id,
+            keep_arguments=job.keep_arguments,
+            keep_workflow=job.keep_workflow,
+        )
+        for job in postponed
+    }
+    yield from job_properties.store(merged)
+    yield from kept_workflows.store(merged)
 
 
 def postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_PostponedJob]]:

@@ -68,8 +68,15 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
     """
     call_id = markers.INDEXED_SIGN * min(abs(call_id or new_call_id()), MAX_INT64)
     create_steps = partial(_enqueue, jobs, max_bytes, call_id)
-    if len(jobs) != 1 or (job := jobs[0]).unique or job.limit or job.after or job.on_cancel:
-        return Operation("enqueue", create_steps, send.estimate_bytes([j.message for j in jobs]))
+    if (
+        len(jobs) != 1
+        or (job := jobs[0]).unique
+        or job.limit
+        or job.after
+        or job.on_cancel
+        or job.keep_workflow
+    ):
+        return Operation("enqueue", create_steps, estimate_bytes(jobs))
     metadata_chars = metadata_length(job.message)
     size = send.ESTIMATED_ROW_BYTES + len(job.message.body) + metadata_chars
     if not is_clearly_valid(job, metadata_chars, max_bytes):
@@ -82,6 +89,11 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
         queue_name=job.queue,
         prepare_insert=partial(prepare_insert, job, call_id),
     )
+
+
+def estimate_bytes(jobs: Sequence[OutJob]) -> int:
+    copies = sum(len(job.message.body) for job in jobs if job.keep_workflow)
+    return send.estimate_bytes([job.message for job in jobs]) + copies
 
 
 def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationSteps[list[Job]]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from functools import partial
+from itertools import groupby
 from typing import Final, NamedTuple
 
 import msgspec
@@ -24,6 +25,7 @@ from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_tex
 from mqlite.engine.steps import (
     GET_TIME,
     IN_APP_TRANSACTION,
+    ExecuteMany,
     FinalStatement,
     Insert,
     Operation,
@@ -32,7 +34,7 @@ from mqlite.engine.steps import (
     bind,
     operation,
 )
-from mqlite.errors import Unsupported
+from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.job_events import (
     MAX_EVENTS_PER_JOB,
@@ -70,6 +72,10 @@ SELECT_USED_IDS: Final = Sql.no_lock(f"""
 INSERT: Final = Sql.write("""
     INSERT INTO mqlite_task_events
         (seq, root_seq, ordinal, run, run_id, run_offset, attempt, emitted_at, event_id, data) VALUES
+""")
+INSERT_STEPS: Final = Sql.write("""
+    INSERT INTO mqlite_event_steps (id, step_name)
+    SELECT id, :step FROM mqlite_task_events WHERE seq = :seq AND ordinal > :after AND ordinal <= :last
 """)
 SELECT_JOB: Final = Sql.no_lock("""
     SELECT seq, parent_id, forget_at,
@@ -110,7 +116,8 @@ SELECT_LATEST_OF_JOBS: Final = Sql.no_lock(f"""
 """)
 """Reads only the newest events of each job, however many it has."""
 SELECT_EVENTS: Final = Sql.no_lock(f"""
-    SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at
+    SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at,
+           (SELECT s.step_name FROM mqlite_event_steps AS s WHERE s.id = e.id)
       FROM mqlite_task_events AS e CROSS JOIN mqlite_jobs AS j ON j.seq = e.seq
      WHERE {in_list("e.id")} ORDER BY e.id
 """)
@@ -123,6 +130,8 @@ class EventBatch(NamedTuple):
     offset: int
     attempt: int
     events: Sequence[NewEvent]
+    steps: Sequence[str] = ()
+    """The step of each event, if any of them has one."""
 
 
 class EventRead(NamedTuple):
@@ -146,6 +155,10 @@ def save(queue_name: str, seq: int, token: str, batch: EventBatch) -> Operation[
     for event in batch.events:
         if event.id:
             check_name(event.id, "id")
+    if batch.steps and len(batch.steps) != len(batch.events):
+        raise InvalidArgument("steps must have one name for each event")
+    for name in filter(None, {*batch.steps}):
+        check_name(name, "steps")
     steps = partial(_save, queue_name, seq, token, batch)
     return Operation("save_events", steps, is_settlement=True)
 
@@ -172,7 +185,7 @@ def _save(queue_name: str, seq: int, token: str, batch: EventBatch) -> Operation
     if len(unsaved) > (space := MAX_EVENTS_PER_JOB - ordinal):
         del unsaved[space:]
         warning = f"events were dropped, because a job can have {MAX_EVENTS_PER_JOB:,} at most"
-        yield from job_notes.add("warning", [(seq, warning)])
+        yield from job_notes.add_warnings([seq], [warning])
     if not unsaved:
         return
     yield from checkpoints.require_space(sum(len(event.value) for _, event in unsaved))
@@ -187,8 +200,21 @@ def _save(queue_name: str, seq: int, token: str, batch: EventBatch) -> Operation
             for count, (offset, event) in enumerate(unsaved, 1)
         ],
     )
+    if batch.steps:
+        yield from _save_steps(seq, ordinal, [batch.steps[at - batch.offset] for at, _ in unsaved])
     for _, each_id in lineage:
         yield new_event_signal(each_id)
+
+
+def _save_steps(seq: int, ordinal: int, steps: Sequence[str]) -> OperationSteps[None]:
+    """Stores the steps of the job's events that follow `ordinal`."""
+    rows = []
+    for step, group in groupby(steps):
+        after, ordinal = ordinal, ordinal + len([*group])
+        if step:
+            rows.append(INSERT_STEPS.bind(step=step, seq=seq, after=after, last=ordinal))
+    if rows:
+        yield ExecuteMany(INSERT_STEPS, rows)
 
 
 def _without_used_ids(
@@ -257,8 +283,9 @@ def read(job_id: str, after: int, latest: int = 0) -> OperationSteps[EventRead]:
             run=run,
             id=event_id,
             emitted_at_ms=emitted_at,
+            step=step or "",
         )
-        for id_, data, emitter, attempt, run, event_id, emitted_at in rows
+        for id_, data, emitter, attempt, run, event_id, emitted_at, step in rows
     ]
     has_more = not latest and len(ids) < len(sizes)
     page = EventPage(events=events, has_more=has_more, finished=forget_at > 0)

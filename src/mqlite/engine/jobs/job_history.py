@@ -5,7 +5,7 @@ An error of a step can quote the job's arguments, so no other client can read it
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine.catalog import require_queue
@@ -27,6 +27,7 @@ from mqlite.types.job_steps import MAX_STEPS, HistoryPage, StoredError
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
 _BEFORE_ALL_IDS: Final = -(2**62)
+_MAX_WARNINGS: Final = 20
 _MAX_WARNING_CHARS: Final = 1000
 
 SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
@@ -94,9 +95,13 @@ def _read_children(job_id: str, gather_id: int) -> OperationSteps[dict[int, list
 
 @operation(is_settlement=True)
 def save_errors(
-    queue_name: str, seq: int, token: str, error_by_index: Mapping[int, bytes | None], warning: str
+    queue_name: str,
+    seq: int,
+    token: str,
+    error_by_index: Mapping[int, bytes | None],
+    warnings: Sequence[str],
 ) -> OperationSteps[None]:
-    """Stores errors of a leased job's steps; None deletes one. A `warning` replaces the job's.
+    """Stores errors of a leased job's steps; None deletes one. The job also gets the `warnings`.
     Raises InvalidArgument, LockLost."""
     for index in error_by_index:
         check_range("the index of an error", index, 0, MAX_STEPS - 1)
@@ -108,5 +113,6 @@ def save_errors(
     yield from checkpoints.require_space(sum(len(each or b"") for each in error_by_index.values()))
     error_by_name = {str(index): error for index, error in error_by_index.items()}
     yield from hidden_records.write(job_id, hidden_records.STEP_ERROR, error_by_name)
-    if warning:
-        yield from job_notes.add("warning", [(seq, warning[:_MAX_WARNING_CHARS])])
+    yield from job_notes.add_warnings(
+        [seq], [text[:_MAX_WARNING_CHARS] for text in warnings[:_MAX_WARNINGS]]
+    )

@@ -14,7 +14,7 @@ from mqlite.engine.jobs.job_predecessors import WorkflowPosition
 from mqlite.engine.jobs.unique_keys import key_without_job_id
 from mqlite.engine.messages import insertion, send
 from mqlite.engine.state import removal
-from mqlite.engine.state.jobs import job_phases, job_propagation, job_properties
+from mqlite.engine.state.jobs import job_phases, job_propagation, job_properties, kept_workflows
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.statements import Sql, in_list, named_values
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
@@ -57,6 +57,7 @@ def insert_jobs(
     yield ExecuteMany(INSERT_JOB, _job_rows(jobs_by_seq, positions, queues, now, call_id))
     yield from job_properties.store(jobs_by_seq)
     yield from limit_options.store(jobs_by_seq)
+    yield from kept_workflows.store(jobs_by_seq)
 
     if blocked_seqs := [seq for seq, job in jobs_by_seq.items() if positions[job.id].blocker_count]:
         yield ExecuteMany(SUSPEND_EXPIRY, [(json.dumps(blocked_seqs),)])

@@ -63,7 +63,7 @@ _OPERATOR_COLUMNS: Final = f"""
     CASE WHEN j.phase = 'canceled' AND {job_notes.latest_sql("canceled_by", "saved_at")} >= j.finished_at
          THEN {job_notes.latest_sql("canceled_by")} END,
     {job_notes.latest_sql("updated_by")},
-    {job_notes.latest_sql("warning")},
+    {job_notes.latest_sql("warning", "id")},
     {job_notes.latest_sql("rerun_of")},
     {job_notes.latest_sql("rerun", "id")}"""
 SELECT_JOB: Final = Sql.no_lock(
@@ -165,7 +165,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             limit_paused_until,
             canceler,
             updater,
-            warning,
+            has_warnings,
             rerun_of,
             has_reruns,
         )
@@ -179,11 +179,13 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             job.paused = "queue"
     job.canceled_by = msgspec.json.decode(canceler) if canceler else ""
     job.updated_by = msgspec.json.decode(updater) if updater else ""
-    job.warning = msgspec.json.decode(warning) if warning else ""
+    if has_warnings:
+        notes = yield from job_notes.read(job.seq_number, "warning")
+        job.warning = ". ".join(map(msgspec.json.decode, notes))
     job.rerun_of = msgspec.json.decode(rerun_of) if rerun_of else ""
     if has_reruns:
-        notes = yield Statement(job_notes.SELECT_RERUNS, (job.seq_number,))
-        job.reruns = [msgspec.json.decode(id_) for (id_,) in notes]
+        notes = yield from job_notes.read(job.seq_number, "rerun")
+        job.reruns = [*map(msgspec.json.decode, notes)]
     job_arguments.set_arguments(job, arguments)
     job.properties = job_properties.decode(properties)
     if result is not None:

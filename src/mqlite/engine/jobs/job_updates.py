@@ -14,7 +14,7 @@ from mqlite.engine.jobs import debouncing, job_tracking
 from mqlite.engine.messages import send
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import delayed, job_transitions, stored_values
-from mqlite.engine.state.jobs import job_notes
+from mqlite.engine.state.jobs import job_notes, kept_workflows
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
@@ -129,7 +129,8 @@ def update_job(
         :MAX_JOBS_PER_PAGE
     ]
     if unknown:
-        job.warning = f"job {job_id!r} had no named argument {min(unknown)[:255]!r} to unset"
+        warning = f"job {job_id!r} had no named argument {min(unknown)[:255]!r} to unset"
+        job.warning = ". ".join(filter(None, (job.warning, warning)))
     if kwargs or unset:
         job.kept_children = sum(children for *_, children in records)
     return job
@@ -163,6 +164,7 @@ def _replace_arguments(
     yield ExecuteMany(SET_JOB_ID, [(job.id, job.seq_number)])
     yield from content.delete_unreferenced_payloads([payload_id])
     yield ExecuteMany(COPY_ARGUMENTS, [(job.seq_number,)])
+    yield from kept_workflows.replace_body(job.seq_number, message.body)
     return unknown
 
 

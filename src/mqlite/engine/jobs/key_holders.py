@@ -137,6 +137,12 @@ class KeyHolderLookup:
             return holder if is_unstarted else None
         return self._newest_holder(key) or self._ready_dependents.get(key)
 
+    def find_without_lock(self, job: OutJob) -> OperationSteps[KeyHolder | None]:
+        """Like `load` and `original_of`, for the preview of one job that is not debounced."""
+        key = self.key_of(job, job.after)
+        yield from self._read_holders([key] if job.unique else [])
+        return self.original_of(job, key)
+
     def _newest_holder(self, key: UniqueKey) -> KeyHolder | None:
         return max(self._holders.get(key, ()), default=None)  # holders compare by sequence number
 

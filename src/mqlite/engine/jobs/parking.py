@@ -18,8 +18,8 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, WorkDue
-from mqlite.engine.jobs import call_digests, checkpoints, child_jobs
-from mqlite.engine.messages import send, settle
+from mqlite.engine.jobs import call_digests, checkpoints, child_jobs, job_enqueueing
+from mqlite.engine.messages import settle
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.state import (
     fifo,
@@ -145,7 +145,7 @@ def gather(
         "gather", name, children=children, max_child_bytes=max_bytes, digests=digests
     )
     create_steps = partial(_park, queue_name, seq, token, request)
-    estimated_bytes = send.estimate_bytes([child.message for child in children])
+    estimated_bytes = job_enqueueing.estimate_bytes(children)
     return Operation("gather", create_steps, estimated_bytes=estimated_bytes)
 
 

@@ -11,7 +11,13 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.state import chunks, failure_history, finished, first_due, removal
-from mqlite.engine.state.jobs import canceled_dependents, canceled_runs, job_notes, job_properties
+from mqlite.engine.state.jobs import (
+    canceled_dependents,
+    canceled_runs,
+    job_notes,
+    job_properties,
+    stored_events,
+)
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
@@ -212,6 +218,7 @@ _IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_schedule_limits": "NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_schedule_limits.id)",
     "mqlite_canceled_runs": canceled_runs.IS_ORPHANED_SQL,
     "mqlite_job_notes": job_notes.IS_ORPHANED_SQL,
+    "mqlite_event_steps": stored_events.STEP_IS_ORPHANED_SQL,
 }
 """For each table, the SQL condition that a row's message or schedule no longer exists."""
 DELETE_ORPHANS: Final = {

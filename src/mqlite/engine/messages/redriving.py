@@ -150,7 +150,7 @@ def move_to_queue(
     new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
     if moves := [(new_seq_by_job_id[ref.job_id], ref.seq) for ref in refs if ref.job_id]:
         yield ExecuteMany(job_properties.MOVE, moves)
-        yield ExecuteMany(job_notes.MOVE_LINKS, moves)
+        yield ExecuteMany(job_notes.MOVE_LASTING, moves)
         yield from job_notes.delete(old_seq for _, old_seq in moves)
         yield ExecuteMany(limit_options.MOVE, moves)
     yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)

@@ -56,6 +56,7 @@ _LIMIT_CHECKS: Final = [
     _too_many_bytes_sql("length(c.value)", _JOBS_WITH_CHECKPOINTS),
     _too_many_rows_sql("mqlite_task_events"),
     _too_many_bytes_sql("length(data)", "mqlite_task_events"),
+    _too_many_bytes_sql("length(data)", "mqlite_job_notes"),
 ]
 """Each condition has one parameter: the chunk's sequence numbers as a JSON list."""
 SELECT_IF_TOO_LARGE: Final = Sql.no_lock(f"SELECT 1 WHERE {' OR '.join(_LIMIT_CHECKS)}")

@@ -9,6 +9,7 @@ from typing import Final
 
 from mqlite.engine import content, markers
 from mqlite.engine.state import control_sql
+from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
@@ -38,7 +39,8 @@ STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
     UPDATE mqlite_jobs SET phase = 'open' WHERE {in_list("seq")}
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
-              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq)
+              (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq),
+              {job_notes.exists_sql("workflow", "mqlite_jobs")}
 """)
 """Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
 The phase "open" means that a job can run as soon as its message is due.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import json
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, TypeVar, Unpack
@@ -11,9 +12,11 @@ from mqlite.engine.names import check_name
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.signatures import parameters_of
 from mqlite.requests import checks
+from mqlite.tasks.arguments import place_updated_arguments
 from mqlite.tasks.options import TaskBehavior
 from mqlite.tasks.registry import declare_facts
 from mqlite.tasks.rules import TaskRules
+from mqlite.types.jobs import UPDATED_PROPERTY
 
 T = TypeVar("T")
 
@@ -52,12 +55,23 @@ def task_options(**options: Unpack[_DjangoTaskOptions]) -> Callable[[T], T]:
                 raise InvalidArgument(f"the name {name!r} already belongs to task {owner!r}")
         path_by_alias.update(dict.fromkeys(aliases, path))
         declare_facts(function, path, *aliases)
+        rules.keys.declare_for_reruns(partial(_decode_call, function, takes_context))
         if rules.cron:
             periodic_task_paths[path] = None
         setattr(function, _OPTIONS_ATTRIBUTE, options)
         return decorated
 
     return decorate
+
+
+def _decode_call(
+    function: Callable[..., Any], takes_context: bool, body: bytes, properties: dict[str, str]
+) -> tuple[list[Any], dict[str, Any]]:
+    call = json.loads(body)
+    args, kwargs = call.get("args", []), call.get("kwargs", {})
+    updated = properties.get(UPDATED_PROPERTY, "")
+    place_updated_arguments(function, args, kwargs, updated, int(takes_context))
+    return args, kwargs
 
 
 def options_of(function: Callable[..., Any]) -> TaskBehavior:

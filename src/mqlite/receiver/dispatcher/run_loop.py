@@ -278,6 +278,9 @@ class Dispatcher:
             claim = batch.claims[0]
             if claim.try_begin_settlement():
                 self._heartbeats.record_attempt(batch, claim)
+                if batch.steps and batch.has_step_without_lease:
+                    # The step may have met a cancel before this worker has heard of it.
+                    self.snapshots.send(batch, claim, stack=None)
                 to_settle.append(claim)
             else:  # the lease is lost, or the handler has settled the message or is doing so
                 self.submit_outcomes(batch, [(claim, COMPLETE)])
@@ -300,6 +303,9 @@ class Dispatcher:
                 # The normal case. From now on, only the settler may settle the message.
                 claim.outcome = outcome
                 self._heartbeats.record_attempt(batch, claim)
+                if batch.steps and batch.has_step_without_lease:
+                    # The step may have met a cancel before this worker has heard of it.
+                    self.snapshots.send(batch, claim, stack=None)
                 to_settle.append(claim)
             elif not claim.settled:
                 # The lease is lost, or another thread is settling the message.
@@ -325,7 +331,7 @@ class Dispatcher:
         if will_resubmit_later:
             return
         if not claim.settled and claim.lost:
-            if claim.canceled and batch.logs:
+            if claim.canceled and (batch.logs or batch.steps):
                 self.snapshots.send(batch, claim, stack=None)
             self._report_lost([claim], "expired")
             self._settler.drop_without_settling(claim)

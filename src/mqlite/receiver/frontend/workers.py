@@ -372,7 +372,9 @@ class Workers:
         """Yields the requests that precede the first receive."""
         mq._serve_worker()
         run.retries_unknown_errors |= bool(self._declared_filters())
-        requests = partial(self.establish, mq, waits=False, is_start=True)
+        requests = partial(self._establish, mq, waits=False)
+        if type(self).establish is not Workers.establish:  # A subclass has the released signature.
+            requests = partial(self.establish, mq)
         # Without subscribers, the command reports an outage at its start by its exit status.
         exits = self.pool.until_empty or (run.is_command and not self._declared_filters())
         return requests() if exits else run.start(mq, requests)
@@ -405,15 +407,22 @@ class Workers:
         finally:
             stopped.set()
 
-    def establish(
-        self, mq: BaseMQ | AsyncBaseMQ, *, waits: bool = True, is_start: bool = False
-    ) -> base.RequestGenerator[None]:
-        """Create or update the declared subscriptions and cron schedules. This generator yields the
-        necessary requests, and its caller runs them on `mq`. It `waits` for late subscriptions' replays.
-        With `is_start`, it changes no subscription that has `update=False`."""
+    def establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
+        """Create or update the declared subscriptions and cron schedules, as a worker's start does.
+        This generator yields the necessary requests, and its caller runs them on `mq`."""
+        return self._establish(mq, waits=True)
+
+    def _update_and_establish(self, mq: BaseMQ | AsyncBaseMQ) -> base.RequestGenerator[None]:
+        for queue, subscription in self._subscriptions.items():
+            if queue in self._workers and not subscription.updates_at_start:
+                yield from subscription.establish(waits=True, is_start=False)
+        yield from self.establish(mq)
+
+    def _establish(self, mq: BaseMQ | AsyncBaseMQ, *, waits: bool) -> base.RequestGenerator[None]:
+        """With `waits`, it waits for the replays of late subscriptions."""
         for queue, subscription in self._subscriptions.items():
             if queue in self._workers:  # `limit` may have removed its handler.
-                yield from subscription.establish(waits=waits, is_start=is_start)
+                yield from subscription.establish(waits=waits, is_start=True)
         # With direct access to the database, do this even if no schedule is declared, to warn about
         # stored schedules whose function is gone. A broker (`mq.remote`) requires an extra
         # permission for reading schedules, which a worker without schedules should not need.
@@ -455,8 +464,8 @@ class Workers:
         _check_handle(mq, "prepare")
         self.declared()  # Raises if there is nothing to prepare.
         if isinstance(mq, AsyncBaseMQ):
-            return base.run_requests_async(mq, self.establish(mq))
-        return base.run_requests(mq, self.establish(mq))
+            return base.run_requests_async(mq, self._update_and_establish(mq))
+        return base.run_requests(mq, self._update_and_establish(mq))
 
     def _make_queue_handlers(self) -> list[QueueHandler]:
         self.hooks.check_plain_handlers(self._name_plain_handlers())

@@ -54,6 +54,7 @@ class EventWriter:
         self._may_use_thread = store is None or store.serves_other_threads
         self._lock = new_lock()
         self._pending: list[NewEvent] = []
+        self._pending_steps: list[str] = []
         self._pending_bytes = 0
         self._confirmed_count = 0
         self._used_ids: set[str] = set()
@@ -63,7 +64,7 @@ class EventWriter:
         """Why the thread has stopped. The next `add` raises it."""
         self._stalled_at_count = -1
 
-    def add(self, value: msgspec.Raw, id_: str) -> None:
+    def add(self, value: msgspec.Raw, id_: str, step: str) -> None:
         """Buffers an event. Raises LockLost, or the error of the last write in the background."""
         if os.getpid() != self._pid:
             raise InvalidArgument(
@@ -83,6 +84,7 @@ class EventWriter:
             if id_:
                 self._used_ids.add(id_)
             self._pending.append(event)
+            self._pending_steps.append(step)
             self._pending_bytes += len(value)
             self._has_events.set()
             if self._may_use_thread and not self._has_thread:
@@ -122,6 +124,7 @@ class EventWriter:
                 offset = max(offset, self._confirmed_count)
                 start = offset - self._confirmed_count
                 events = self._pending[start : start + MAX_EVENTS_PER_PAGE]
+                steps = self._pending_steps[start : start + len(events)]
             if offset >= end or not events:
                 return
             del events[count_on_page([len(each.value) for each in events]) :]
@@ -133,6 +136,7 @@ class EventWriter:
                 offset=offset,
                 attempt=attempt_number_of(self._message),
                 events=events,
+                steps=steps[: len(events)] if any(steps) else [],
             )
             offset += len(events)
 
@@ -144,7 +148,7 @@ class EventWriter:
         with self._lock:
             if (new_count := count - self._confirmed_count) > 0:
                 self._pending_bytes -= sum(len(each.value) for each in self._pending[:new_count])
-                del self._pending[:new_count]
+                del self._pending[:new_count], self._pending_steps[:new_count]
                 self._confirmed_count, self._error = count, None
 
     def _write_in_background(self) -> None:

@@ -321,9 +321,10 @@ class JobRun:
         claim = self.message.claim
         batch = claim.batch
         timing, index = None, next(self._step_indexes)
-        if batch is not None and batch.began_at is not None and len(batch.claims) == 1:
+        if batch is not None and len(batch.claims) == 1:
             began_at = claim.now()
-            timing = StepTiming(name, max(began_at - batch.began_at, 0))
+            after_ms = 0 if batch.began_at is None else max(began_at - batch.began_at, 0)
+            timing = StepTiming(name, after_ms)
             batch.record_step(index, timing)
         error_type = ""
         token = _current_step.set((self, name))

@@ -48,7 +48,7 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
     position: int = 0
     """A checksum of the checkpoints that the run had restored when it called the step."""
     warning: str = ""
-    """The database shows this text on the job."""
+    """A broker of version 0.6 shows this text on the job."""
     warnings: dict[str, str] = {}
     """The parts of that text, by their cause."""
     has_fallback: bool = False
@@ -56,6 +56,8 @@ class ErrorData(msgspec.Struct, omit_defaults=True):
     has_progress: bool = False
     """Whether a strict task has received a signal or written a checkpoint since."""
     has_snoozed: bool = False
+    is_strict: bool = False
+    """Whether the task was strict, so that a rerun must not do without this error."""
     restarts: int = 0
     """How many runs have restarted because they imported the error's class too late."""
 
@@ -189,6 +191,7 @@ class StepErrorLog:
     def add(self, data: ErrorData, exception: BaseException) -> None:
         """Notes an error that a step has just raised."""
         with self._lock:
+            data.is_strict = bool(self._refuse)
             error = StepError(self._next_index, data)
             self._next_index += 1
             if error.index >= MAX_STEPS:
@@ -389,7 +392,7 @@ class StepErrorLog:
                 self._changes.pop(error.index, None)
 
     def note_warnings(self) -> None:
-        """Adds new warnings to the changes. They share a record, because a job shows only one text."""
+        """Adds new warnings to the changes. They share a record, because 0.6 shows only one text."""
         with self._lock:
             if self.warnings and not self._stored_warning:
                 self._stored_warning = StepError(self._next_index, ErrorData("", kind="warning"))

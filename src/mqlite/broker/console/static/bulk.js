@@ -4,10 +4,11 @@ import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { count, counted } from "./format.js";
-import { outcomeOfRetry } from "./jobs.js";
+import { jobLink, outcomeOfRetry } from "./jobs.js";
 import { redraw, refresh } from "./page.js";
 import { copies, notice, notify } from "./parts.js";
 
+const MAX_NAMED = 5;
 const ACTIONS = {
   retry: { verb: "Retry", done: "retried", effect: "will be retried now" },
   cancel: { verb: "Cancel", done: "canceled", effect: "will be canceled, with every job that depends on them" },
@@ -50,11 +51,11 @@ async function run({ method, body }, shouldContinue, report, onStep) {
  * count has finished. */
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
-  const state = { open: true, found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
+  const state = { open: true, rerun: [], found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
   const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(action === "update" && { priority: state.priority ?? 0 }), ...(state.restore && { restore: true }), ...(state.reason && { reason: state.reason }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
-  const noteOmissions = ({ warning, spared = [] }) => update({ warning: state.warning || warning, spared: (state.spared ?? 0) + spared.length });
+  const noteOmissions = ({ warning, spared = [], already_rerun = [] }) => update({ rerun: [...new Set([...state.rerun, ...already_rerun])], warning: state.warning || warning, spared: (state.spared ?? 0) + spared.length });
   const preview = (restore, report, onStep) => run(buildRequest({ dry_run: true, restore }), () => state.open && !state.busy, report, onStep);
   // Only a dry run without `restore` lists the canceled steps, and only one with it counts the children of waiting parents.
   const mayMatchParents = action === "retry" && !filter.group && !filter.error && !filter.states?.length;
@@ -89,6 +90,7 @@ async function confirm(action, filter, noun) {
       h("p", summary()),
       state.spared > 0 && notice("info", `${counted(state.spared, "job")} will be spared, because of other jobs that need them.`),
       state.warning && notice("warn", state.warning),
+      state.rerun.length > 0 && h("p", "Already rerun: ", state.rerun.slice(0, MAX_NAMED).map((id, index) => [index > 0 && ", ", jobLink(id)]), state.rerun.length > MAX_NAMED && ", and more"),
       state.stopped > 0 &&
         h(
           "div.field.check",

@@ -1,11 +1,12 @@
 // The saved steps of a resumable job, its child jobs, and what it waits for.
 
+import { loadAttempts } from "./attempts.js";
 import { h } from "./dom.js";
 import { count, counted, time } from "./format.js";
 import { copyable } from "./parts.js";
 
 export const CHILDREN_PER_PAGE = 20;
-const STEPS = 100, MAX_CHARACTERS = 2000;
+const STEPS = 100, MAX_DEPTH = 5, MAX_CHARACTERS = 2000;
 
 /** Parses JSON without rounding numbers such as 64-bit ids, if the browser supports JSON.rawJSON. */
 export const parseExactly = (text) => JSON.parse(text, (_, value, read) => (typeof value === "number" && read ? JSON.rawJSON(read.source) : value));
@@ -33,6 +34,18 @@ export async function loadSteps(page, id) {
     return load(); // an older broker has no details
   });
   return { ...found, children: { name, ...children } };
+}
+
+/** Loads the deepest child whose failure has failed a job, as {job, attempt}. `saved` is a page of the job's steps, if
+ * one is loaded. */
+export async function loadFailedChild(page, id, saved, depth = 0) {
+  const isWhole = saved && !saved.next_after && !page.query.after;
+  const { steps = [] } = isWhole ? saved : await page.call("QueueService/ListSteps", { id, latest: STEPS }, withValuesAsText);
+  const gather = steps.findLast(({ kind, fatal }) => kind === "gather" && fatal);
+  if (!gather || depth >= MAX_DEPTH) return null;
+  const job = JSON.parse(gather.value);
+  const attempt = (await loadAttempts(page, { id: job.id })).findLast(({ outcome }) => ["failed", "rejected"].includes(outcome));
+  return attempt && ((await loadFailedChild(page, job.id, null, depth + 1)) ?? { job, attempt });
 }
 
 export function waitsFor({ kind, name, due_at_ms, children }, job) {

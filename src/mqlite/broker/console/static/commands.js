@@ -196,7 +196,7 @@ const COMMANDS = {
   ResetLimit: ({ key }) => ["limits reset", [key]],
   UpdateJob: ({ id, kwargs, priority, scheduled_at_ms }) => ["jobs update", [id], { kwargs: JSON.stringify(kwargs), priority, at: moment(scheduled_at_ms) }],
   RetryJob: ({ id }) => ["jobs retry", [id]],
-  RerunJob: ({ id, from_step, kwargs }) => ["jobs rerun", [id], { "from-step": from_step, kwargs: JSON.stringify(kwargs) }],
+  RerunJob: ({ id, from_step, keep, resume, kwargs }) => ["jobs rerun", [id], { "from-step": from_step, keep, resume, kwargs: JSON.stringify(kwargs) }],
   CancelJob: ({ id, reason }) => ["jobs cancel", [id], { reason }],
   SignalJob: ({ id, name, value }) => ["jobs signal", value === undefined ? [id, name] : [id, name, JSON.stringify(value)]],
   PauseSchedule: schedule("pause"),

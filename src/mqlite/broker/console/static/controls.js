@@ -1,4 +1,4 @@
-// Pausing tasks, holding properties, overriding limits and updating jobs, for all pages that offer it.
+// Pausing tasks and properties, overriding limits and updating jobs, for all pages that offer it.
 
 import { call, can, request } from "./api.js";
 import { parseExactly } from "./checkpoints.js";
@@ -33,32 +33,32 @@ export const describeOverride = (override) => [
 export const pauseTask = (name) =>
   act({
     title: "Pause this task",
-    text: `Present and future jobs of ${name} are held, in all queues. Running jobs finish.`,
+    text: `Present and future jobs of ${name} are paused, in all queues. Running jobs finish.`,
     button: "Pause",
     request: request("AdminService/PauseTask", { name }),
     done: (response) => withWarning(response, "Paused"),
   });
 
 export const resumeTask = (name) =>
-  act({ title: "Resume this task", text: `The held jobs of ${name} run again.`, button: "Resume", request: request("AdminService/ResumeTask", { name }), done: "Resumed" });
+  act({ title: "Resume this task", text: `The paused jobs of ${name} run again.`, button: "Resume", request: request("AdminService/ResumeTask", { name }), done: "Resumed" });
 
 /** A typed name may match no job. An older broker cannot check that. */
 const checkName = (body) => call(request("AdminService/CheckName", body)).then(({ hint }) => hint && notify(hint, "warn"), () => {});
 
-export const holdProperty = (name, value) =>
+export const pauseProperty = (name, value) =>
   act({
-    title: "Hold this property",
-    text: `Present and future jobs with ${name}=${value} are held, of all tasks and in all queues, until you resume the property. Running jobs finish.`,
-    button: "Hold",
+    title: "Pause this property",
+    text: `Present and future jobs with ${name}=${value} are paused, of all tasks and in all queues, until you resume the property. Running jobs finish.`,
+    button: "Pause",
     request: request("AdminService/PauseProperty", { name, value }),
-    done: (response) => (checkName({ kind: "property", name, value }), withWarning(response, `Jobs with ${name}=${value} are held`)),
+    done: (response) => (checkName({ kind: "property", name, value }), withWarning(response, `Jobs with ${name}=${value} are paused`)),
   });
 
 export const resumeProperty = (name, value) =>
-  act({ title: "Resume this property", text: `The held jobs with ${name}=${value} run again.`, button: "Resume", request: request("AdminService/ResumeProperty", { name, value }), done: "Resumed" });
+  act({ title: "Resume this property", text: `The paused jobs with ${name}=${value} run again.`, button: "Resume", request: request("AdminService/ResumeProperty", { name, value }), done: "Resumed" });
 
 /** Describes a paused task or property. */
-export const describePause = ({ held, changed_at_ms, changed_by }) => [`${count(held)} held, paused `, time(changed_at_ms), ` by ${changed_by}`];
+export const describePause = ({ held, changed_at_ms, changed_by }) => [`${count(held)} waiting, paused `, time(changed_at_ms), ` by ${changed_by}`];
 
 export const resetLimit = (key) =>
   act({ title: "Reset this limit", text: `The override and pause of ${key} end, and each job's own limit applies.`, button: "Reset", request: request("AdminService/ResetLimit", { key }), done: "Override removed" });

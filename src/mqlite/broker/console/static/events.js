@@ -24,7 +24,7 @@ export async function loadEvents(page, id) {
 }
 
 export function eventsCard({ job, events, saved }) {
-  const line = ({ number, emitted_at_ms: at, job_id: id, value }) =>
-    h("li", { key: number }, h("small", time(at)), shortened(value), id !== job.id && h("small.clip", linkAmong(saved.children?.jobs ?? [], id)));
+  const line = ({ number, emitted_at_ms: at, job_id: id, step, value }) =>
+    h("li", { key: number }, h("small", time(at)), shortened(value), (id !== job.id || step) && h("small.clip", id !== job.id && [linkAmong(saved.children?.jobs ?? [], id), " "], step));
   return events.length > 0 && card("Latest events", h("ol.events", events.toReversed().map(line)));
 }

@@ -1,31 +1,110 @@
-// Running a finished job again, from the start or from one of its steps.
+// Running a finished job again: from the start, from one of its steps, or from where it was canceled.
 
-import { request } from "./api.js";
+import { call, request } from "./api.js";
 import { parseExactly } from "./checkpoints.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form, readJson } from "./form.js";
-import { href } from "./page.js";
+import { debounced, form, readJson } from "./form.js";
+import { count } from "./format.js";
+import { jobLink } from "./jobs.js";
+import { href, redraw } from "./page.js";
+import { notice } from "./parts.js";
+
+const RESUME = "\tresume"; // No step's name has a control character.
+const STEPS_FRESH_MS = 60000;
+
+/** Loads the names of the steps from which a job can be rerun. That reads all its children, so a refresh reuses them. */
+export async function loadRerunSteps(page, job, saved) {
+  if (!job.finished_at_ms) return [];
+  const part = page.part(`rerun steps ${job.finished_at_ms}`);
+  if (!part.names || Date.now() > part.at + STEPS_FRESH_MS) {
+    const { names = [] } = await page.call("AdminService/ListRerunSteps", { id: job.id }).catch((problem) => {
+      if (problem.status === 400) return {}; // The job was retried meanwhile.
+      if (problem.status !== 404) throw problem;
+      // An older broker cannot say which steps it would refuse.
+      return { names: [...new Set(saved.steps?.filter(({ kind }) => kind !== "signal").map(({ name }) => name))] };
+    });
+    Object.assign(part, { names, at: Date.now() });
+  }
+  return part.names;
+}
 
 /** Renders the button in the details of a step. `data` is that of the job's page. */
 export const rerunButton = (data, step) =>
-  Boolean(data.job.finished_at_ms) && h("div.actions.changes", h("button", { type: "button", onclick: () => rerun(data, step) }, "Rerun from here"));
+  data.rerunSteps.includes(step) && h("div.actions.changes", h("button", { type: "button", onclick: () => rerun(data, step) }, "Rerun from here"));
 
-export function rerun({ job: { id }, saved, attempts }, step = "") {
-  const failed = attempts.flatMap(({ steps = [] }) => steps.filter(({ error_type }) => error_type));
-  const names = new Set([...(saved.steps ?? []).filter(({ kind }) => kind !== "signal"), ...failed].map(({ name }) => name));
-  const options = [["", "The start"], ...[...names].map((name) => [name, name])];
+export const rerunAs = ({ reruns }) => reruns && ["This job was rerun as ", jobLink(reruns.at(-1)), reruns.length > 1 ? `, and ${count(reruns.length - 1)} more. ` : ". "];
+
+export function rerun({ job, rerunSteps }, step) {
+  const canResume = job.state === "canceled" && rerunSteps.length > 0;
+  const first = step ?? (canResume ? RESUME : "");
+  const options = [canResume && [RESUME, "Where it was canceled"], ["", "The start"], ...rerunSteps.map((name) => [name, name])].filter(Boolean);
+  const state = { keep: new Set(), offered: [] };
+
+  const body = ({ from_step: from, kwargs = "" }) => {
+    if (kwargs.trim()) readJson(kwargs, "kwargs");
+    return {
+      id: job.id,
+      ...(from === RESUME ? { resume: true } : { from_step: from || undefined }),
+      keep: state.keep.size ? [...state.keep] : undefined,
+      kwargs: kwargs.trim() ? parseExactly(kwargs) : undefined,
+    };
+  };
+  const preview = async (values) => {
+    state.values = values;
+    let shown;
+    try {
+      shown = { plan: await call(request("AdminService/PreviewRerun", body(values))), problem: null };
+    } catch (problem) {
+      shown = { plan: null, problem };
+    }
+    if (state.values === values) {
+      Object.assign(state, shown);
+      if (shown.plan && !state.keep.size) state.offered = completed(shown.plan).filter((name) => name !== values.from_step);
+      redraw();
+    }
+    return shown;
+  };
+  const valuesOf = ({ form: { elements } }) => ({ from_step: elements.from_step?.value, kwargs: elements.kwargs.value });
+  const chooseStep = ({ target }) => {
+    Object.assign(state, { keep: new Set(), offered: [] });
+    preview(valuesOf(target));
+  };
+  const checkbox = (name) => {
+    const onchange = ({ target }) => {
+      state.keep[target.checked ? "add" : "delete"](name);
+      preview(valuesOf(target));
+    };
+    return h("label.keep", { key: name }, h("input", { type: "checkbox", checked: state.keep.has(name), onchange }), "Keep ", h("bdi", name));
+  };
+  const outcome = ({ problem: shownByForm }) => {
+    const { plan, problem, offered } = state;
+    return h(
+      "div.plan",
+      { "aria-live": "polite" },
+      problem && problem.message !== shownByForm?.text && notice("warn", isOlderBroker(problem) ? "This broker is too old to say which steps run again." : problem.message),
+      plan && (completed(plan).length ? notice("warn", listed("Completed steps that run again", completed(plan))) : h("p", "No completed step runs again.")),
+      plan && [listed("Unfinished steps that run again", plan.unfinished), listed("Kept steps", plan.kept), plan.warnings.map((text) => notice("warn", text))],
+      offered.length > 0 && h("div.names", { key: "keep" }, offered.map(checkbox)),
+    );
+  };
+
+  preview({ from_step: first });
   return dialog("Rerun this job", ({ part, close }) => [
-    h("p.lede", "A new job is enqueued, and this one stays as it is. Whatever runs again has its effects again."),
+    h("p.lede", rerunAs(job), "A new job is enqueued, and this one stays as it is. Whatever runs again has its effects again."),
     form(part("rerun"), {
       fields: [
-        names.size > 0 && { name: "from_step", label: "From", kind: "choice", options, value: step, hint: "The new job keeps what was saved before this step." },
-        { name: "kwargs", label: "Arguments to replace", kind: "area", hint: 'JSON, such as {"language": "de"}, or empty.' },
+        options.length > 1 && { name: "from_step", label: "From", kind: "choice", options, value: first, hint: "The new job keeps what was saved before this step.", attributes: { onchange: chooseStep } },
+        { name: "kwargs", label: "Arguments to replace", kind: "area", hint: 'JSON, such as {"language": "de"}, or empty.', attributes: { rows: 3, oninput: debounced(part("preview"), preview) }, extra: outcome(part("rerun")) },
       ],
-      request({ from_step, kwargs }) {
-        if (kwargs.trim()) readJson(kwargs, "kwargs");
-        return request("AdminService/RerunJob", { id, from_step: from_step || undefined, kwargs: kwargs.trim() ? parseExactly(kwargs) : undefined });
+      // A quick user can submit before the preview of the last change has arrived.
+      async check(values) {
+        const seen = new Set(state.plan?.repeated);
+        const { plan, problem } = await preview(values);
+        if (problem && !isOlderBroker(problem)) throw problem;
+        if (plan && completed(plan).some((name) => !seen.has(name))) throw new Error("Check the steps that run again, and then confirm once more.");
       },
+      request: (values) => request("AdminService/RerunJob", body(values)),
       submit: "Rerun",
       cancel: () => close(),
       done(created) {
@@ -36,3 +115,12 @@ export function rerun({ job: { id }, saved, attempts }, step = "") {
     }),
   ]);
 }
+
+const isOlderBroker = ({ status, message }) => status === 404 && message.includes("no such path");
+
+function completed({ repeated, unfinished }) {
+  const others = new Set(unfinished);
+  return repeated.filter((name) => !others.has(name));
+}
+
+const listed = (label, names) => names.length > 0 && h("div.names", { tabindex: 0 }, h("b", `${label}: `), names.map((name, index) => [index > 0 && ", ", h("bdi", name)]));

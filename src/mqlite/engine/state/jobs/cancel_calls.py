@@ -64,9 +64,6 @@ SELECT_RUNS: Final = Sql.no_lock(f"""
            coalesce((SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = j.seq), j.lease_until)
       FROM mqlite_jobs AS j WHERE {in_list("j.job_id")} AND {no_index("j.forget_at")} > 0
 """)
-SELECT_CHILDREN: Final = Sql.no_lock(
-    f"SELECT after_id FROM mqlite_dependencies WHERE {in_list('job_id')} AND {markers.IS_CHILD}"
-)
 SET_CANCELED_AT: Final = Sql.write(
     "UPDATE mqlite_cancel_steps SET canceled_at = ? WHERE call_key = ? AND step_id = ?"
 )
@@ -237,5 +234,5 @@ def _find_stop_time(job_ids: set[str], now: int) -> OperationSteps[int]:
             # The cancel has not reached these children yet.
             yield from follow_ups.record_retry(follow_ups.CHECK_WAITS, parent_ids)
             return now + follow_ups.LOCKED_ROW_RETRY_MS
-        job_ids = {id_ for (id_,) in (yield Statement(SELECT_CHILDREN, parents))} - seen
+        job_ids = {id_ for (id_,) in (yield Statement(waits.SELECT_CHILDREN, parents))} - seen
     return stopped_at

@@ -8,17 +8,23 @@ reads them, and does not leave them behind for a later job with the same id.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
+import msgspec
+
 from mqlite.engine import markers
+from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.statements import Sql, in_list
-from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
+from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 STEP_ERROR: Final = "error"
 """The kind of record that holds an error of a step. Its name is the error's index."""
 CALL_DIGESTS: Final = "calls"
 """The kind of record that identifies the calls of the gather with the same name."""
+_ERRORS_PER_READ: Final = 100
 
 _HAS_KEY: Final = "job_id = ? AND name = ? AND kind = ?"
 SAVE: Final = Sql.write("""
@@ -31,10 +37,25 @@ HIDE: Final = Sql.write(
     f" WHERE {_HAS_KEY} AND {markers.without_index(markers.IS_LISTED_RECORD)}"
 )
 DELETE: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_HAS_KEY}")
-DELETE_ALL: Final = Sql.write(
-    f"DELETE FROM mqlite_checkpoints"
-    f" WHERE {in_list('job_id')} AND {markers.without_index(markers.IS_HIDDEN_RECORD)}"
+_OF_JOBS: Final = f"{in_list('job_id')} AND {markers.without_index(markers.IS_HIDDEN_RECORD)}"
+SELECT_ALL: Final = Sql.no_lock(f"SELECT id, job_id, kind FROM mqlite_checkpoints WHERE {_OF_JOBS}")
+DELETE_ALL: Final = Sql.write(f"DELETE FROM mqlite_checkpoints WHERE {_OF_JOBS}")
+SELECT_VALUES: Final = Sql.no_lock(
+    f"SELECT id, value FROM mqlite_checkpoints WHERE {in_list('id')}"
 )
+
+
+class ErrorHeader(msgspec.Struct):
+    """The fields of a worker's `ErrorData` that say what a stored error or mark belongs to."""
+
+    step: str = ""
+    kind: str = "raised"
+    is_strict: bool = False
+
+    @property
+    def is_replayed(self) -> bool:
+        """Whether a later run raises this error instead of calling the step."""
+        return self.kind in ("raised", "canceled", "unstorable")
 
 
 def write(
@@ -55,5 +76,35 @@ def write(
         yield ExecuteMany(DELETE, keys)
 
 
-def delete_all(job_ids: Collection[str]) -> OperationSteps[None]:
-    yield ExecuteMany(DELETE_ALL, [(json.dumps([*job_ids]),)])
+def read_headers(ids: Sequence[int]) -> OperationSteps[dict[int, ErrorHeader]]:
+    headers = {}
+    for start in range(0, len(ids), _ERRORS_PER_READ):
+        batch = json.dumps(ids[start : start + _ERRORS_PER_READ])
+        for id_, value in (yield Statement(SELECT_VALUES, (batch,))):
+            with suppress(msgspec.DecodeError):  # A worker ignores such a record too.
+                headers[id_] = msgspec.json.decode(value, type=ErrorHeader)
+    return headers
+
+
+def delete_all(seq_by_job_id: Mapping[str, int]) -> OperationSteps[None]:
+    """Deletes the records of these jobs, but notes where a strict task had caught an error."""
+    ids_json = json.dumps([*seq_by_job_id])
+    if not (rows := (yield Statement(SELECT_ALL, (ids_json,)))):
+        return
+    seq_by_error = {id_: seq_by_job_id[job_id] for id_, job_id, kind in rows if kind == STEP_ERROR}
+    deleted: dict[int, dict[str, int]] = defaultdict(dict)
+    headers = yield from read_headers([*seq_by_error])
+    for id_ in sorted(headers, key=markers.record_position):
+        if headers[id_].is_strict:
+            deleted[seq_by_error[id_]].setdefault(headers[id_].step, markers.record_position(id_))
+    yield ExecuteMany(DELETE_ALL, [(ids_json,)])
+    if deleted:
+        yield from job_notes.insert(
+            [(seq, "deleted_errors", msgspec.json.encode(each)) for seq, each in deleted.items()]
+        )
+
+
+def read_deleted_errors(seq: int) -> OperationSteps[dict[str, int]]:
+    """Returns the position of each step's first error that `delete_all` has noted."""
+    notes = yield from job_notes.read(seq, "deleted_errors")
+    return msgspec.json.decode(notes[0], type=dict[str, int]) if notes else {}

@@ -146,9 +146,9 @@ def mark_ended(
     if keep_arguments != _KEEP_NO_ARGUMENTS and (old := [j.seq for j in ended if j.is_unindexed]):
         yield from job_properties.copy_from_messages(old)
     # The errors of a job's steps can quote its arguments.
-    private_ids = [job.job_id for job in ended if not job.keeps_arguments]
-    if private_ids and ending != "failed":  # A failed job keeps them for a retry, like its message.
-        yield from hidden_records.delete_all(private_ids)
+    private = {job.job_id: job.seq for job in ended if not job.keeps_arguments}
+    if private and ending != "failed":  # A failed job keeps them for a retry, like its message.
+        yield from hidden_records.delete_all(private)
     if canceled and (watched := [job for job in ended if job.may_concern_cancel_call]):
         yield from canceled_runs.record([job.seq for job in watched if job.lease_until])
         yield from follow_ups.record(

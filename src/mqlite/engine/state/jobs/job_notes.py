@@ -1,25 +1,48 @@
-"""Stores notes for operators about a job. They are deleted with the job."""
+"""Stores notes about a job, for operators and reruns. Every release deletes them with the job."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Sequence
+from itertools import product
 from typing import Final, Literal
 
 import msgspec
 
 from mqlite.engine.state.failure_history import MAX_FAILURES_PER_MESSAGE
 from mqlite.engine.statements import Sql, in_list, no_index
-from mqlite.engine.steps import GET_TIME, ExecuteMany, HasDiskSpace, OperationSteps
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    HasDiskSpace,
+    OperationSteps,
+    Statement,
+    fetch,
+)
 from mqlite.types.jobs import Job
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
 LinkKind = Literal["rerun", "rerun_of"]
 NoteKind = Literal[
-    "logs", "stack", "stack_request", "canceled", "warning", "cleanup", OperatorNoteKind, LinkKind
+    "logs",
+    "stack",
+    "stack_request",
+    "canceled",
+    "warning",
+    "cleanup",
+    "workflow",
+    "deleted_errors",
+    OperatorNoteKind,
+    LinkKind,
 ]
 
-_NOTES_KEPT: Final = {"logs": MAX_FAILURES_PER_MESSAGE, "canceled": 4, "rerun": 100, "cleanup": 10}
+_NOTES_KEPT: Final = {
+    "logs": MAX_FAILURES_PER_MESSAGE,
+    "canceled": 4,
+    "rerun": 100,
+    "cleanup": 10,
+    "warning": 50,
+}
 """How many notes of a kind each job keeps; 1 by default. A canceled run is reported in up to four
 parts: its last heartbeat, its start, its stack and its final logs."""
 
@@ -43,11 +66,14 @@ KEEP_NEWEST: Final = Sql.write(
     numbered=("seq", "kind", "count"),
 )
 DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_notes WHERE {in_list('seq')}")
-SELECT_RERUNS: Final = Sql.no_lock(
-    "SELECT data FROM mqlite_job_notes WHERE seq = ? AND kind = 'rerun' ORDER BY id"
+SELECT_OF_KIND: Final = Sql.no_lock(
+    "SELECT data FROM mqlite_job_notes WHERE seq = ? AND kind = ? ORDER BY id"
 )
-MOVE_LINKS: Final = Sql.write(
-    "UPDATE mqlite_job_notes SET seq = ? WHERE seq = ? AND kind IN ('rerun', 'rerun_of')"
+SELECT_OF_JOBS: Final = Sql.no_lock(
+    f"SELECT seq, data FROM mqlite_job_notes WHERE kind = ? AND {in_list('seq')}"
+)
+MOVE_LASTING: Final = Sql.write(
+    "UPDATE mqlite_job_notes SET seq = ? WHERE seq = ? AND kind IN ('rerun', 'rerun_of', 'workflow', 'warning')"
 )
 """The other notes describe a history that a redrive to another queue leaves behind."""
 
@@ -58,16 +84,34 @@ def latest_sql(kind: NoteKind, column: str = "data") -> str:
         WHERE note.seq = j.seq AND note.kind = '{kind}' ORDER BY note.id DESC LIMIT 1)"""
 
 
+def exists_sql(kind: NoteKind, table: str) -> str:
+    return f"""(SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = {no_index(f"{table}.seq")} AND note.kind = '{kind}' LIMIT 1) IS NOT NULL"""
+
+
 def add(kind: NoteKind, values_by_seq: Sequence[tuple[int, object]]) -> OperationSteps[None]:
     """Adds a note to each job, unless the disk's last space is needed to drain the queue."""
     notes = [(seq, msgspec.json.encode(value)) for seq, value in values_by_seq]
     if notes and (yield HasDiskSpace(sum(len(data) for _, data in notes))):
-        yield from _insert([(seq, kind, data) for seq, data in notes])
+        yield from insert([(seq, kind, data) for seq, data in notes])
+
+
+def add_warnings(seqs: Sequence[int], texts: Sequence[str]) -> OperationSteps[None]:
+    """Gives each job those of the warnings that it does not have yet."""
+    if seqs and texts:
+        rows = yield Statement(SELECT_OF_JOBS, ("warning", json.dumps(seqs)))
+        stored = {(seq, msgspec.json.decode(data)) for seq, data in rows}
+        yield from add("warning", [note for note in product(seqs, texts) if note not in stored])
+
+
+def read(seq: int, kind: NoteKind) -> OperationSteps[list[bytes]]:
+    """Returns a job's encoded notes of this kind, oldest first."""
+    return (yield from fetch(bytes, SELECT_OF_KIND, seq, kind))
 
 
 def link_rerun(original: Job, rerun: Job) -> OperationSteps[None]:
     """Makes the two jobs name each other. A repeated request needs that to recognize its rerun."""
-    yield from _insert(
+    yield from insert(
         [
             (original.seq_number, "rerun", msgspec.json.encode(rerun.id)),
             (rerun.seq_number, "rerun_of", msgspec.json.encode(original.id)),
@@ -75,7 +119,8 @@ def link_rerun(original: Job, rerun: Job) -> OperationSteps[None]:
     )
 
 
-def _insert(notes: Sequence[tuple[int, NoteKind, bytes]]) -> OperationSteps[None]:
+def insert(notes: Sequence[tuple[int, NoteKind, bytes]]) -> OperationSteps[None]:
+    """Stores encoded notes, even on a disk that is almost full."""
     now: int = yield GET_TIME
     yield ExecuteMany(
         INSERT, [INSERT.bind(seq=seq, kind=kind, now=now, data=data) for seq, kind, data in notes]

@@ -137,13 +137,17 @@ def read_of_unfinished(job_id: str) -> OperationSteps[tuple[dict[str, str], dict
     return properties, _without(properties, decode(shown))
 
 
+def find_unknown_digests(job_id: str, known: Mapping[str, str]) -> OperationSteps[set[str]]:
+    stored = {digest for (digest,) in (yield Statement(SELECT_DIGESTS, (job_id,)))}
+    return stored.difference(digests(known))
+
+
 def pass_on_digests(
     job_id: str, known: Mapping[str, str], jobs_by_seq: Mapping[int, OutJob]
 ) -> OperationSteps[bool]:
     """Gives new jobs those digests of a job whose values are not `known`, so that filters, erasure
     and pauses still find them. Returns whether there are any."""
-    lost = {digest for (digest,) in (yield Statement(SELECT_DIGESTS, (job_id,)))}
-    lost.difference_update(digests(known))
+    lost = yield from find_unknown_digests(job_id, known)
     if rows := [
         INSERT.bind(seq=seq, digest=digest, job_id=job.id, properties="")
         for seq, job in jobs_by_seq.items()

@@ -17,6 +17,7 @@ from mqlite.engine.state.jobs import (
     canceled_dependents,
     job_notes,
     job_properties,
+    kept_workflows,
     stored_events,
 )
 from mqlite.engine.state.limits import limit_options
@@ -30,7 +31,7 @@ _RETENTION_EXTENSION_MS: Final = 3600 * 1000
 """How much longer a job is kept if it is still needed."""
 
 SELECT_EXPIRED: Final = Sql.skip_locked("""
-    SELECT seq, job_id FROM mqlite_jobs
+    SELECT seq, job_id, awaited FROM mqlite_jobs
      WHERE forget_at > 0 AND forget_at <= ? ORDER BY forget_at LIMIT ?
 """)
 _HAS_MESSAGE: Final = (
@@ -55,7 +56,8 @@ SELECT_NEEDED: Final = Sql.no_lock(f"""
 """)
 SET_FORGET_AT: Final = Sql.write(f"UPDATE mqlite_jobs SET forget_at = ? WHERE {in_list('job_id')}")
 LOCK_FINISHED: Final = Sql.skip_locked(f"""
-    SELECT job_id, lease_until, {HAS_CANCEL_CALL_SQL} FROM mqlite_jobs WHERE {in_list("job_id")} AND {no_index("forget_at")} > 0
+    SELECT job_id, lease_until, {HAS_CANCEL_CALL_SQL}, {job_notes.exists_sql("workflow", "mqlite_jobs")}
+      FROM mqlite_jobs WHERE {in_list("job_id")} AND {no_index("forget_at")} > 0
 """)
 """Locks those of the given jobs that are finished.
 
@@ -102,11 +104,18 @@ def forget_jobs(limit: int = JOBS_PER_TRANSACTION) -> OperationSteps[int]:
     job that is still needed gets a later `forget_at` instead."""
     now: int = yield GET_TIME
     expired = yield Statement(SELECT_EXPIRED, (now, limit))
-    count = yield from chunks.count_fitting_in_chunk([seq for seq, _ in expired])
-    job_ids = {job_id for _, job_id in expired[:count]}
+    count = yield from chunks.count_fitting_in_chunk([seq for seq, *_ in expired])
+    job_ids = {job_id for _, job_id, _ in expired[:count]}
     needed_ids = yield from _find_needed(job_ids, keep_if_needed_for_retry=True)
     yield from _extend_retention(needed_ids, now)
-    yield from _delete_jobs(job_ids - needed_ids)
+    job_ids -= needed_ids
+    child_ids = {job_id for _, job_id, is_child in expired if is_child} & job_ids
+    kept = yield from kept_workflows.find_kept(child_ids, expiring=job_ids)
+    for forget_at in {*kept.values()}:
+        # The children must expire after their ancestor, or they would be kept once more.
+        ids = {id_ for id_ in kept if kept[id_] == forget_at}
+        yield from _extend_retention(ids, now, at_least=forget_at + 1)
+    yield from _delete_jobs(job_ids - kept.keys())
     if count < len(expired):
         # Only some of the jobs fitted into this transaction. Return `limit`, because the caller
         # takes a full batch to mean that more jobs remain.
@@ -122,10 +131,13 @@ def delete_finished(job_ids: Sequence[str]) -> OperationSteps[None]:
     """
     now: int = yield GET_TIME
     rows = (yield Statement(LOCK_FINISHED, (json.dumps(job_ids),))) if job_ids else []
-    yield from cancel_calls.erase_with_steps({job_id for job_id, _, has_call in rows if has_call})
-    finished_ids = {job_id for job_id, lease_until, _ in rows if lease_until <= now}
+    yield from cancel_calls.erase_with_steps(
+        {job_id for job_id, _, has_call, _ in rows if has_call}
+    )
+    finished_ids = {job_id for job_id, lease_until, *_ in rows if lease_until <= now}
     needed_ids = yield from _find_needed(finished_ids, keep_if_needed_for_retry=False)
     yield from _extend_retention(needed_ids, now)
+    yield from kept_workflows.release_descendants({job_id for job_id, *_, keeps in rows if keeps})
     yield from _delete_traces((yield from _delete_jobs(finished_ids - needed_ids)))
 
 
@@ -176,9 +188,10 @@ def _find_needed(job_ids: set[str], keep_if_needed_for_retry: bool) -> Operation
     return needed_ids | {job_id for (job_id,) in rows}
 
 
-def _extend_retention(job_ids: set[str], now: int) -> OperationSteps[None]:
+def _extend_retention(job_ids: set[str], now: int, at_least: int = 0) -> OperationSteps[None]:
     if job_ids:
-        yield ExecuteMany(SET_FORGET_AT, [(now + _RETENTION_EXTENSION_MS, json.dumps([*job_ids]))])
+        forget_at = max(now + _RETENTION_EXTENSION_MS, at_least)
+        yield ExecuteMany(SET_FORGET_AT, [(forget_at, json.dumps([*job_ids]))])
 
 
 def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:

@@ -13,6 +13,15 @@ from typing import Final
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps
 
+STEP_IS_ORPHANED_SQL: Final = (
+    "NOT EXISTS (SELECT 1 FROM mqlite_task_events AS e WHERE e.id = mqlite_event_steps.id)"
+)
+"""True once version 0.6, which knows no steps, has deleted the event."""
+DELETE_STEPS: Final = Sql.write(f"""
+    DELETE FROM mqlite_event_steps WHERE id IN (
+        SELECT e.id FROM mqlite_jobs AS j CROSS JOIN mqlite_task_events AS e ON e.seq = j.seq
+         WHERE {in_list("j.job_id")})
+""")
 DELETE: Final = Sql.write(f"""
     DELETE FROM mqlite_task_events WHERE seq IN (SELECT j.seq FROM mqlite_jobs AS j WHERE {in_list("j.job_id")})
 """)
@@ -23,7 +32,8 @@ MOVE: Final = {
 
 
 def delete(job_ids: Sequence[str]) -> OperationSteps[None]:
-    yield ExecuteMany(DELETE, [(json.dumps(job_ids),)])
+    for sql in (DELETE_STEPS, DELETE):
+        yield ExecuteMany(sql, [(json.dumps(job_ids),)])
 
 
 def move(moves: Sequence[tuple[int, int]]) -> OperationSteps[None]:

@@ -110,6 +110,9 @@ CLEAR_TTL: Final = Sql.write(f"""
 """)
 """Clears the time to live of jobs that have stored a checkpoint, so that they do not expire when
 their work is partly done."""
+SELECT_CHILDREN: Final = Sql.no_lock(
+    f"SELECT after_id FROM mqlite_dependencies WHERE {in_list('job_id')} AND {markers.IS_CHILD}"
+)
 SELECT_PARENTS: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_dependencies
      WHERE {in_list("after_id")} AND {markers.without_index(markers.IS_CHILD)}
@@ -164,6 +167,18 @@ def first_child_place(wait_id: int) -> int:
 def select_parent_ids(child_ids: Collection[str]) -> OperationSteps[set[str]]:
     rows = (yield Statement(SELECT_PARENTS, (json.dumps([*child_ids]),))) if child_ids else []
     return {parent_id for (parent_id,) in rows}
+
+
+def select_with_ancestors(job_id: str) -> OperationSteps[set[str]]:
+    level, found = {job_id}, {job_id}
+    while level := (yield from select_parent_ids(level)) - found:
+        found |= level
+    return found
+
+
+def select_child_ids(parent_ids: Collection[str]) -> OperationSteps[set[str]]:
+    rows = (yield Statement(SELECT_CHILDREN, (json.dumps([*parent_ids]),))) if parent_ids else []
+    return {child_id for (child_id,) in rows}
 
 
 def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:

@@ -1,10 +1,10 @@
 // The page for one job: its state, its timeline and its result.
 
 import { call, request } from "../api.js";
-import { loadAttempts, logs, numbered, trace, workerLink } from "../attempts.js";
-import { loadSteps, parseExactly, waitsFor } from "../checkpoints.js";
+import { attemptDetails, loadAttempts, logs, numbered, trace, workerLink } from "../attempts.js";
+import { loadFailedChild, loadSteps, parseExactly, waitsFor } from "../checkpoints.js";
 import { body } from "../content.js";
-import { changeButton, holdProperty, loadPausedProperties, resumeProperty, updateJob } from "../controls.js";
+import { changeButton, pauseProperty, loadPausedProperties, resumeProperty, updateJob } from "../controls.js";
 import { act, dialog } from "../dialog.js";
 import { h } from "../dom.js";
 import { eventsCard, loadEvents } from "../events.js";
@@ -14,7 +14,7 @@ import { jobBadge, jobLink, linkAmong, outcomeOfRetry, progress, propertyQuery, 
 import { messageActions, lookUp, why } from "../messages.js";
 import { href, redraw } from "../page.js";
 import { card, copyable, empty, facts, heading, notice, notify } from "../parts.js";
-import { rerun } from "../rerun.js";
+import { loadRerunSteps, rerun, rerunAs } from "../rerun.js";
 import { filled } from "../send.js";
 import { MAX_DRAWN } from "../timeline/related.js";
 import { jobTimeline } from "../timeline/view.js";
@@ -36,35 +36,42 @@ export const job = {
         loadEvents(page, id),
       ]);
       const workflow = [job, ...jobs.filter((each) => each.id !== id)];
-      const [{ message }, timeline, paused] = await Promise.all([
+      const [{ message }, timeline, paused, rerunSteps, cause] = await Promise.all([
         ["completed", "canceled"].includes(job.state) ? {} : lookUp(page, job.queue, job.seq_number),
         loadTimeline(page, id, [...jobs, ...(saved.children?.jobs ?? [])]),
         job.properties ? loadPausedProperties(page) : [],
+        loadRerunSteps(page, job, saved),
+        job.state === "failed" && loadFailedChild(page, id, saved),
       ]);
-      return { job, workflow, saved, events, message, paused, ...timeline };
+      return { job, workflow, saved, events, message, paused, rerunSteps, cause, ...timeline };
     } catch (problem) {
       if (problem.status !== 404) throw problem;
     }
   },
   view(page) {
-    const { job, workflow, message, attempts, saved } = page.data;
+    const { job, workflow, message, attempts, saved, paused, cause } = page.data;
     if (!job) return [heading(page.params.id), empty("There is no such job", "It is no longer retained, or was never enqueued.", h("a.button", { href: href("jobs") }, "Jobs"))];
     // Only the job's message shows that its queue is paused, or that an earlier message blocks it.
     const held = job.state === "queued" && message?.state === "active" && message.hold.reason !== "ready";
     const waiting = ["scheduled", "blocked"].includes(job.state) && saved.waiting;
+    const retryButton = (tone) => canRetry(page.data) && h("button.changes", { type: "button", class: tone, onclick: () => retry(job, workflow) }, "Retry");
     return [
       heading(
         job.subject ?? job.id,
         message && !waiting && messageActions(job.queue, [message]).filter(({ key }) => key === "Deliver now"),
-        canRetry(page.data) && h("button.changes.primary", { type: "button", onclick: () => retry(job, workflow) }, "Retry"),
+        !job.reruns && retryButton("primary"),
         job.finished_at_ms && h("button.changes", { type: "button", onclick: () => rerun(page.data) }, "Rerun"),
         job.state === "running" && h("button", { type: "button", onclick: () => showStack(job) }, "Show stack"),
         job.state !== "completed" && job.state !== "canceled" && saved.steps && h("button.changes", { type: "button", onclick: () => signal(job, saved.waiting) }, "Send signal"),
         !job.finished_at_ms && h("button.changes", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
       ),
+      h("div.identity", h("div", h("span.quiet", "Job id "), copyable(job.id)), Object.entries(job.properties ?? {}).map((pair) => property(pair, paused))),
       h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : statusText(job, workflow)),
+      pauseNotice(page.data),
+      job.reruns && notice("info", h("div.tools", h("span", rerunAs(job), canRetry(page.data) && "A retry may do that work again."), retryButton(""))),
       job.warning && notice("bad", job.warning),
       progress(job),
+      cause && card("The child that failed", h("div.attempt", h("p", jobLink(cause.job.id, cause.job.subject)), attemptDetails(cause.attempt, true, false))),
       jobTimeline(page),
       eventsCard(page.data),
       card(null, details(page.data), message && job.state !== "running" && h("div.actions.changes", h("button", { type: "button", onclick: () => updateJob(job) }, "Update job"))),
@@ -92,29 +99,37 @@ function withResultAsText(response) {
   return { ...JSON.parse(response), result: JSON.stringify(result, null, 2) };
 }
 
+/** Names the pauses that keep a job or its children from running, where its state does not show them. */
+function pauseNotice({ job, saved, paused }) {
+  if (job.finished_at_ms) return null;
+  const pairs = paused.filter(({ name, value }) => job.properties[name] === value).map(({ name, value }) => `${name}=${value}`);
+  const isShown = job.paused !== "property" && !["scheduled", "blocked"].includes(job.state);
+  const texts = Object.entries(saved.children?.paused ?? {}).map(([what, number]) => `${count(number)} of its children cannot start, because their ${what} is paused.`);
+  if (job.paused && !isShown) texts.unshift(`It cannot run, because ${(job.paused === "property" && pairs[0]) || `its ${job.paused}`} is paused.`);
+  return texts.length > 0 && notice("warn", texts.join(" "));
+}
+
 function property([name, value], paused) {
   const pair = `${name}=${value}`;
-  const isHeld = paused.some((each) => each.name === name && each.value === value);
+  const isPaused = paused.some((each) => each.name === name && each.value === value);
   return h(
     "div.property",
     { key: name },
     h("div.clip", h("a", { href: href("jobs", propertyQuery(name, value)) }, pair)),
-    isHeld ? changeButton("Resume", pair, () => resumeProperty(name, value)) : changeButton("Hold", pair, () => holdProperty(name, value)),
+    isPaused ? changeButton("Resume", pair, () => resumeProperty(name, value)) : changeButton("Pause", pair, () => pauseProperty(name, value)),
   );
 }
 
-const details = ({ job, workflow, message, attempts, paused }) =>
+const details = ({ job, workflow, message, attempts }) =>
   facts({
-    "Job id": copyable(job.id),
     Queue: h("a", { href: href("queues", job.queue) }, job.queue),
     Message: message && h("a", { href: href("queues", job.queue, job.seq_number) }, job.seq_number),
     Parent: job.parent_id && jobLink(job.parent_id),
     "Rerun of": job.rerun_of && jobLink(job.rerun_of),
-    Reruns: job.reruns && [
+    Reruns: job.reruns?.[1] && [
       job.reruns.slice(-MAX_NAMED).toReversed().map((id) => h("div.named", jobLink(id))),
       job.reruns.length > MAX_NAMED && `and ${count(job.reruns.length - MAX_NAMED)} earlier`,
     ],
-    Properties: job.properties && Object.entries(job.properties).map((pair) => property(pair, paused)),
     Enqueued: time(job.enqueued_at_ms),
     Finished: job.finished_at_ms && time(job.finished_at_ms),
     Attempts: attempts.length && job.attempts ? numbered(attempts.at(-1)) : count(job.attempts ?? 0),
@@ -143,11 +158,11 @@ function canRetry({ job, workflow, message, saved }) {
 
 const isCanceledStep = ({ state, error = "" }) => state === "canceled" && error.startsWith("it comes after job ");
 
-function retry({ id, step = 0 }, workflow) {
+function retry({ id, step = 0, reruns }, workflow) {
   const followed = workflow.some((each) => each.step > step && isCanceledStep(each));
   return act({
     title: "Retry this job",
-    text: `It is retried now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`,
+    text: [rerunAs({ reruns }), `It is retried now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`],
     button: "Retry",
     request: request("AdminService/RetryJob", { id }),
     done: ({ restored = [], still_canceled = [] }) => `Retried${outcomeOfRetry(restored.length, still_canceled.length)}`,

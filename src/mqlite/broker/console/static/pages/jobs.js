@@ -2,7 +2,7 @@
 
 import { request } from "../api.js";
 import { actionsFor, bulkButtons } from "../bulk.js";
-import { changeButton, describePause, holdProperty, loadPausedProperties, resumeProperty } from "../controls.js";
+import { changeButton, describePause, pauseProperty, loadPausedProperties, resumeProperty } from "../controls.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
 import { argumentsOf, jobBadge, jobLink, jobName, propertyQuery, statusText, TONES } from "../jobs.js";
@@ -78,7 +78,7 @@ export const jobs = {
         null,
         searchBox(page, other),
         filters(page.query, other),
-        page.query.property && !problem && holding(page),
+        page.query.property && !problem && pauseButton(page),
         tabs("State", state, ["", ...Object.keys(TONES)].map((each) => [each, each || "All", counts && (counts[each] ?? 0), other({ state: each })])),
         warning && notice("warn", warning),
         problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(page.data, other), tools: tools || undefined, empty: nothing, label: "Jobs" }),
@@ -125,13 +125,13 @@ function filters(query, other) {
   );
 }
 
-/** Renders the button that holds or resumes the property of the filter. */
-function holding({ query, data }) {
+/** Renders the button that pauses or resumes the property of the filter. */
+function pauseButton({ query, data }) {
   const [name, value] = propertyOf(query);
   const pause = data.paused.find((each) => each.name === name && each.value === value);
   return pause
     ? h("div.tools", { key: "hold" }, changeButton("Resume", query.property, () => resumeProperty(name, value)), h("span.quiet", describePause(pause)))
-    : h("div.tools.changes", { key: "hold" }, changeButton("Hold", query.property, () => holdProperty(name, value)), h("span.quiet", "Pauses all jobs with this property."));
+    : h("div.tools.changes", { key: "hold" }, changeButton("Pause", query.property, () => pauseProperty(name, value)), h("span.quiet", "Pauses all jobs with this property."));
 }
 
 const propertyLinks = ({ properties = {} }, other) =>

@@ -100,7 +100,7 @@ const workerProblems = (workers) =>
     weight: 2 * URGENT,
   }));
 
-const pause = (what, name, { held, changed_by }) => ({ name, link: href("tasks"), tone: "warn", what, why: `${count(held)} held, by ${changed_by}`, weight: held });
+const pause = (what, name, { held, changed_by }) => ({ name, link: href("tasks"), tone: "warn", what, why: `${count(held)} waiting, paused by ${changed_by}`, weight: held });
 
 const controls = ({ paused, properties, overrides }) => [
   ...paused.map((each) => pause("task paused", each.name, each)),

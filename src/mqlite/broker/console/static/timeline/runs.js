@@ -122,7 +122,7 @@ function stepRows(page, run, attempt, records, unstored) {
       times(),
       h("p", type ? ["It raised ", h("code", type), "."] : "The run ended before the step did."),
       isLast && value(attempt.error, "The error that ended its run"),
-      type && rerunButton(page.data, name),
+      rerunButton(page.data, name),
     ];
     return { key: `${run.key} call ${index}`, label: name, depth: 1, ...span(step), outcome: type ? "failed" : "unfinished", tone: type ? "dead_lettered" : "canceled", note: type, hasNoteInDetails: true, details };
   });

@@ -38,6 +38,8 @@ class RestoredBody(NamedTuple):
     secret: set[str] = set()
     """The names of the arguments that must stay masked."""
     warning: str = ""
+    supplied: set[str] = set()
+    """The names in the caller's `kwargs` whose old values are lost."""
 
 
 def check_names(job_id: str, given: Collection[str], parameters: Sequence[str] | None) -> None:
@@ -57,11 +59,23 @@ def names_next_to_positions(body: bytes) -> list[str]:
 
 
 def restore(
-    job_id: str, stored: bytes | None, given: Collection[str], parameters: Sequence[str] | None
+    job_id: str,
+    stored: bytes | None,
+    whole: bytes | None,
+    given: Collection[str],
+    parameters: Sequence[str] | None,
 ) -> RestoredBody:
-    """`stored` is the job's column `arguments`, and `given` has the names in the caller's `kwargs`.
-    Raises InvalidArgument if those do not include every lost argument."""
+    """`stored` is the job's column `arguments`, and `whole` the body that `keep_workflow` has kept.
+    `given` has the names in the caller's `kwargs`. Raises InvalidArgument if those do not include every
+    lost argument."""
     is_whole = stored is not None and len(stored) <= MAX_ARGUMENT_BYTES
+    # Version 0.6 updates a job's arguments without their kept copy.
+    if (
+        whole
+        and not is_whole
+        and mask_secrets(whole).startswith(mask_secrets(stored or b"").rstrip())
+    ):
+        stored, is_whole = whole, True
     has_secret = has_marked_secret(stored or b"")
     if stored is not None and is_whole and not has_secret:
         return RestoredBody(stored)
@@ -82,27 +96,32 @@ def restore(
             )
         call.args = [_PLACEHOLDER if each == _MASKED else each for each in call.args]
     if is_whole:
-        return RestoredBody(msgspec.json.encode(call), secret)
+        return RestoredBody(msgspec.json.encode(call), secret, supplied=secret)
 
     loss = "not kept" if stored is None else f"cut after {MAX_ARGUMENT_BYTES} bytes"
+    advice = "" if stored is None else ". A task with keep_workflow=True keeps them whole"
     lost = [name for name in _named(parameters or ()) if name not in values]
     variadic = [each for each in parameters or () if each.startswith("*") and each != "*"]
     if variadic and not variadic[0].startswith("**") and not (cut_name or call.kwargs):
         raise InvalidArgument(
             f"the values of {variadic[0]} of job {job_id!r} were {loss}, and kwargs cannot supply"
-            " them; enqueue it again"
+            f" them; enqueue it again{advice}"
         )
-    _require(job_id, loss, [*dict.fromkeys([cut_name, *lost] if cut_name else lost)], given)
+    _require(
+        job_id, loss + advice, [*dict.fromkeys([cut_name, *lost] if cut_name else lost)], given
+    )
     if parameters and "/" in parameters:
         call.args += [_PLACEHOLDER] * (parameters.index("/") - len(call.args))
     warning = ""
     if parameters is None or any(each.startswith("**") for each in variadic):
         if not given:
             raise InvalidArgument(
-                f"the arguments of job {job_id!r} were {loss}; pass them in kwargs, or enqueue it again"
+                f"the arguments of job {job_id!r} were {loss}; pass them in kwargs, or enqueue it again{advice}"
             )
         warning = f"the arguments of job {job_id!r} were {loss}, so the new job lacks any lost one that kwargs has omitted"
-    return RestoredBody(msgspec.json.encode(call), secret, warning)
+    return RestoredBody(
+        msgspec.json.encode(call), secret, warning, secret | ({*given} - values.keys())
+    )
 
 
 def _named(parameters: Sequence[str]) -> list[str]:

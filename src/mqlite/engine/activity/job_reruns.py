@@ -1,0 +1,396 @@
+"""Enqueues a *rerun*: a new job with the task, arguments and options of a finished one.
+
+The finished job, the *original*, only gets a note that names the rerun. The rerun is enqueued like
+any job, so pauses, limits and unique keys apply to it. `_decide` serves both a rerun and its preview.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Final, NamedTuple, Protocol
+
+import msgspec
+
+from mqlite.engine import columns, markers
+from mqlite.engine.activity import rerun_arguments, rerun_records, rerun_warnings, timeline
+from mqlite.engine.activity.rerun_choice import RETRY_ADVICE, RecordChoice, quote_names
+from mqlite.engine.catalog import require_queue
+from mqlite.engine.jobs import (
+    job_enqueueing,
+    job_tracking,
+    job_updates,
+    unique_keys,
+)
+from mqlite.engine.jobs.job_insertion import check_queue_accepts
+from mqlite.engine.jobs.job_validation import check_jobs
+from mqlite.engine.jobs.key_holders import KeyHolderLookup
+from mqlite.engine.names import check_name
+from mqlite.engine.state import job_states
+from mqlite.engine.state.jobs import held_jobs, job_notes, job_properties, kept_workflows, waits
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import (
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    OperationSteps,
+    Statement,
+    bind,
+    operation,
+)
+from mqlite.errors import GroupRequired, InvalidArgument
+from mqlite.runtime.uuids import new_uuid
+from mqlite.types.jobs import POSITIONAL_COUNT_PROPERTY, UPDATED_PROPERTY, Job, Limit, OutJob
+from mqlite.types.messages import OutMessage
+from mqlite.types.reruns import RerunCalls, RerunPlan
+
+_ARGUMENT_PROPERTIES: Final = (POSITIONAL_COUNT_PROPERTY, UPDATED_PROPERTY)
+"""These describe the body. mqlite's other properties say where the original came from."""
+
+PROTECT_ORIGINAL: Final = Sql.for_key_share("SELECT seq FROM mqlite_jobs WHERE job_id = ?")
+SELECT_OPTIONS: Final = Sql.no_lock(f"""
+    SELECT priority, retain_ms, expire_running, keep_arguments, if_failed, former_key, debounce_key,
+           concurrency, rate, per_ms, arguments, lease_until, followed
+      FROM mqlite_jobs WHERE job_id = ? AND {markers.IS_NOT_ERASED}
+""")
+SELECT_MESSAGE: Final = Sql.no_lock(
+    f"""
+    SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_messages WHERE seq = :seq
+    UNION ALL
+    SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_finished WHERE seq = :seq
+""",
+    numbered=("seq",),
+)
+SELECT_LIMIT_OPTIONS: Final = Sql.no_lock(
+    "SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = ?"
+)
+
+
+class _Options(NamedTuple):
+    """A row of `SELECT_OPTIONS`: what a finished job has in addition to the fields of `Job`."""
+
+    priority: int
+    retain_ms: int
+    expire_running: int
+    keep_arguments: int
+    if_failed: int
+    former_key: str
+    debounce_key: str
+    concurrency: int
+    rate: int
+    per_ms: int
+    arguments: bytes | None
+    lease_until: int
+    is_followed: int
+
+    @property
+    def unique(self) -> str:
+        return unique_keys.key_without_suffix(self.former_key or self.debounce_key)
+
+
+class RerunRequest(Protocol):
+    """The fields of `RerunJob`, which the engine cannot import."""
+
+    id: str
+    new_id: str
+    from_step: str
+    keep: list[str]
+    resume: bool
+    kwargs: dict[str, msgspec.Raw]
+    secret: list[str]
+    parameters: list[str] | None
+    unique: str | None
+    call_id: int
+
+
+class _Decision(NamedTuple):
+    stored: rerun_records.JobRecords
+    kept: list[rerun_records.Record]
+    rerun: OutJob
+    plan: RerunPlan
+
+
+@operation()
+def rerun_job(request: RerunRequest, max_bytes: int) -> OperationSteps[Job]:
+    """Returns the new job. Raises InvalidArgument, NotFound, and the errors of an enqueue."""
+    _check_request(request)
+    job_id, new_id, call_id = request.id, request.new_id, request.call_id
+    if new_id:
+        yield MARK_SAFE_TO_RETRY
+        if earlier := (yield from _find_earlier_rerun(job_id, new_id, call_id)):
+            return earlier
+    yield Statement(PROTECT_ORIGINAL, (job_id,))
+    stored, kept, rerun, plan = yield from _decide(request, max_bytes)
+    yield from rerun_records.protect_linked(stored, kept)
+    yield from waits.delete_orphaned_checkpoints([rerun.id])
+    [enqueued] = yield from job_enqueueing.enqueue([rerun], max_bytes, call_id).create_steps()
+    # A concurrent request with the same key or id may have committed meanwhile.
+    if enqueued.id != rerun.id:
+        raise _key_taken_error(job_id, enqueued.id)
+    if enqueued.duplicate or (yield from _get_job(rerun.id)).rerun_of:
+        return (yield from _find_earlier_rerun(job_id, rerun.id, call_id)) or enqueued
+
+    yield from _keep_hidden_properties(stored.job, rerun, enqueued.seq_number)
+    yield from rerun_records.copy(stored, kept, rerun.id)
+    yield from job_notes.link_rerun(stored.job, enqueued)
+    # The caller learns of the warnings from the job, so a full disk must not drop them.
+    if notes := [*map(msgspec.json.encode, plan.warnings)]:
+        yield from job_notes.insert([(enqueued.seq_number, "warning", each) for each in notes])
+    return (yield from _get_job(rerun.id))
+
+
+@operation(read_only=True)
+def preview_rerun(request: RerunRequest, max_bytes: int) -> OperationSteps[RerunPlan]:
+    """Raises the errors of `rerun_job`."""
+    _check_request(request)
+    if request.new_id and (yield from _find_earlier_rerun(request.id, request.new_id, 0)):
+        return RerunPlan(
+            warnings=[f"the rerun {request.new_id!r} already exists, so nothing is enqueued"]
+        )
+    _, _, rerun, plan = yield from _decide(request, max_bytes)
+    limit, properties = rerun.limit or Limit(), job_properties.indexed(rerun.message.properties)
+    unchanged = [
+        limit.key and f"the limit {limit.key!r}",
+        limit.share and f"the share {limit.share!r}",
+        f"the properties {quote_names(properties)}" if properties else "",
+    ]
+    # This is usually what the caller wants, so the rerun itself does not warn of it.
+    if request.kwargs and any(unchanged):
+        plan.warnings.append(
+            f"the new job keeps {' and '.join(filter(None, unchanged))}, which kwargs does not change"
+        )
+    return plan
+
+
+@operation(read_only=True)
+def read_rerun_calls(request: RerunRequest) -> OperationSteps[RerunCalls]:
+    """Raises InvalidArgument, NotFound."""
+    _check_request(request)
+    original, options = yield from _read_original(request.id)
+    whole = yield from kept_workflows.read_body(original.seq_number)
+    old, _ = yield from _build_message(original, options, whole, request, only_lost=True)
+    corrected, _ = yield from _build_message(original, options, whole, request)
+    return RerunCalls(options.unique, old, corrected)
+
+
+@operation(read_only=True)
+def list_rerun_steps(job_id: str) -> OperationSteps[list[str]]:
+    """Returns the names that a rerun accepts as `from_step`. Raises InvalidArgument, NotFound."""
+    check_name(job_id, "id")
+    original, options = yield from _read_original(job_id)
+    stored = yield from rerun_records.read(original)
+    return RecordChoice(stored, was_running=options.lease_until > 0).list_from_steps()
+
+
+def _check_request(request: RerunRequest) -> None:
+    check_name(request.id, "id")
+    for field, name in (("new_id", request.new_id), ("from_step", request.from_step)):
+        if name:
+            check_name(name, field)
+    if request.resume and request.from_step:
+        raise InvalidArgument(
+            "resume keeps all completed steps, so it cannot be combined with from_step"
+        )
+    if request.from_step and request.from_step in request.keep:
+        raise InvalidArgument(f"step {request.from_step!r} cannot be both from_step and in keep")
+
+
+def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
+    """Builds the rerun, and raises its refusals. It neither writes nor locks."""
+    original, options = yield from _read_original(request.id)
+    if request.resume and original.state != "canceled":
+        advice = RETRY_ADVICE if original.state == "failed" else "to repeat a part, use from_step"
+        raise InvalidArgument(
+            f"job {original.id!r} has {original.state}, and resume continues only a canceled job; {advice}"
+        )
+    whole = yield from kept_workflows.read_body(original.seq_number)
+    message, warnings = yield from _build_message(original, options, whole, request)
+    stored = yield from rerun_records.read(original)
+    kept, plan = yield from _choose_records(stored, options, request)
+    new_id = request.new_id or new_uuid((yield GET_TIME))
+    rerun = yield from _build_job(original, options, new_id, message)
+    rerun.keep_workflow = whole is not None
+    if request.unique is not None:
+        rerun.unique = request.unique
+    elif rerun.unique and request.kwargs:
+        warnings.append(
+            f"the new job has the unique key of job {original.id!r}, which may stand for the old arguments"
+        )
+    yield from _check_enqueue(original.id, rerun, max_bytes)
+    if (yield from job_properties.find_unknown_digests(original.id, message.properties)):
+        warnings.append(
+            f"job {original.id!r} has not kept its properties, so filters and pauses find the new job and"
+            " its children by them, but the tasks cannot read them"
+        )
+    plan.warnings += warnings
+    return _Decision(stored, kept, rerun, plan)
+
+
+def _choose_records(
+    stored: rerun_records.JobRecords, options: _Options, request: RerunRequest
+) -> OperationSteps[tuple[list[rerun_records.Record], RerunPlan]]:
+    original = stored.job
+    choice = RecordChoice(stored, was_running=options.lease_until > 0)
+    if request.resume:
+        choice.keep_progress()
+    elif request.from_step:
+        choice.keep_before(request.from_step)
+    choice.keep_named({*request.keep})
+    attempts = yield from timeline.timed_attempts(original.id)
+    # A run that has ended in a wait has stored all that it did.
+    last_calls = attempts[-1].steps if attempts and attempts[-1].outcome != "released" else []
+    kept, plan = choice.records, choice.describe(last_calls)
+    if kept and not options.keep_arguments and original.state != "failed":
+        plan.warnings.append(
+            f"job {original.id!r} has deleted the errors of its steps with its arguments, so a step"
+            " that raised runs again"
+        )
+    child_ids = [id_ for name in plan.repeated for id_ in stored.child_ids.get(name, ())]
+    if request.resume:
+        plan.warnings += yield from rerun_warnings.describe_resume(
+            original,
+            plan.unfinished,
+            child_ids,
+            may_be_running=options.lease_until > (yield GET_TIME),
+            is_followed=bool(options.is_followed),
+        )
+    plan.warnings += yield from rerun_warnings.describe_own_ids(child_ids)
+    return kept, plan
+
+
+def _check_enqueue(job_id: str, rerun: OutJob, max_bytes: int) -> OperationSteps[None]:
+    check_jobs([rerun], max_bytes)
+    queue = yield from require_queue(rerun.queue)
+    holders = KeyHolderLookup({rerun.queue: queue}, (yield GET_TIME))
+    if (holder := (yield from holders.find_without_lock(rerun))) and holder.id != rerun.id:
+        raise _key_taken_error(job_id, holder.id)
+    try:
+        check_queue_accepts(queue, rerun)
+    except GroupRequired as error:
+        raise GroupRequired(f"{error}, which job {job_id!r} no longer has") from None
+
+
+def _key_taken_error(job_id: str, holder_id: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"job {job_id!r} cannot run again while job {holder_id!r} holds its unique key"
+    )
+
+
+def _get_job(job_id: str) -> OperationSteps[Job]:
+    return job_tracking.get_job(job_id).create_steps()
+
+
+def _find_earlier_rerun(job_id: str, new_id: str, call_id: int) -> OperationSteps[Job | None]:
+    """Returns the rerun that has this id, if any. Raises InvalidArgument if another job has it."""
+    rows = yield Statement(job_enqueueing.SELECT_CALL_IDS, (json.dumps([new_id]),))
+    if not rows:
+        return None
+    job = yield from _get_job(new_id)
+    if job.rerun_of != job_id:
+        raise InvalidArgument(f"the id {new_id!r} belongs to a job that is no rerun of {job_id!r}")
+    [(_, stored_call_id)] = rows
+    job.duplicate = markers.plain_call_id(stored_call_id) != markers.plain_call_id(call_id)
+    return job
+
+
+def _read_original(job_id: str) -> OperationSteps[tuple[Job, _Options]]:
+    rows = yield Statement(SELECT_OPTIONS, (job_id,))
+    if not rows:
+        raise job_tracking.job_not_found_error(job_id)
+    original = yield from _get_job(job_id)
+    if not original.finished:
+        raise InvalidArgument(
+            f"job {job_id!r} is {original.state}; only a finished job can run again, so wait for it"
+            " or cancel it"
+        )
+    return original, _Options(*rows[0])
+
+
+def _build_message(
+    original: Job,
+    options: _Options,
+    whole: bytes | None,
+    request: RerunRequest,
+    *,
+    only_lost: bool = False,
+) -> OperationSteps[tuple[OutMessage, list[str]]]:
+    """Returns the new job's message, and any warnings. With `only_lost`, `kwargs` replaces none of
+    the original's known values."""
+    kwargs, secret, parameters = request.kwargs, {*request.secret}, request.parameters
+    supplied: set[str] = set()
+    rerun_arguments.check_names(original.id, kwargs, parameters)
+    warnings = []
+    if rows := (yield bind(SELECT_MESSAGE, seq=original.seq_number)):
+        message = columns.out_message_from_row(rows[0])
+        message.body, message.message_id = bytes(message.body), ""
+        own = {
+            name: text for name, text in message.properties.items() if name in _ARGUMENT_PROPERTIES
+        }
+        message.properties = job_properties.indexed(message.properties) | own
+    else:
+        stored = None if options.arguments is None else bytes(options.arguments)
+        restored = rerun_arguments.restore(original.id, stored, whole, kwargs, parameters)
+        secret, supplied = secret | restored.secret, restored.supplied
+        warnings += [restored.warning] if restored.warning else []
+        message = OutMessage(
+            body=restored.body, subject=original.subject, properties={**original.properties}
+        )
+        if names := rerun_arguments.names_next_to_positions(message.body):
+            message.properties[UPDATED_PROPERTY] = " ".join(names)
+    message.priority = options.priority
+    if kwargs := {name: kwargs[name] for name in kwargs if name in supplied or not only_lost}:
+        yield from job_updates.correct_arguments(original, message, kwargs, set(), secret)
+    return message, warnings
+
+
+def _build_job(
+    original: Job, options: _Options, new_id: str, message: OutMessage
+) -> OperationSteps[OutJob]:
+    limit = None
+    if original.limit_key:
+        rows = yield Statement(SELECT_LIMIT_OPTIONS, (original.seq_number,))
+        share, counts_starts = rows[0] if rows else ("", 0)
+        numbers = options.concurrency, options.rate, options.per_ms
+        limit = Limit(
+            original.limit_key, *numbers, share, "starts" if counts_starts else "attempts"
+        )
+    if original.after:
+        yield from _check_predecessors(original, handles_failure=bool(options.if_failed))
+    return OutJob(
+        id=new_id,
+        queue=original.queue,
+        message=message,
+        retain_ms=options.retain_ms,
+        unique=options.unique,
+        limit=limit,
+        after=original.after,
+        if_failed=bool(options.if_failed),
+        expire_running=bool(options.expire_running),
+        keep_arguments=bool(options.keep_arguments),
+    )
+
+
+def _check_predecessors(original: Job, *, handles_failure: bool) -> OperationSteps[None]:
+    """Raises InvalidArgument unless the jobs whose results are the original's inputs let it run."""
+    phases = yield from rerun_records.read_phases(original, original.after)
+    usable = job_states.FINISHED if handles_failure else ("completed",)
+    for id_ in original.after:
+        if phases.get(id_) not in usable:
+            problem = "has not completed" if id_ in phases else "is no longer retained"
+            raise InvalidArgument(
+                f"job {original.id!r} cannot run again: it comes after job {id_!r}, which {problem}"
+            )
+    if handles_failure and "failed" not in phases.values():
+        raise InvalidArgument(
+            f"job {original.id!r} cannot run again: it handles a failure, but no job before it has failed"
+        )
+
+
+def _keep_hidden_properties(original: Job, rerun: OutJob, seq: int) -> OperationSteps[None]:
+    """Hides the properties that the original hides. If their values are gone, the rerun gets their
+    digests, so that filters, erasure and pauses still find it."""
+    properties = job_properties.indexed(rerun.message.properties)
+    if hidden := {
+        name: properties[name] for name in properties.keys() - original.properties.keys()
+    }:
+        yield from job_properties.hide({seq: rerun}, hidden)
+    if (yield from job_properties.pass_on_digests(original.id, properties, {seq: rerun})):
+        yield from held_jobs.apply_controls([seq])

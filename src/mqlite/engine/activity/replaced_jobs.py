@@ -1,0 +1,100 @@
+"""Finds the failed jobs that a bulk retry leaves out, because a rerun has taken over their work."""
+
+from __future__ import annotations
+
+import json
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from mqlite.engine.jobs import job_selection
+from mqlite.engine.jobs.job_selection import Candidate
+from mqlite.engine.state.jobs import job_notes, waits
+from mqlite.engine.statements import Sql, in_list, no_text_index
+from mqlite.engine.steps import OperationSteps, Statement, operation
+
+SELECT_RERUNS: Final = Sql.no_lock(f"""
+    SELECT j.job_id, j.seq, j.phase FROM mqlite_jobs AS j
+     WHERE {in_list("j.job_id")} AND {job_notes.exists_sql("rerun_of", "j")}
+""")
+SELECT_FAILED_PARENTS: Final = Sql.no_lock(f"""
+    SELECT child.seq, parent.seq FROM mqlite_jobs AS child
+     CROSS JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
+     WHERE {in_list("child.seq")} AND {no_text_index("parent.phase")} = 'failed'
+       AND parent.enqueued_at <= child.enqueued_at
+""")
+SELECT_FATAL_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT j.seq, child.seq FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id
+     CROSS JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
+     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     WHERE {in_list("j.seq")} AND c.fatal = 1 AND {waits.IS_LINK_OF_WAIT_SQL}
+       AND {no_text_index("child.phase")} = 'failed'
+""")
+"""Selects the children that are retried together with these jobs."""
+
+_Links = dict[int, set[int]]
+
+
+class RerunGraph(NamedTuple):
+    """The reruns around some failed jobs. All jobs are given by their sequence numbers."""
+
+    replaced: set[int]
+    """The jobs with a rerun that is unfinished, completed or gone."""
+    originals: _Links
+    """The original of each failed or canceled rerun."""
+    children: _Links
+    retrying_parents: _Links
+
+    def find_left_out(self, retried_reruns: Collection[int]) -> set[int]:
+        """A failed rerun replaces its original too, if the same action retries it."""
+        replaced = self.replaced.union(*(self.originals[seq] for seq in retried_reruns))
+        replaced = _follow(self.originals, replaced)
+        return _follow(self.children, replaced) | _follow(self.retrying_parents, replaced)
+
+
+@operation(read_only=True)
+def read_rerun_graph(jobs: Sequence[Candidate], restore: bool) -> OperationSteps[RerunGraph]:
+    children = yield from _read_links(
+        SELECT_FAILED_PARENTS, {job.seq for job in jobs if job.parent_id}
+    )
+    parents = {job.seq for job in jobs if job.has_parked and restore}
+    retrying_parents = yield from _read_links(SELECT_FATAL_CHILDREN, parents)
+    graph = RerunGraph(set(), defaultdict(set), children, retrying_parents)
+    level = {job.seq for job in jobs if job.state == "failed"}.union(children, retrying_parents)
+    seen = {*level}
+    while notes := (
+        yield from job_selection.read_in_batches(job_notes.SELECT_OF_JOBS, level, "rerun")
+    ):
+        links = [(seq, msgspec.json.decode(data)) for seq, data in notes]
+        rows = yield Statement(SELECT_RERUNS, (json.dumps([id_ for _, id_ in links]),))
+        unsuccessful = {id_: seq for id_, seq, phase in rows if phase in ("failed", "canceled")}
+        for original, id_ in links:
+            if id_ in unsuccessful:
+                graph.originals[unsuccessful[id_]].add(original)
+            else:
+                graph.replaced.add(original)
+        level = {*unsuccessful.values()} - seen
+        seen |= level
+    return graph
+
+
+def _read_links(sql: Sql, level: set[int]) -> OperationSteps[_Links]:
+    """Follows links from these jobs at any depth. Maps each job that it finds to those that led to it."""
+    links: _Links = defaultdict(set)
+    seen = {*level}
+    while rows := (yield from job_selection.read_in_batches(sql, level)):
+        for start, found in rows:
+            links[found].add(start)
+        level = {found for _, found in rows} - seen
+        seen |= level
+    return links
+
+
+def _follow(links: _Links, level: set[int]) -> set[int]:
+    reached = {*level}
+    while level := {other for seq in level for other in links.get(seq, ())} - reached:
+        reached |= level
+    return reached

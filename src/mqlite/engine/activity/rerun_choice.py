@@ -1,0 +1,261 @@
+"""Chooses which records of a finished job its rerun keeps, and names the steps that run again.
+
+`from_step` keeps the records before a position, the *cut*. Two kinds of record need more than that:
+
+- A checkpoint or a count of timeouts may have been overwritten since; see `checkpoints.SAVE`.
+- A signal may arrive long before the task receives it. The task's wait then stores nothing, so the
+  worker leaves a mark among the errors of the steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from mqlite.engine import markers
+from mqlite.engine.activity.rerun_records import JobRecords, Record
+from mqlite.engine.state.jobs.hidden_records import CALL_DIGESTS
+from mqlite.errors import InvalidArgument
+from mqlite.runtime.quoting import quote_name
+from mqlite.types.activity import StepTiming
+from mqlite.types.integers import MAX_INT64
+from mqlite.types.reruns import RerunPlan
+
+RETRY_ADVICE: Final = "to continue a failed job, use retry, which keeps its id and idempotency keys"
+_ADVICE_BY_STATE: Final = {
+    "failed": f"; {RETRY_ADVICE}",
+    "canceled": "; to continue where it was canceled, use resume=True (--resume)",
+}
+_INTERRUPTIONS: Final = ("", "LockLost", "CancelledError")
+"""The `error_type` of a step that was running when its job was canceled."""
+_MAX_NAMES_SHOWN: Final = 10
+
+
+class RecordChoice:
+    """The records that a rerun keeps. At first there are none."""
+
+    def __init__(self, stored: JobRecords, *, was_running: bool) -> None:
+        self._stored = stored
+        self._job = stored.job
+        self._kept: dict[int, Record] = {}
+        self._warnings: list[str] = []
+        self._signals = {each.name for each in stored.records if each.kind == "signal"}
+        own = [each for each in stored.records if each.kind != "signal" and _is_listed(each)]
+        may_have_waited = stored.job.state == "canceled" and not was_running
+        self._open_id = own[-1].id if own and may_have_waited else 0
+        """The record at which the job was canceled, if that is a wait."""
+        self._outcomes = [each for each in stored.records if self._is_outcome(each)]
+        self._completed_at = {self._name(each): each.position for each in self._outcomes}
+
+    @property
+    def records(self) -> list[Record]:
+        return sorted(self._kept.values(), key=lambda each: each.position)
+
+    def keep_before(self, from_step: str) -> None:
+        """Raises InvalidArgument if the job has no such step, or lacks an error before it."""
+        cuts = self._find_cuts()
+        if from_step not in cuts:
+            raise InvalidArgument(
+                f"job {self._job.id!r} has no stored step {from_step!r}; it has {quote_names(cuts)}"
+                f"{_ADVICE_BY_STATE.get(self._job.state, '')}"
+            )
+        records, cut = self._stored.records, cuts[from_step]
+        self._refuse_lost_errors(cut, from_step)
+        # A wait's time is that of its last timeout, so a later record can have an earlier time.
+        cut_at = min((each.saved_at for each in records if each.position >= cut), default=MAX_INT64)
+        earlier = [each for each in records if each.position < cut]
+        marked = {self._name(each) for each in records if self._kind(each) == "received"}
+        received = {each.name for each in earlier if each.kind == "signal"} & {
+            self._name(each)
+            for each in earlier
+            if self._kind(each) == "received" or (each.kind, each.state) == ("wait", "waiting")
+        }
+        for record in earlier:
+            name = quote_name(record.name)
+            was_overwritten = record.written_at > cut or record.saved_at > cut_at
+            if record.kind == "checkpoint":
+                # Within one millisecond the time proves nothing, and a later value would skip the step.
+                is_tie = record.saved_at == cut_at and not record.written_at
+                if not (was_overwritten or is_tie):
+                    self._keep(record)
+            elif record.kind == "signal" and record.name not in received:
+                if _is_listed(record) and record.name not in marked and record.name != from_step:
+                    self._warnings.append(
+                        f"the new job needs signal {name} again, because job {self._job.id!r} has no"
+                        f" record of receiving it before {from_step!r}"
+                    )
+            elif record.kind == "wait" and record.name not in received:
+                count = record.timeout_count
+                self._keep_timeouts(record, min(count, 1) if was_overwritten else count)
+                if count > 2 and was_overwritten:
+                    self._warnings.append(
+                        f"the new job keeps only the first of the {count} timeouts of {name}"
+                    )
+            else:
+                self._keep(record)
+
+    def keep_progress(self) -> None:
+        """Keeps all that a canceled job had finished. A sleep keeps its end. A wait for a signal
+        begins again, because its time may have run out while nothing waited."""
+        self._refuse_lost_errors(MAX_INT64)
+        for record in self._stored.records:
+            if record.kind == "wait" and not self._is_outcome(record):
+                self._keep_timeouts(record, record.timeout_count - record.is_fatal)
+            elif record.kind not in ("gather", CALL_DIGESTS) or record.name in self._completed_at:
+                self._keep(record)
+
+    def keep_named(self, names: Collection[str]) -> None:
+        """Raises InvalidArgument unless these steps have completed."""
+        for name in sorted({*names} - self._completed_at.keys()):
+            raise InvalidArgument(
+                f"job {self._job.id!r} has no completed step {quote_name(name)} to keep; it has"
+                f" {quote_names(self._completed_at)}"
+            )
+        waits = {
+            self._name(each) for each in self._outcomes if self._kind(each) in ("wait", "received")
+        }
+        for record in self._stored.records:
+            is_unrelated = record.kind == "checkpoint" or (
+                record.kind == "signal" and record.name not in waits
+            )
+            if self._name(record) in names and not is_unrelated:
+                self._keep(record)
+
+    def list_from_steps(self) -> list[str]:
+        """Returns the names that `keep_before` accepts."""
+        lost = (each.position for each in self._stored.records if self._describe_lost_child(each))
+        last_cut = min(lost, default=MAX_INT64)
+        return [
+            name
+            for name, cut in self._find_cuts().items()
+            if cut <= last_cut and not any(self._find_lost_errors(cut, name))
+        ]
+
+    def describe(self, last_calls: Sequence[StepTiming]) -> RerunPlan:
+        """`last_calls` are the steps that the job's last run has called."""
+        kept_signals = {each.name for each in self._kept.values() if each.kind == "signal"}
+
+        def is_kept(outcome: Record) -> bool:
+            kind = self._kind(outcome)
+            needs_signal = kind == "received" or (kind, outcome.state) == ("wait", "waiting")
+            has_signal = not needs_signal or self._name(outcome) in kept_signals
+            return has_signal and self._kept.get(outcome.id) == outcome
+
+        dropped = {self._name(each) for each in self._outcomes if not is_kept(each)}
+        begun = dict.fromkeys(self._find_unkept_calls(last_calls))
+        unfinished = [name for name in begun if name and name not in self._completed_at]
+        positions = self._find_cuts()
+        return RerunPlan(
+            kept=[name for name in self._completed_at if name not in dropped],
+            repeated=sorted(
+                [*dropped, *unfinished], key=lambda name: positions.get(name, MAX_INT64)
+            ),
+            unfinished=unfinished,
+            warnings=self._warnings[:_MAX_NAMES_SHOWN],
+        )
+
+    def _find_unkept_calls(self, last_calls: Sequence[StepTiming]) -> Iterator[str]:
+        """Yields the steps and gathers that were called, and for which the new job gets no error."""
+        headers = self._stored.headers
+        replayed = {each.step for each in headers.values() if each.is_replayed}
+        yield from self._stored.deleted_errors
+        for record in self._stored.records:
+            if record.id in headers:
+                if record.id not in self._kept or self._name(record) not in replayed:
+                    yield self._name(record)
+            elif record.kind == "gather" and record.id not in self._kept:
+                yield record.name
+        for call in last_calls:
+            # The error of a run's last step is stored only if the run goes on.
+            is_last = call is last_calls[-1] and self._job.state != "completed"
+            if is_last or call.name not in replayed or call.error_type in _INTERRUPTIONS:
+                yield call.name
+
+    def _keep(self, record: Record) -> None:
+        if problem := self._describe_lost_child(record):
+            raise InvalidArgument(
+                f"the results of gather {record.name!r} of job {self._job.id!r} cannot be kept,"
+                f" because {problem}"
+            )
+        if self._kind(record) != "warning":
+            self._kept[record.id] = record
+
+    def _keep_timeouts(self, wait: Record, count: int) -> None:
+        if 0 < count < wait.timeout_count:
+            wait = replace(wait, timeouts=b"%d" % count, written_at=0)
+        if count > 0:
+            self._keep(replace(wait, state="timed_out"))
+
+    def _name(self, record: Record) -> str:
+        header = self._stored.headers.get(record.id)
+        return header.step if header else record.name
+
+    def _kind(self, record: Record) -> str:
+        header = self._stored.headers.get(record.id)
+        return header.kind if header else record.kind
+
+    def _is_outcome(self, record: Record) -> bool:
+        """Whether the record ends a step or wait in a way that lets the task go on."""
+        if record.is_fatal:
+            return False
+        if record.kind == "wait":
+            return record.state == "timed_out" or record.name in self._signals
+        if record.kind == "sleep":
+            return record.id != self._open_id
+        if record.kind == "gather":
+            if_gone = "canceled" if record.id == self._open_id else "completed"
+            return record.state == "failed" or all(
+                self._stored.child_phases.get(id_, if_gone) == "completed"
+                for id_ in self._stored.child_ids[record.name]
+            )
+        return self._kind(record) in ("step", "received")
+
+    def _find_cuts(self) -> dict[str, int]:
+        """Returns the position of each step's first record, in that order. A checkpoint may share a
+        step's name, and counts only if there is no such step."""
+        of_steps: dict[str, int] = {}
+        of_checkpoints: dict[str, int] = {}
+        for record in self._stored.records:
+            if record.id in self._stored.headers or (
+                _is_listed(record) and record.kind != "signal"
+            ):
+                positions = of_checkpoints if record.kind == "checkpoint" else of_steps
+                positions.setdefault(self._name(record), record.position)
+        cuts = self._stored.deleted_errors | of_checkpoints | of_steps
+        return {name: cuts[name] for name in sorted(cuts, key=cuts.__getitem__) if name}
+
+    def _describe_lost_child(self, record: Record) -> str:
+        advice = "rerun from that gather or an earlier step"
+        for id_ in self._stored.child_ids[record.name] if record.kind == "gather" else ():
+            if (phase := self._stored.child_phases.get(id_)) is None:
+                return f"its child {id_!r} is no longer retained; {advice}. A task with keep_workflow=True keeps its children"
+            # A failed gather raises its stored error, whatever has become of its children since.
+            if phase != "completed" and record.state != "failed":
+                return f"its child {id_!r} has not completed; {advice}"
+        return ""
+
+    def _find_lost_errors(self, cut: int, from_step: str) -> Iterator[str]:
+        """Yields the steps before the cut that would run again only because their error is gone."""
+        for name, position in self._stored.deleted_errors.items():
+            if position < cut <= self._completed_at.get(name, cut) and name != from_step:
+                yield name
+
+    def _refuse_lost_errors(self, cut: int, from_step: str = "") -> None:
+        for name in self._find_lost_errors(cut, from_step):
+            raise InvalidArgument(
+                f"job {self._job.id!r} is strict, and step {name!r} would run again, because its caught"
+                " error was deleted with the arguments (keep_arguments=False); to repeat that step on"
+                " purpose, rerun from it"
+            )
+
+
+def _is_listed(record: Record) -> bool:
+    return not markers.is_hidden_record(record.id)
+
+
+def quote_names(steps: Iterable[str]) -> str:
+    names = [*map(quote_name, steps)]
+    shown = names if len(names) <= _MAX_NAMES_SHOWN else ["...", *names[-_MAX_NAMES_SHOWN:]]
+    return ", ".join(shown) or "none"

@@ -1,0 +1,76 @@
+"""Describes how a rerun may surprise its caller, beyond the steps that it repeats."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Final
+
+from mqlite.engine import markers
+from mqlite.engine.activity import related_jobs
+from mqlite.engine.activity.rerun_choice import quote_names
+from mqlite.engine.jobs.child_jobs import OWN_ID_ADVICE
+from mqlite.engine.state.jobs import cancel_calls, waits
+from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.steps import OperationSteps, Statement
+from mqlite.runtime.uuids import looks_generated
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, Job
+
+SELECT_CREATED: Final = Sql.no_lock(f"""
+    SELECT job_id, parent_id FROM mqlite_jobs
+     WHERE {in_list("job_id")} AND parent_id <> '' AND {markers.IS_NOT_ERASED}
+""")
+
+
+def describe_own_ids(child_ids: Sequence[str]) -> OperationSteps[list[str]]:
+    """Warns if the new job may find one of these children, or their descendants, by its id.
+
+    The client generates ids, so no release has stored whether the task chose one. This is therefore
+    a prediction from the id's form. `child_jobs` warns for certain once the new job finds a child.
+    """
+    level, seen = {*child_ids[:MAX_JOBS_PER_ENQUEUE]}, set[str]()
+    while level and len(seen) < MAX_JOBS_PER_ENQUEUE:
+        rows = sorted((yield Statement(SELECT_CREATED, (json.dumps([*level]),))))
+        for id_, parent_id in rows:
+            changes_with_parent = looks_generated(parent_id) and parent_id in id_
+            if not (looks_generated(id_) or changes_with_parent):
+                return [
+                    f"the child {id_!r} has an id of its own, and if the new job passes that id again,"
+                    f" it gets the old outcome; {OWN_ID_ADVICE}"
+                ]
+        seen |= level
+        level = (yield from waits.select_child_ids([id_ for id_, _ in rows])) - seen
+    return []
+
+
+def describe_resume(
+    job: Job,
+    interrupted: Sequence[str],
+    child_ids: Sequence[str],
+    *,
+    may_be_running: bool,
+    is_followed: bool,
+) -> OperationSteps[list[str]]:
+    """`child_ids` are those of the unfinished gathers."""
+    step = (
+        f"the interrupted step ({quote_names(interrupted)})"
+        if interrupted
+        else "a step that the cancel has interrupted"
+    )
+    warnings = [
+        f"{step} runs again with a new task.id, and so with a new idempotency key, although it may"
+        f" have taken effect{' or still be running' if may_be_running else ''}"
+    ]
+    ids = [*(yield from waits.select_with_ancestors(job.id)), *child_ids]
+    was_enqueued = yield Statement(related_jobs.SELECT_CLEANUP_NOTES, (json.dumps(ids),))
+    if was_enqueued or (yield from cancel_calls.find_keys(ids)):
+        warnings.append(
+            f"the on_cancel cleanup of job {job.id!r} may have run, or may still run, and undo what the kept steps did"
+        )
+    if is_followed:
+        warnings.append(f"the jobs that come after job {job.id!r} stay canceled")
+    if job.reruns:
+        warnings.append(
+            f"job {job.id!r} was already rerun as {job.reruns[-1]!r}, whose further steps run again"
+        )
+    return warnings

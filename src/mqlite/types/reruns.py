@@ -1,0 +1,27 @@
+"""What a rerun would do."""
+
+from __future__ import annotations
+
+import msgspec
+
+from mqlite.types.messages import OutMessage
+
+
+class RerunPlan(msgspec.Struct, kw_only=True):
+    """The result of `preview_rerun`. It names steps, gathers and waits, in the order of storing."""
+
+    kept: list[str] = []
+    """Those whose stored outcome the new job gets, so that they do not run again."""
+    repeated: list[str] = []
+    """Those that have run, and run again if the new job reaches them."""
+    unfinished: list[str] = []
+    """Those of `repeated` that had not completed, because they raised or were interrupted."""
+    warnings: list[str] = []
+
+
+class RerunCalls(msgspec.Struct):
+    """What a caller needs to compute a rerun's unique key: the original's key and both calls."""
+
+    unique: str
+    original: OutMessage
+    corrected: OutMessage
