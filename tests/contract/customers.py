@@ -1,4 +1,4 @@
-"""Stores a marker with every feature that keeps content. It uses nothing that 0.6.0 lacks."""
+"""Stores a marker with every feature that keeps content. It also runs under 0.6.0."""
 
 import logging
 import random
@@ -93,7 +93,8 @@ def store_jobs(mq, chance):
         waiting, canceled = own.enqueue(text, "signal"), own.enqueue(text, "gather signal")
         waiting.signal("first", text)
         own.using(keep_arguments=False).enqueue(text)
-        own.using(unique=marker, keep_workflow=True).enqueue(text * 5)
+        whole = {"keep_workflow": True} if hasattr(mq, "preview_rerun") else {}
+        own.using(unique=marker, **whole).enqueue(text * 5)
         for ending in "fail", "signal":
             app.enqueue_batch(
                 mqlite.chain(own.job(text, ending), own.job(text), on_cancel=own.job(text))

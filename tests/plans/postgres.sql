@@ -394,7 +394,7 @@ SELECT length(CAST($1 AS TEXT));
 -- child_jobs.SELECT_RERUNS (no_lock, uses_jobs_table)
     SELECT j.seq FROM mqlite_jobs AS j
      WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND j.forget_at + 0 = 0 AND (SELECT note.id FROM mqlite_job_notes AS note
-        WHERE note.seq = j.seq + 0 AND note.kind = 'rerun_of' LIMIT 1) IS NOT NULL;
+        WHERE note.seq = j.seq AND note.kind = 'rerun_of' LIMIT 1) IS NOT NULL;
 
 -- child_jobs.SELECT_WAITING_AHEAD (no_lock)
     SELECT job_id, subject FROM (
@@ -2707,7 +2707,7 @@ DELETE FROM mqlite_finished WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_t
 -- job_retention.LOCK_FINISHED (skip_locked, uses_jobs_table)
     SELECT job_id, lease_until, (
     SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = mqlite_jobs.job_id || '' LIMIT 1) IS NOT NULL, (SELECT note.id FROM mqlite_job_notes AS note
-        WHERE note.seq = mqlite_jobs.seq + 0 AND note.kind = 'workflow' LIMIT 1) IS NOT NULL
+        WHERE note.seq = mqlite_jobs.seq AND note.kind = 'workflow' LIMIT 1) IS NOT NULL
       FROM mqlite_jobs WHERE job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND forget_at + 0 > 0
  FOR UPDATE SKIP LOCKED;
 
@@ -2951,8 +2951,7 @@ UPDATE mqlite_jobs SET phase = $1, missed = $2 WHERE seq = ANY (ARRAY(SELECT jso
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
               (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq),
-              (SELECT note.id FROM mqlite_job_notes AS note
-        WHERE note.seq = mqlite_jobs.seq + 0 AND note.kind = 'workflow' LIMIT 1) IS NOT NULL;
+              (SELECT count(*) FROM mqlite_job_notes AS note WHERE note.seq = mqlite_jobs.seq AND note.kind = 'workflow');
 
 -- job_updates.COPY_ARGUMENTS (write, may_wait_for_row_lock, uses_jobs_table)
     UPDATE mqlite_jobs SET arguments = (
@@ -3072,7 +3071,7 @@ SELECT seq FROM mqlite_jobs WHERE call_id >= 0 AND phase <= $1
 
 -- kept_workflows.SELECT_PARENTS (no_lock, uses_jobs_table)
     SELECT d.after_id, j.job_id, j.awaited, CASE WHEN (SELECT note.id FROM mqlite_job_notes AS note
-        WHERE note.seq = j.seq + 0 AND note.kind = 'workflow' LIMIT 1) IS NOT NULL THEN j.forget_at END
+        WHERE note.seq = j.seq AND note.kind = 'workflow' LIMIT 1) IS NOT NULL THEN j.forget_at END
       FROM mqlite_dependencies AS d JOIN mqlite_jobs AS j ON j.job_id = d.job_id
      WHERE d.after_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND d.place + 0 < 0;
 
@@ -3947,7 +3946,7 @@ DELETE FROM mqlite_messages WHERE seq = $1;
 -- replaced_jobs.SELECT_RERUNS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.seq, j.phase FROM mqlite_jobs AS j
      WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (SELECT note.id FROM mqlite_job_notes AS note
-        WHERE note.seq = j.seq + 0 AND note.kind = 'rerun_of' LIMIT 1) IS NOT NULL;
+        WHERE note.seq = j.seq AND note.kind = 'rerun_of' LIMIT 1) IS NOT NULL;
 
 -- replay_cancels.LOCK_COPIES (for_update, may_wait_for_row_lock)
 SELECT seq, line, payload_id, failure_count, dead_lettered_at, job_id, head, locked_until FROM mqlite_messages WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) FOR UPDATE;

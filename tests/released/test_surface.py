@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
 import pytest
 
+import mqlite
+from mqlite.requests.reruns import RerunJob
+from mqlite.wire import codec
 from released import surface
 
 
@@ -37,3 +41,22 @@ def demanding(queue, /, body, wait=5, *, delay): ...
 def test_additions_pass_and_removals_fail(function: object, expected: list[str]) -> None:
     before, after = (dict(surface.describe_object("send", each)) for each in (released, function))
     assert surface.breaks(before, after) == expected
+
+
+def test_a_subclass_overrides_establish_with_its_released_signature(tmp_path):
+    class Logged(mqlite.Workers):
+        def establish(self, mq):
+            calls.append(mq)
+            yield from super().establish(mq)
+
+    calls, workers = [], Logged()
+    workers.subscriber("orders", "billing")(lambda message: None)
+    with mqlite.open(tmp_path / "mq.db") as mq, workers.background(mq):
+        workers.prepare(mq)
+        assert (len(calls), mq.stats("billing").active) == (2, 0)
+
+
+def test_an_unknown_field_is_named_even_behind_a_raw_value():
+    body = b'{"kwargs": {"a": 1}, "of_a_later_release": 1}'
+    with pytest.raises(mqlite.InvalidArgument, match="unknown field `of_a_later_release`"):
+        codec.decode(msgspec.json.Decoder(RerunJob), body)

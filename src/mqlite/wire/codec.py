@@ -102,7 +102,9 @@ def _decode_leniently(target_type: Any, body: bytes | bytearray, strict_error: E
     try:
         return msgspec.convert(_to_strict_form(msgspec.json.decode(body), target_type), target_type)
     except msgspec.ValidationError as lenient_error:
-        raise InvalidArgument(_with_known_fields(str(lenient_error), target_type)) from None
+        # `convert` cannot produce a raw value, and that error would hide the request's own.
+        error = strict_error if "Expected `raw`" in str(lenient_error) else lenient_error
+        raise InvalidArgument(_with_known_fields(str(error), target_type)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         # The JSON is also malformed further on, so report the first error.
         raise InvalidArgument(_with_known_fields(str(strict_error), target_type)) from None

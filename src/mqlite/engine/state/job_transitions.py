@@ -9,7 +9,6 @@ from typing import Final
 
 from mqlite.engine import content, markers
 from mqlite.engine.state import control_sql
-from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
 
@@ -40,7 +39,7 @@ STOP_WAITING_FOR_LIMIT: Final = Sql.write(f"""
     RETURNING seq, limit_key, (SELECT m.expires_at FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
               job_id, keep_arguments,
               (SELECT count(*) FROM mqlite_job_properties AS own WHERE own.seq = mqlite_jobs.seq),
-              {job_notes.exists_sql("workflow", "mqlite_jobs")}
+              (SELECT count(*) FROM mqlite_job_notes AS note WHERE note.seq = mqlite_jobs.seq AND note.kind = 'workflow')
 """)
 """Makes postponed jobs wait only for their new time, and no longer for a concurrency or rate limit.
 The phase "open" means that a job can run as soon as its message is due.

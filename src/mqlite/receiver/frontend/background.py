@@ -21,6 +21,7 @@ from mqlite.receiver.reports import log
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.receiving import Peek
 from mqlite.runtime.threads import new_daemon_thread
+from mqlite.runtime.user_warnings import warn_at_user_code
 
 
 class _Registry(Protocol):
@@ -46,6 +47,7 @@ class _BackgroundRun(WorkerRun):
         self.retries_unknown_errors = True
         self.error: BaseException | None = None
         self.has_block_begun = False
+        self.has_drained = True
         self.is_starting = True
         self.pid = os.getpid()
         self._queues = [each.queue for each in workers]
@@ -84,6 +86,14 @@ class _BackgroundRun(WorkerRun):
         finally:
             self.is_stop_requested = True
             self._wake_caller()
+
+    def report_end(self) -> None:
+        if self.error:
+            raise self.error
+        if not self.has_drained:
+            warn_at_user_code(
+                "some handlers had not finished at the end of the block, so their messages may be delivered again"
+            )
 
     def _begin_block(self) -> None:
         self.has_block_begun = True
@@ -125,7 +135,7 @@ class BackgroundWorkers:
 
         def work() -> None:
             with run.keeping_error():
-                self._workers._run(run, self._mq)
+                run.has_drained = self._workers._run(run, self._mq)
 
         self._thread = new_daemon_thread(
             partial(contextvars.copy_context().run, work), "mqlite background"
@@ -150,8 +160,8 @@ class BackgroundWorkers:
         except BaseException:
             run.abandon()
             raise
-        if run.error and not error_type:
-            raise run.error
+        if not error_type:
+            run.report_end()
 
     async def __aenter__(self) -> Self:
         if not isinstance(self._mq, AsyncBaseMQ):
@@ -163,7 +173,7 @@ class BackgroundWorkers:
 
         async def work() -> None:
             with run.keeping_error():
-                await self._workers._run_async(run, self._mq)
+                run.has_drained = await self._workers._run_async(run, self._mq)
 
         self._task = asyncio.create_task(work())
         try:
@@ -181,8 +191,8 @@ class BackgroundWorkers:
             await self._cancel()
         elif not self._task.done():
             await self._task
-        if run.error and not error_type:
-            raise run.error
+        if not error_type:
+            run.report_end()
 
     async def _cancel(self) -> None:
         self._task.cancel()

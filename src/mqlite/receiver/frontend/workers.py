@@ -334,7 +334,7 @@ class Workers:
 
     def background(self, mq: BaseMQ | AsyncBaseMQ) -> BackgroundWorkers:
         """Run all handlers during a `with` block, or `async with` for an async handle, and drain them
-        at its end. It installs no signal handlers.
+        at its end. It warns if that times out, and installs no signal handlers.
 
         The subscriptions exist when the block begins, and a permanent error is raised there. During an
         outage the block begins anyway, and the start is retried. A later permanent error is logged,

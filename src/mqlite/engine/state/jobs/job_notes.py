@@ -86,7 +86,7 @@ def latest_sql(kind: NoteKind, column: str = "data") -> str:
 
 def exists_sql(kind: NoteKind, table: str) -> str:
     return f"""(SELECT note.id FROM mqlite_job_notes AS note
-        WHERE note.seq = {no_index(f"{table}.seq")} AND note.kind = '{kind}' LIMIT 1) IS NOT NULL"""
+        WHERE note.seq = {table}.seq AND note.kind = '{kind}' LIMIT 1) IS NOT NULL"""
 
 
 def add(kind: NoteKind, values_by_seq: Sequence[tuple[int, object]]) -> OperationSteps[None]:
