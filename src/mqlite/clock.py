@@ -2,6 +2,9 @@
 
 `wait` returns when the event is set or the deadline arrives. A `ManualClock` ends a wait by setting
 the caller's event, so a set event is only a hint to check again.
+
+Deadlines are wall time, because they outlive the process. Waits are monotonic, because the system
+clock can jump.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""One suite for every way into a queue; see `ways`."""
+"""One suite for every kind of handle and store; see `ways`."""

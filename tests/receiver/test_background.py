@@ -192,3 +192,13 @@ def test_a_silent_broker_delays_neither_end_of_the_block(monkeypatch, caplog):
         with subscribed().background(client):
             assert "does not respond" in caplog.text
     client.close()
+
+
+def test_a_drain_that_times_out_is_reported(mq):
+    started, finish = threading.Event(), threading.Event()
+    workers = subscribed(lambda _: (started.set(), finish.wait(PATIENCE_S)), drain_timeout=0)
+    workers.prepare(mq)
+    mq.publish("orders", "x")
+    with pytest.warns(UserWarning, match="had not finished"), workers.background(mq):
+        assert started.wait(PATIENCE_S)
+    finish.set()

@@ -42,6 +42,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= tenants(mq)
     if hasattr(mq, "replay"):
         notes |= subscribers(mq) | reruns(mq)
+    if hasattr(mq, "preview_rerun"):
+        notes |= kept_workflow(mq) | erasure(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -369,6 +371,52 @@ def reruns(mq: Any) -> dict[str, Any]:
         testing.work(app)
         mq.pause_property("region", "north")
         return {"reruns": [job.id, job.rerun("render", {"title": "final"}).id]}
+
+
+def declare_contract(mq: Any) -> tuple[Any, Any, Any]:
+    """An app, a task that keeps its workflow, and a strict task that deletes its caught error."""
+    app = mqlite.App(mq, queue="contracts", retain="30d", strict_steps=True)
+
+    @app.task(name="clause", retain="1h")
+    def clause() -> None:
+        mqlite.current_task().step("draft", mqlite.current_task().emit, "drafted")
+
+    @app.task(name="contract", keep_workflow=True)
+    def contract(text: str) -> list[Any]:
+        mqlite.current_task().gather("clauses", [clause.job()])
+        return [len(text), mqlite.current_task().wait_signal("signed")]
+
+    @app.task(name="deposit", keep_arguments=False)
+    def deposit() -> None:
+        try:
+            mqlite.current_task().step("card", int, "declined")
+        except ValueError:
+            mqlite.current_task().step("invoice", str)
+
+    return app, contract, deposit
+
+
+def kept_workflow(mq: Any) -> dict[str, Any]:
+    """A canceled job with long arguments and a child's event, and a job whose error is deleted."""
+    app, contract, deposit = declare_contract(mq)
+    with testing.open_app(app, mq):
+        kept, private = contract.enqueue("x" * 5000), deposit.enqueue()
+        testing.work(app)
+        kept.cancel()
+    return {"kept_workflow": [kept.id, private.id]}
+
+
+def erasure(mq: Any) -> dict[str, Any]:
+    """An erased message whose key remains, and a leased batch of one FIFO group."""
+    mq.create_topic("visits", retain="30d")
+    mq.subscribe("visits", "counter")
+    for key in ("a1", "b1", "b2"):
+        mq.publish("visits", key, group_id=key[0], idempotency_key=key)
+    mq.erase(queue="visits", group_id="a")
+    from mqlite.requests.receiving import Receive  # Only a worker asks for such a batch.
+
+    batch = mq.do(Receive(queue="counter", max_messages=2, max_per_group=2)).messages
+    return {"erasure": [[each.seq_number, each.lock_token] for each in batch]}
 
 
 def schedules(mq: Any) -> None:

@@ -46,7 +46,8 @@ _COMMANDS = f"""
     receive b --no-ack; reject b LEASE; peek b; list
     key create --name s --permissions listen --queue b; key list
     tasks pause --prop k=v; tasks paused --props; tasks resume --prop k=v
-    jobs cancel k; jobs rerun k --id l; jobs show l
+    jobs cancel k; jobs rerun k --dry-run --resume; jobs rerun k --id l; jobs show l
+    create-queue e; send e x --group g; erase --queue e --group-id g
     topics pause u; topics resume u; topics delete u; status; observe; unsubscribe t s
 """
 _ON_A_FILE = "create-queue q; status; vacuum; doctor; migrate; backup b.db; delete-queue q"

@@ -275,6 +275,33 @@ def test_a_held_rerun_continues_after_its_kept_step(mq, notes) -> None:
         assert events == ["draft: collect", "draft: render"]
 
 
+def test_a_kept_workflow_resumes_and_a_deleted_error_is_remembered(mq, notes) -> None:
+    kept, private = (notes if "kept_workflow" in notes else filling.kept_workflow(mq))[
+        "kept_workflow"
+    ]
+    app, *_ = filling.declare_contract(mq)
+    with testing.open_app(app, mq):
+        testing.later(app, "3h")
+        assert [event.step for event in app.get_job(kept).events()] == ["draft"]
+        with pytest.warns(UserWarning, match="idempotency key"):
+            resumed = app.get_job(kept).rerun(resume=True)
+        resumed.signal("signed", "Ada")
+        assert resumed.result() == [5000, "Ada"]
+    with pytest.raises(mqlite.InvalidArgument, match="step 'card' would run again"):
+        mq.preview_rerun(private, from_step="invoice")
+
+
+def test_an_erased_message_stays_erased_and_its_neighbors_stay_in_order(mq, notes) -> None:
+    leases = (notes if "erasure" in notes else filling.erasure(mq))["erasure"]
+    assert mq.publish("visits", "a1", group_id="a", idempotency_key="a1").duplicate
+    assert [each.text for each in mq.peek("visits")] == ["b1", "b2"]
+    mq.release_batch("counter", [*map(tuple, leases)])
+    for text in ("b1", "b2"):
+        [message] = mq.receive("counter", max_messages=2)
+        assert message.text == text
+        message.complete()
+
+
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
     def execute(sql: str):
         if database.startswith("postgresql"):

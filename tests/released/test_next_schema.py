@@ -1,4 +1,15 @@
-"""This version next to a pretended later one, which has added columns and fields everywhere."""
+"""This version next to a pretended later one, which has added columns and fields everywhere.
+
+If a release does add a column, these rules hold:
+
+- The column is nullable or has a default, and NULL means "unknown". The previous release keeps a
+  new value only in `mqlite_jobs`, and leaves it stale after a debounce.
+- Its name is new among the tables that are joined with its own, and is no alias in a released
+  statement, such as `value`, `place` or `queue`.
+- On PostgreSQL, each transaction alters one table, with a short lock timeout. A backup blocks the
+  migration.
+- On a file, each column is committed separately, because SQLite can scan the table for each.
+"""
 
 import json
 import urllib.request

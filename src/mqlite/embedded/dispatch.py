@@ -1,6 +1,9 @@
 """Runs a request on a database that this process has opened.
 
 Sync code passes requests to `dispatch`. Async code and the broker pass them to `dispatch_async`.
+
+A call context supplies what differs between them: how a long poll ends, the memory budget, and the
+undo of a claim whose response is lost.
 """
 
 from __future__ import annotations

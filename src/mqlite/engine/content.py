@@ -3,6 +3,8 @@
 Small content goes into the message's own row. That row is rewritten at every change of state, so
 large content goes into a separate *payload* row. So does content that several messages share, as
 when a topic copies a message to each subscription, unless the copies are small and few.
+
+A small copy pays, because one DELETE then completes its delivery.
 """
 
 from __future__ import annotations

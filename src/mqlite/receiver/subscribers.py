@@ -1,4 +1,7 @@
-"""The subscriptions that `@workers.subscriber` declares, and how a worker's start applies them."""
+"""The subscriptions that `@workers.subscriber` declares, and how a worker's start applies them.
+
+A worker writes a subscription only if the stored one differs, so it normally needs only `listen`.
+"""
 
 from __future__ import annotations
 

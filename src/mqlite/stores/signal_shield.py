@@ -5,6 +5,9 @@ then cannot be rolled back, and its locks stay held.
 
 Signal handlers run only in the main thread. So another thread runs the transaction, and the main
 thread only waits.
+
+A send to an idle PostgreSQL store is the exception. It runs on its caller's thread, and the pool
+closes a connection that was interrupted.
 """
 
 from __future__ import annotations

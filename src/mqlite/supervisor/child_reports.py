@@ -8,6 +8,9 @@ A child reports in two ways:
 Both kinds of report identify the batch by its `slot_index`.
 
 Callers must hold the pool's lock.
+
+While a child has prefetched jobs, the loop reads its reports once a millisecond. The watchdog reads
+them too, so that a blocked loop does not make a finished job look hung.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Operations for operators: workers, attempts, failure groups, statistics, reruns and bulk actions."""
+"""Operations for operators: workers, attempts, failure groups, statistics, reruns and bulk actions.
+
+Recording activity costs no statement for each job. A worker sends an attempt's report in the
+settlement, and its totals in its heartbeat. Counts by task and failure group are scans, because
+counter rows would serialize writers.
+"""
 
 from typing import TYPE_CHECKING
 

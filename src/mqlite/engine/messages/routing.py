@@ -2,6 +2,9 @@
 
 Each filter has its own `Budget` for each message, so a match does not depend on the other messages
 or subscriptions. The limits on a whole call never change a match: they refuse the call.
+
+Filters run before the operation gets the writer lock, so a slow filter delays only its sender. Only
+filters that have changed meanwhile run inside the transaction.
 """
 
 from __future__ import annotations

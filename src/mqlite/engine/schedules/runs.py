@@ -7,6 +7,9 @@ and advances the schedule to its next time, so no run is lost or repeated.
 The previous run's message might not be finished yet. The schedule's *overlap policy* then decides
 whether the new run starts, is skipped, or is *queued*. A queued run is only recorded. It sends its
 message once the earlier runs have finished.
+
+A run is unique by its schedule and time, so a clock that is set back repeats none. Its status is
+computed when it is read and once a minute, which keeps schedules out of settlements.
 """
 
 from __future__ import annotations

@@ -3,4 +3,6 @@
 sqld is libSQL's server program, Hrana is its HTTP protocol, and a *stream* is a session on the
 server. The catalog version is a random string. Processes poll the database for each other's
 signals.
+
+A store marks its lease tokens, so that it can end those leases when it closes.
 """

@@ -12,6 +12,9 @@ queue or topic has changed, and when background maintenance is next due.
 
 Turso, the hosted libSQL service, bills for every row read. So a poll is designed to read only a few
 rows while there is nothing to report.
+
+It reads the state itself instead of a log of changes, because a written row costs far more than a
+read one.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A shared/exclusive lock for this process's writes to a libSQL server."""
+"""A shared/exclusive lock for this process's writes to a libSQL server.
+
+While a caller's transaction is open, the process's other writers wait here, because the server ends
+a transaction that another writer waits for.
+"""
 
 from __future__ import annotations
 

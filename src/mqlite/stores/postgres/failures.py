@@ -1,4 +1,9 @@
-"""Decides which PostgreSQL errors are retried, and translates the others into mqlite's errors."""
+"""Decides which PostgreSQL errors are retried, and translates the others into mqlite's errors.
+
+An operation is retried after a lost race, a deadlock or a lost connection. After a commit with an
+unknown outcome, it is retried only if it has yielded `MARK_SAFE_TO_RETRY`. A connection that has
+ended counts as lost, whatever the error's code.
+"""
 
 from __future__ import annotations
 

@@ -6,6 +6,9 @@ rest after an error. So they take the same locks, in the same order, as if they 
 
 This module uses libpq's pipeline mode directly. psycopg's own `pipeline()` needs a cursor, a write
 and a poll of the socket for each statement.
+
+That needs libpq 14 or later. The last writes go with COMMIT only if the operation is safe to retry.
+On an application's own connection, mqlite sends each statement separately.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@
   a process sends a *wake-up* to the processes that wait for it. Shared memory is limited, so
   channels are hashed into *buckets*, and each process has one flag for each bucket.
 - The catalog version is a random value.
+
+An event loop never waits for the disk or a lock. It runs a brief operation itself only if that
+cannot block: under `synchronous=NORMAL`, only the first commit after a checkpoint syncs. Other
+operations go to the writer thread, and after several slow operations all of them do for a while.
 """
 
 from mqlite.stores.sqlite.store import SqliteStore

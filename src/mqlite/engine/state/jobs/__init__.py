@@ -1,4 +1,9 @@
-"""State changes of jobs: their phases, their end, and the jobs that depend on them."""
+"""State changes of jobs: their phases, their end, and the jobs that depend on them.
+
+A job changes in the same transactions as its message, and a message without a `job_id` costs no
+extra statement. A job that waits for other jobs or a slot has its message deferred, so no claim
+reads it.
+"""
 
 from typing import TYPE_CHECKING
 

@@ -13,6 +13,9 @@ so an ordinary claim need not check any limit:
 
 A job cannot gain or lose a slot while another transaction has locked its message. Such a job is
 *skipped*: its sequence number (`seq`) goes into `key.skipped_seqs`, and the key is retried later.
+
+A new holder is placed behind the next two jobs without a limit, and behind other keys' jobs that
+are ahead of those. So no backlog starves another key.
 """
 
 from __future__ import annotations

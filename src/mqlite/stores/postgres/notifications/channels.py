@@ -3,6 +3,8 @@
 PostgreSQL delivers a notification to every process that listens on the notification's channel. The
 ids are spread over many channels, so that a process receives few notifications that it does not
 need.
+
+A process notifies after its commit: immediately, or every 20 ms above 500 wake-ups a second.
 """
 
 from __future__ import annotations

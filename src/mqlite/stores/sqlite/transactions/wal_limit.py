@@ -11,6 +11,9 @@ of two ways:
 - In SQLAlchemy and Django, `mqlite.configure` installs hooks. The hooks call
   `checkpoint_large_wals` between the application's transactions.
 - On a connection without such hooks, each send through mqlite calls `_InTransactionWalLimiter`.
+
+These checkpoints, and those of an idle worker, avoid the write lock. SQLite would fail an
+application's statement that needs that lock during a read.
 """
 
 from __future__ import annotations

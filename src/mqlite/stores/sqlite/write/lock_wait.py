@@ -13,6 +13,8 @@ A wait goes through up to three stages:
    unless it is renewed, so a suspended process cannot block the others.
 3. If it sees no commit for some seconds, one long transaction probably holds the lock. Quick polls
    are useless then, so the writer polls slowly. It keeps requesting priority.
+
+`flock` is no alternative, because it is unfair, and would be held while Python runs.
 """
 
 from __future__ import annotations
