@@ -409,6 +409,7 @@ def test_a_canceled_job_is_previewed_and_resumed_and_keeps_all_warnings(mq):
         == mq.preview_rerun("old", keep=["charge"]).kept
         == ["charge"]
     )
+    assert "it is not listed" in mq.preview_rerun("old", keep="charge").warnings[0]
     [warning] = mq.preview_rerun("old", resume=True).warnings
     with pytest.warns(UserWarning, match="idempotency key"):
         mq.rerun_job("old", resume=True, id="new")
@@ -418,3 +419,27 @@ def test_a_canceled_job_is_previewed_and_resumed_and_keeps_all_warnings(mq):
     for text in ("first", "second", "first"):
         ask(mq, SaveStepErrors, message, errors={0: {"warning": text}})
     assert mq.get_job("new").warning == f"{warning}. first. second"
+
+
+@pytest.mark.parametrize(("second_try", "count"), [("completed", 0), ("failed", 1), ("retry", 0)])
+def test_a_bulk_retry_leaves_out_a_failed_rerun_that_a_later_try_has_replaced(
+    world, mq, second_try, count
+):
+    mq.enqueue("q", CALL, id="old")
+    finish(mq, "failed")
+    mq.rerun_job("old", id="first")
+    finish(mq, "failed")
+    world.later(SECOND)
+    assert "already rerun as 'first'" in mq.preview_rerun("old").warnings[0]
+    mq.retry_job("old") if second_try == "retry" else mq.rerun_job("old")
+    finish(mq, "failed" if second_try == "failed" else "completed")
+    assert bulk_retry(mq) == (count, ["first"] if second_try == "retry" else ["old", "first"])
+
+
+def test_the_reruns_of_a_completed_job_are_independent(mq):
+    mq.enqueue("q", CALL, id="old")
+    finish(mq)
+    for number in (8, 9):
+        mq.rerun_job("old", kwargs={"a": number})
+        finish(mq, "failed")
+    assert bulk_retry(mq) == (2, [])

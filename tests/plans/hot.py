@@ -1107,6 +1107,7 @@ HOT: Final[dict[str, list[str]]] = {
     "rerun_warnings.SELECT_CREATED": [_JOB],
     "stored_events.DELETE_STEPS": [ROWID, _JOB, "mqlite_task_events_job (seq=?)"],
     "waits.SELECT_CHILDREN": ["key (job_id=? AND place<?)"],
+    "replaced_jobs.SELECT_ORIGINALS": [_JOB, "mqlite_job_notes_job (seq=? AND kind=?)"],
     "job_updates.SET_MESSAGE_PRIORITY": [ROWID],
     "job_updates.SET_JOB_PRIORITY": [ROWID],
     "job_updates.SET_SLOT_PRIORITY": ["mqlite_slots_holder (seq=?)"],

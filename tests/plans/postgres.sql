@@ -3943,6 +3943,12 @@ DELETE FROM mqlite_messages WHERE seq = $1;
      WHERE j.seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint)) AND c.fatal = 1 AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children
        AND child.phase || '' = 'failed';
 
+-- replaced_jobs.SELECT_ORIGINALS (no_lock, uses_jobs_table)
+    SELECT j.job_id, j.seq, j.phase, j.finished_at = 0 OR j.finished_at > (SELECT note.saved_at FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'rerun' ORDER BY note.id DESC LIMIT 1)
+      FROM mqlite_jobs AS j WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (SELECT note.id FROM mqlite_job_notes AS note
+        WHERE note.seq = j.seq AND note.kind = 'rerun' LIMIT 1) IS NOT NULL;
+
 -- replaced_jobs.SELECT_RERUNS (no_lock, uses_jobs_table)
     SELECT j.job_id, j.seq, j.phase FROM mqlite_jobs AS j
      WHERE j.job_id = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AND (SELECT note.id FROM mqlite_job_notes AS note

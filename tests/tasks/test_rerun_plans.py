@@ -202,6 +202,7 @@ def test_only_a_strict_rerun_that_needs_a_deleted_error_is_refused(app, step, st
             job.rerun(name)
     for name in ("invoice", "label") if strict else ():
         refused(job, "step 'card' would run again", name)
+        refused(job, "step 'card' would run again", keep=name)
 
 
 def test_a_kept_workflow_has_its_whole_arguments_but_no_secrets(app):
@@ -254,3 +255,24 @@ def test_the_manuals_recipe_rebuilds_the_text_of_two_steps_after_a_retry(app):
     exec(re.search(r"(?s)def text_of.*?(?=```)", manual)[0], recipe := {})
     job = advise.enqueue()
     assert recipe["text_of"](job.events()) == job.result() == "Rent is high.Leave."
+
+
+def test_a_checkpoint_a_last_signal_and_a_caught_error_are_shown_and_can_be_kept(app, step, calls):
+    @app.task
+    def orders():
+        try:
+            step("card", OSError())
+        except OSError:
+            step("invoice")
+        if not current_task().restore("index"):
+            calls.append("row")
+            current_task().checkpoint("index", 1)
+        return current_task().wait_signal("ok")
+
+    (job := orders.enqueue()).signal("ok", 7)
+    plan = finished(job).preview_rerun(keep="invoice")
+    assert plan.repeated == ["card", "index", "ok"]
+    assert "may be its fallback" in plan.warnings[0]
+    keep = ["invoice", *plan.repeated]
+    assert job.preview_rerun(keep=keep) == mqlite.RerunPlan(kept=keep)
+    assert (job.rerun(keep=keep).result(), calls) == (7, ["card", "invoice", "row"])

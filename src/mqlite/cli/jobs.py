@@ -452,13 +452,15 @@ def rerun(
             job = mq.get_job(job_id) if options["kwargs"] else None
         else:
             try:
-                notes = _describe_repeated(mq.preview_rerun(job_id, **options))
+                plan = mq.preview_rerun(job_id, **options)
+                notes = _describe_repeated(plan) + plan.warnings
             except Unsupported:
                 notes = ["this broker is too old to say which steps run again"]
             job = mq.rerun_job(job_id, **options)
             _print_outcome(session, "jobs-rerun", job)
             for note in () if job.duplicate else notes:
-                streams.print_note(note)
+                if note not in job.warning:  # The call has printed those.
+                    streams.print_note(note)
     if job and options["kwargs"] and task_facts.list_parameters(job.subject) is None:
         streams.print_note("the names in --kwargs were not checked; pass --app to check them")
 

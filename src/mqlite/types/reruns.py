@@ -13,7 +13,8 @@ class RerunPlan(msgspec.Struct, kw_only=True):
     kept: list[str] = []
     """Those whose stored outcome the new job gets, so that they do not run again."""
     repeated: list[str] = []
-    """Those that have run, and run again if the new job reaches them."""
+    """Those that have run, and run again if the new job reaches them. A checkpoint is listed if
+    the new job lacks it, and so repeats the work that it recorded."""
     unfinished: list[str] = []
     """Those of `repeated` that had not completed, because they raised or were interrupted."""
     warnings: list[str] = []

@@ -13,7 +13,7 @@ import msgspec
 
 from mqlite.engine import columns, markers
 from mqlite.engine.activity import rerun_arguments, rerun_records, rerun_warnings, timeline
-from mqlite.engine.activity.rerun_choice import RETRY_ADVICE, RecordChoice, quote_names
+from mqlite.engine.activity.rerun_choice import RETRY_ADVICE, RecordChoice
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import (
     job_enqueueing,
@@ -124,7 +124,7 @@ def rerun_job(request: RerunRequest, max_bytes: int) -> OperationSteps[Job]:
     [enqueued] = yield from job_enqueueing.enqueue([rerun], max_bytes, call_id).create_steps()
     # A concurrent request with the same key or id may have committed meanwhile.
     if enqueued.id != rerun.id:
-        raise _key_taken_error(job_id, enqueued.id)
+        raise _key_taken_error(request, enqueued.id)
     if enqueued.duplicate or (yield from _get_job(rerun.id)).rerun_of:
         return (yield from _find_earlier_rerun(job_id, rerun.id, call_id)) or enqueued
 
@@ -145,18 +145,12 @@ def preview_rerun(request: RerunRequest, max_bytes: int) -> OperationSteps[Rerun
         return RerunPlan(
             warnings=[f"the rerun {request.new_id!r} already exists, so nothing is enqueued"]
         )
-    _, _, rerun, plan = yield from _decide(request, max_bytes)
-    limit, properties = rerun.limit or Limit(), job_properties.indexed(rerun.message.properties)
-    unchanged = [
-        limit.key and f"the limit {limit.key!r}",
-        limit.share and f"the share {limit.share!r}",
-        f"the properties {quote_names(properties)}" if properties else "",
-    ]
-    # This is usually what the caller wants, so the rerun itself does not warn of it.
-    if request.kwargs and any(unchanged):
-        plan.warnings.append(
-            f"the new job keeps {' and '.join(filter(None, unchanged))}, which kwargs does not change"
-        )
+    stored, _, rerun, plan = yield from _decide(request, max_bytes)
+    # These are usually what the caller wants, so the rerun itself does not warn of them.
+    if request.kwargs:
+        plan.warnings += rerun_warnings.describe_unchanged(rerun)
+    if not request.resume:
+        plan.warnings += rerun_warnings.describe_unlisted(stored.job, plan)
     return plan
 
 
@@ -214,7 +208,7 @@ def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
         warnings.append(
             f"the new job has the unique key of job {original.id!r}, which may stand for the old arguments"
         )
-    yield from _check_enqueue(original.id, rerun, max_bytes)
+    yield from _check_enqueue(request, rerun, max_bytes)
     if (yield from job_properties.find_unknown_digests(original.id, message.properties)):
         warnings.append(
             f"job {original.id!r} has not kept its properties, so filters and pauses find the new job and"
@@ -233,7 +227,7 @@ def _choose_records(
         choice.keep_progress()
     elif request.from_step:
         choice.keep_before(request.from_step)
-    choice.keep_named({*request.keep})
+    choice.keep_named({*request.keep}, request.from_step)
     attempts = yield from timeline.timed_attempts(original.id)
     # A run that has ended in a wait has stored all that it did.
     last_calls = attempts[-1].steps if attempts and attempts[-1].outcome != "released" else []
@@ -256,22 +250,23 @@ def _choose_records(
     return kept, plan
 
 
-def _check_enqueue(job_id: str, rerun: OutJob, max_bytes: int) -> OperationSteps[None]:
+def _check_enqueue(request: RerunRequest, rerun: OutJob, max_bytes: int) -> OperationSteps[None]:
     check_jobs([rerun], max_bytes)
     queue = yield from require_queue(rerun.queue)
     holders = KeyHolderLookup({rerun.queue: queue}, (yield GET_TIME))
     if (holder := (yield from holders.find_without_lock(rerun))) and holder.id != rerun.id:
-        raise _key_taken_error(job_id, holder.id)
+        raise _key_taken_error(request, holder.id)
     try:
         check_queue_accepts(queue, rerun)
     except GroupRequired as error:
-        raise GroupRequired(f"{error}, which job {job_id!r} no longer has") from None
+        raise GroupRequired(f"{error}, which job {request.id!r} no longer has") from None
 
 
-def _key_taken_error(job_id: str, holder_id: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"job {job_id!r} cannot run again while job {holder_id!r} holds its unique key"
-    )
+def _key_taken_error(request: RerunRequest, holder_id: str) -> InvalidArgument:
+    text = f"job {request.id!r} cannot run again while job {holder_id!r} holds its unique key"
+    if request.kwargs and request.parameters is None:
+        text += "; the key follows kwargs only if the caller knows the task, as with --app"
+    return InvalidArgument(text)
 
 
 def _get_job(job_id: str) -> OperationSteps[Job]:

@@ -19,6 +19,11 @@ SELECT_RERUNS: Final = Sql.no_lock(f"""
     SELECT j.job_id, j.seq, j.phase FROM mqlite_jobs AS j
      WHERE {in_list("j.job_id")} AND {job_notes.exists_sql("rerun_of", "j")}
 """)
+SELECT_ORIGINALS: Final = Sql.no_lock(f"""
+    SELECT j.job_id, j.seq, j.phase, j.finished_at = 0 OR j.finished_at > {job_notes.latest_sql("rerun", "saved_at")}
+      FROM mqlite_jobs AS j WHERE {in_list("j.job_id")} AND {job_notes.exists_sql("rerun", "j")}
+""")
+"""The last column is true if the original was retried after its last rerun."""
 SELECT_FAILED_PARENTS: Final = Sql.no_lock(f"""
     SELECT child.seq, parent.seq FROM mqlite_jobs AS child
      CROSS JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
@@ -35,6 +40,7 @@ SELECT_FATAL_CHILDREN: Final = Sql.no_lock(f"""
 """)
 """Selects the children that are retried together with these jobs."""
 
+_UNSUCCESSFUL: Final = ("failed", "canceled")
 _Links = dict[int, set[int]]
 
 
@@ -44,7 +50,7 @@ class RerunGraph(NamedTuple):
     replaced: set[int]
     """The jobs with a rerun that is unfinished, completed or gone."""
     originals: _Links
-    """The original of each failed or canceled rerun."""
+    """The original of each failed or canceled rerun, and the earlier reruns that it replaces."""
     children: _Links
     retrying_parents: _Links
 
@@ -64,21 +70,41 @@ def read_rerun_graph(jobs: Sequence[Candidate], restore: bool) -> OperationSteps
     retrying_parents = yield from _read_links(SELECT_FATAL_CHILDREN, parents)
     graph = RerunGraph(set(), defaultdict(set), children, retrying_parents)
     level = {job.seq for job in jobs if job.state == "failed"}.union(children, retrying_parents)
+    tries = yield from _group_by_original(level, graph)
+    level |= tries.keys()
     seen = {*level}
     while notes := (
         yield from job_selection.read_in_batches(job_notes.SELECT_OF_JOBS, level, "rerun")
     ):
         links = [(seq, msgspec.json.decode(data)) for seq, data in notes]
         rows = yield Statement(SELECT_RERUNS, (json.dumps([id_ for _, id_ in links]),))
-        unsuccessful = {id_: seq for id_, seq, phase in rows if phase in ("failed", "canceled")}
+        seq_by_id = {id_: seq for id_, seq, _ in rows}
+        unsuccessful = {id_: seq for id_, seq, phase in rows if phase in _UNSUCCESSFUL}
         for original, id_ in links:
-            if id_ in unsuccessful:
-                graph.originals[unsuccessful[id_]].add(original)
-            else:
-                graph.replaced.add(original)
+            earlier = [seq for seq in tries.get(original, ()) if seq < seq_by_id.get(id_, 0)]
+            replaced = graph.originals[unsuccessful[id_]] if id_ in unsuccessful else graph.replaced
+            replaced.update([original], earlier)
         level = {*unsuccessful.values()} - seen
         seen |= level
     return graph
+
+
+def _group_by_original(seqs: set[int], graph: RerunGraph) -> OperationSteps[_Links]:
+    """Returns the reruns among these jobs whose original has not succeeded, because those try the same
+    work. If a retry of the original has since taken that over, it marks them as replaced."""
+    reruns: dict[str, set[int]] = defaultdict(set)
+    for seq, data in (
+        yield from job_selection.read_in_batches(job_notes.SELECT_OF_JOBS, seqs, "rerun_of")
+    ):
+        reruns[msgspec.json.decode(data)].add(seq)
+    tries = {}
+    rows = (yield Statement(SELECT_ORIGINALS, (json.dumps([*reruns]),))) if reruns else []
+    for id_, seq, phase, was_retried in rows:
+        if phase in _UNSUCCESSFUL:
+            tries[seq] = reruns[id_]
+        elif was_retried:
+            graph.replaced.update(reruns[id_])
+    return tries
 
 
 def _read_links(sql: Sql, level: set[int]) -> OperationSteps[_Links]:

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -30,6 +30,7 @@ _ADVICE_BY_STATE: Final = {
 }
 _INTERRUPTIONS: Final = ("", "LockLost", "CancelledError")
 """The `error_type` of a step that was running when its job was canceled."""
+_VALUE_KINDS: Final = ("checkpoint", "signal")
 _MAX_NAMES_SHOWN: Final = 10
 
 
@@ -40,6 +41,7 @@ class RecordChoice:
         self._stored = stored
         self._job = stored.job
         self._kept: dict[int, Record] = {}
+        self._named: set[str] = set()
         self._warnings: list[str] = []
         self._signals = {each.name for each in stored.records if each.kind == "signal"}
         own = [each for each in stored.records if each.kind != "signal" and _is_listed(each)]
@@ -106,22 +108,35 @@ class RecordChoice:
             elif record.kind not in ("gather", CALL_DIGESTS) or record.name in self._completed_at:
                 self._keep(record)
 
-    def keep_named(self, names: Collection[str]) -> None:
-        """Raises InvalidArgument unless these steps have completed."""
-        for name in sorted({*names} - self._completed_at.keys()):
+    def keep_named(self, names: set[str], from_step: str) -> None:
+        """Raises InvalidArgument unless each name has a result, a caught error or a value."""
+        records, headers = self._stored.records, self._stored.headers
+        errors = [each for each in records if each.id in headers and headers[each.id].is_replayed]
+        values = [each for each in records if each.kind in _VALUE_KINDS]
+        for name in sorted(names.difference(self._completed_at, map(self._name, errors + values))):
             raise InvalidArgument(
                 f"job {self._job.id!r} has no completed step {quote_name(name)} to keep; it has"
                 f" {quote_names(self._completed_at)}"
             )
-        waits = {
-            self._name(each) for each in self._outcomes if self._kind(each) in ("wait", "received")
-        }
-        for record in self._stored.records:
-            is_unrelated = record.kind == "checkpoint" or (
-                record.kind == "signal" and record.name not in waits
+        self._named = names
+        added = [each for each in records if self._name(each) in names]
+        for record in added:
+            self._keep(record)
+        # A step that has completed after an error may be its fallback.
+        last = max((each.position for each in added if each.kind in ("step", "gather")), default=0)
+        if from_step not in self._stored.deleted_errors:
+            self._refuse_lost_errors(last)
+        dropped = (
+            self._name(each)
+            for each in errors
+            if each.position < last and each.id not in self._kept
+        )
+        if raised := [name for name in dict.fromkeys(dropped) if name not in self._completed_at]:
+            self._warnings.insert(
+                0,
+                f"step {quote_names(raised)} had raised and runs again, although a kept step may be its"
+                " fallback; to keep its error, add it to keep",
             )
-            if self._name(record) in names and not is_unrelated:
-                self._keep(record)
 
     def list_from_steps(self) -> list[str]:
         """Returns the names that `keep_before` accepts."""
@@ -146,11 +161,20 @@ class RecordChoice:
         dropped = {self._name(each) for each in self._outcomes if not is_kept(each)}
         begun = dict.fromkeys(self._find_unkept_calls(last_calls))
         unfinished = [name for name in begun if name and name not in self._completed_at]
+        # Without its checkpoint, a loop repeats its work. A task's last wait leaves only its signal.
+        kinds = _VALUE_KINDS if self._job.state == "completed" else ("checkpoint",)
+        lost = {
+            each.name
+            for each in self._stored.records
+            if each.kind in kinds and each.id not in self._kept
+        }
+        dropped |= lost.difference(self._completed_at, unfinished)
+        values = sorted(self._named.difference(self._completed_at, unfinished))
         positions = self._find_cuts()
         return RerunPlan(
-            kept=[name for name in self._completed_at if name not in dropped],
+            kept=[name for name in self._completed_at if name not in dropped] + values,
             repeated=sorted(
-                [*dropped, *unfinished], key=lambda name: positions.get(name, MAX_INT64)
+                [*sorted(dropped), *unfinished], key=lambda name: positions.get(name, MAX_INT64)
             ),
             unfinished=unfinished,
             warnings=self._warnings[:_MAX_NAMES_SHOWN],

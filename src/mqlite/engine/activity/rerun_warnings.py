@@ -10,11 +10,12 @@ from mqlite.engine import markers
 from mqlite.engine.activity import related_jobs
 from mqlite.engine.activity.rerun_choice import quote_names
 from mqlite.engine.jobs.child_jobs import OWN_ID_ADVICE
-from mqlite.engine.state.jobs import cancel_calls, waits
+from mqlite.engine.state.jobs import cancel_calls, job_properties, waits
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.runtime.uuids import looks_generated
-from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, Job
+from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, Job, Limit, OutJob
+from mqlite.types.reruns import RerunPlan
 
 SELECT_CREATED: Final = Sql.no_lock(f"""
     SELECT job_id, parent_id FROM mqlite_jobs
@@ -69,8 +70,41 @@ def describe_resume(
         )
     if is_followed:
         warnings.append(f"the jobs that come after job {job.id!r} stay canceled")
-    if job.reruns:
+    if child_ids:
+        warnings.append("an unfinished gather runs all its children again, also the completed ones")
+    return warnings + _describe_earlier_rerun(job)
+
+
+def describe_unlisted(job: Job, plan: RerunPlan) -> list[str]:
+    """Warns of steps that may have run, although the job has no record of them."""
+    warnings = [] if job.state == "completed" else _describe_earlier_rerun(job)
+    if (
+        job.state != "completed"
+        and job.attempts
+        and (plan.kept or plan.repeated)
+        and not plan.unfinished
+    ):
         warnings.append(
-            f"job {job.id!r} was already rerun as {job.reruns[-1]!r}, whose further steps run again"
+            "if a crash or cancel has interrupted a step, it is not listed, and runs again with a new"
+            " idempotency key"
         )
     return warnings
+
+
+def _describe_earlier_rerun(job: Job) -> list[str]:
+    return [
+        f"job {job.id!r} was already rerun as {id_!r}, whose further steps run again"
+        for id_ in job.reruns[-1:]
+    ]
+
+
+def describe_unchanged(rerun: OutJob) -> list[str]:
+    """Names what a task may derive from its arguments, but a rerun does not compute again."""
+    limit, properties = rerun.limit or Limit(), job_properties.indexed(rerun.message.properties)
+    parts = [
+        limit.key and f"the limit {limit.key!r}",
+        limit.share and f"the share {limit.share!r}",
+        f"the properties {quote_names(properties)}" if properties else "",
+    ]
+    unchanged = " and ".join(filter(None, parts))
+    return [f"the new job keeps {unchanged}, which kwargs does not change"] if unchanged else []
