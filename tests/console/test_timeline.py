@@ -235,6 +235,7 @@ def test_a_rerun_shows_what_it_repeats_and_offers_no_refused_step(tab: Tab, mq: 
     tab.click("Rerun")
     expect(tab.page.get_by_role("option")).to_have_text(["The start", "<b>charge", "pages"])
     tab.see("Completed steps that run again: <b>charge, pages, publish")
+    expect(tab.page.locator("label.keep")).to_have_text(["Keep <b>charge", "Keep publish"])
     tab.page.get_by_label("Keep <b>charge").check()
     tab.see("Kept steps: <b>charge")
     tab.check_looks()
@@ -275,6 +276,7 @@ def test_a_parent_explains_its_pauses_and_its_childs_failure(tab: Tab, mq: Embed
     tab.see("1 of its children cannot start, because their task is paused")
     top, timeline = (tab.page.locator(each) for each in (".identity", ".gantt"))
     expect(top).to_contain_text(re.compile("order.*tenant=a"))
+    expect(top.get_by_role("link", name="tenant=a")).to_be_in_viewport(ratio=1)
     assert top.bounding_box()["y"] < timeline.bounding_box()["y"]
     tab.check_looks()
     mq.resume_property("tenant", "a"), mq.resume_task("page")

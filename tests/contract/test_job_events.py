@@ -18,12 +18,12 @@ def queue(mq):
     mq.create_queue("q")
 
 
-def emit(mq, message, *values, run_id=1, offset=0, ids=()):
+def emit(mq, message, *values, run_id=1, offset=0, ids=(), **fields):
     events = [
         NewEvent(msgspec.Raw(msgspec.json.encode(value)), ids[index] if ids else "")
         for index, value in enumerate(values)
     ]
-    mq.do(SaveEvents(**lease(message), run_id=run_id, offset=offset, events=events))
+    mq.do(SaveEvents(**lease(message), run_id=run_id, offset=offset, events=events, **fields))
 
 
 def lease(message):

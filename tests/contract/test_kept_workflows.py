@@ -46,7 +46,7 @@ def test_descendants_stay_as_long_as_the_job_or_its_rerun(world, mq):
     run_family(mq, keep_workflow=True)
     world.later(29 * DAY)
     assert [event.step for event in mq.do(ReadEvents(id="top")).events] == ["a", "", "b"]
-    assert mq.do(ListRerunSteps(id="top")) == ["parts", "publish"]
+    assert mq.do(ListRerunSteps(id="top")).from_step == ["parts", "publish"]
     mq.rerun_job("top", from_step="publish", id="new")
     finish(mq)
     world.later(29 * DAY)
@@ -58,7 +58,7 @@ def test_descendants_stay_as_long_as_the_job_or_its_rerun(world, mq):
 def test_without_the_option_the_refusal_names_it(world, mq):
     run_family(mq)
     world.later(2 * DAY)
-    assert mq.do(ListRerunSteps(id="top")) == ["parts"]
+    assert mq.do(ListRerunSteps(id="top")).from_step == ["parts"]
     with pytest.raises(mqlite.InvalidArgument, match="keep_workflow=True"):
         mq.preview_rerun("top", from_step="publish")
 

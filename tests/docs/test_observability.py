@@ -39,7 +39,7 @@ def test_every_field_is_named() -> None:
 
 
 def test_every_event_is_named() -> None:
-    assert sorted(named("Events")) == sorted(MESSAGE_EVENTS)
+    assert sorted(named("State changes")) == sorted(MESSAGE_EVENTS)
 
 
 def test_every_outcome_and_code_is_named() -> None:

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 PROGRAM = """
 import os, random, sys, threading, psycopg, mqlite
 from concurrent.futures import ThreadPoolExecutor
-url, version = sys.argv[1:]
+url, version, other = sys.argv[1:]
 server, _, schema = url.rpartition("schema=")
 mq, workers = mqlite.open(url), mqlite.Workers()
 
@@ -39,11 +39,21 @@ def publish(way):
         for n in range(60):
             texts = [f"{version} {way} {n} {k}" for k in range(5 if way == "batch" else 1)]
             events = [mqlite.publication(t, group_id=f"g{chance.randrange(8)}", idempotency_key=t) for t in texts]
-            if way == "sql":
-                connection.execute(f"SELECT {schema}.mqlite_send('orders', %s::text, %s)", (texts[0], events[0].group_id))
-            else:
-                (mqlite.outbox(connection, schema=schema) if way == "outbox" else mq).publish_batch("orders", events)
-            connection.commit()
+            while not try_to_send(connection, way, texts, events):
+                connection.rollback()
+
+def try_to_send(connection, way, texts, events):
+    try:
+        if way == "sql":
+            connection.execute(f"SELECT {schema}.mqlite_send('orders', %s::text, %s)", (texts[0], events[0].group_id))
+        else:
+            (mqlite.outbox(connection, schema=schema) if way == "outbox" else mq).publish_batch("orders", events)
+    except (psycopg.errors.DeadlockDetected, mqlite.TransactionConflict):
+        # When 0.6.0 restarts a publish, it takes its locks in another order, and can deadlock.
+        assert other == "old"
+        return False
+    connection.commit()
+    return True
 
 workers.worker("search", batch=3, concurrency=2)(handle)
 workers.worker("audit", batch=20, concurrency=2, **({"batch_per_group": 5} if version == "new" else {}))(handle)
@@ -77,7 +87,8 @@ def by_group(pairs):
     return texts
 
 
-def test_both_versions_keep_the_order_on_a_busy_postgres_site(tmp_path):
+@pytest.mark.parametrize("other", ["old", "also-new"])
+def test_both_versions_keep_the_order_on_a_busy_postgres_site(tmp_path, other):
     site, queues = BusySite(url := postgres.fresh_schema()), ["search", "audit"]
     with mqlite.open(url) as mq, ExitStack() as stack:
         for queue in queues:
@@ -85,7 +96,8 @@ def test_both_versions_keep_the_order_on_a_busy_postgres_site(tmp_path):
             mq.update_queue(queue, max_delivery_count=1)
         with site.running():
             processes = [
-                start(stack, tmp_path, each, "-c", PROGRAM, url, each) for each in ("old", "new")
+                start(stack, tmp_path, each, "-c", PROGRAM, url, each, other)
+                for each in (other, "new")
             ]
             assert [each.stdout.readline() for each in processes] == [b"published\n"] * 2
         eventually(lambda: not any(mq.stats(queue).total for queue in queues))

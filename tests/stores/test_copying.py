@@ -71,7 +71,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_queue("jobs")
         limit = mqlite.limit("key", concurrency=1, rate=5)
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("jobs", limit=limit) for _ in range(3))))
-        emit(mq, first := mq.receive("jobs")[0], "é", ids=["é"])
+        emit(mq, first := mq.receive("jobs")[0], "é", ids=["é"], steps=["é"])
         first.complete(result={"done": 1})
         mq.create_queue("failing")
         mq.enqueue_batch(mqlite.chain(*(mqlite.job("failing", "x" * 5000) for _ in range(2))))

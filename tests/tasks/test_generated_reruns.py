@@ -102,7 +102,7 @@ def test_no_step_that_the_preview_lists_as_kept_runs_again(world, count):
             for _ in ("the original", "its rerun"):
                 ran_before = ran(services)
                 whole = job.preview_rerun()
-                from_step = rng.choice([None, *app.mq.do(ListRerunSteps(id=job.id))])
+                from_step = rng.choice([None, *app.mq.do(ListRerunSteps(id=job.id)).from_step])
                 completed = sorted({*whole.repeated} - {*whole.unfinished, from_step})
                 keep = [name for name in completed if rng.random() < 0.3]
                 plan = job.preview_rerun(from_step, keep=keep)

@@ -172,7 +172,7 @@ COMMAND_GROUPS: Final[dict[str, tuple[CommandEntry, ...]]] = {
         CommandEntry(
             "schedules next", "schedules.next_runs", "show the next times of a cron expression"
         ),
-        CommandEntry("schedules delete", "schedules.delete", "delete a schedule and its history"),
+        CommandEntry("schedules delete", "schedules.delete", "delete a schedule and its past runs"),
         CommandEntry("schedules pause", "schedules.pause", "pause a schedule"),
         CommandEntry("schedules resume", "schedules.resume", "resume a paused schedule"),
         CommandEntry("schedules run", "schedules.run", "run a schedule now"),

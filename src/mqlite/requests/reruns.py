@@ -18,7 +18,7 @@ from mqlite.runtime.uuids import new_uuid
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import Job, new_call_id
 from mqlite.types.messages import OutMessage
-from mqlite.types.reruns import RerunCalls, RerunPlan
+from mqlite.types.reruns import RerunCalls, RerunPlan, RerunSteps
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -57,8 +57,8 @@ class GetRerunCalls(_RerunFields[RerunCalls]):
     """Reads the messages of the original and of its rerun, so that the caller can compute `unique`."""
 
 
-class ListRerunSteps(Request[list[str]]):
-    """Lists the names that a rerun of the job accepts as `from_step`."""
+class ListRerunSteps(Request[RerunSteps]):
+    """Lists the names that a rerun of the job accepts as `from_step`, and in `keep`."""
 
     id: str = ""
 

@@ -231,7 +231,7 @@ def resume_schedule(name: TaskRef, *, queue: str = "") -> Request[None]:
 
 
 def delete_schedule(name: TaskRef, *, queue: str = "") -> Request[None]:
-    """Delete a schedule and its history of runs. The messages that it has already sent are not
+    """Delete a schedule and its past runs. The messages that it has already sent are not
     deleted. Raises NotFound."""
     return DeleteSchedule(queue=queue, name=resolve_task_name(name, "name"))
 

@@ -26,3 +26,10 @@ class RerunCalls(msgspec.Struct):
     unique: str
     original: OutMessage
     corrected: OutMessage
+
+
+class RerunSteps(msgspec.Struct):
+    """The names that a job's rerun accepts in these two arguments."""
+
+    from_step: list[str]
+    keep: list[str]

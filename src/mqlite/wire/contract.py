@@ -59,7 +59,7 @@ from mqlite.types.queues import (
     SubscriptionInfo,
     TopicInfo,
 )
-from mqlite.types.reruns import RerunCalls, RerunPlan
+from mqlite.types.reruns import RerunCalls, RerunPlan, RerunSteps
 from mqlite.types.schedules import Schedule, ScheduleRun
 from mqlite.types.timelines import Timeline
 from mqlite.types.values import StoredValue
@@ -385,7 +385,7 @@ RPCS: Final = (
     _queue_rpc(activity.GetTimeline, Timeline, READ),
     _admin_rpc(reruns.PreviewRerun, RerunPlan, READ),
     _admin_rpc(reruns.GetRerunCalls, RerunCalls, READ),
-    _admin_rpc(reruns.ListRerunSteps, single_field_response_type("names", list[str]), READ),
+    _admin_rpc(reruns.ListRerunSteps, RerunSteps, READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

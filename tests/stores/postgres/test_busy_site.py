@@ -157,6 +157,7 @@ def use_replays(mq):
     mq.delete_topic("large")
 
 
+@pytest.mark.filterwarnings("ignore:.*has an id of its own")
 def test_every_operation_finishes(site, monkeypatch):
     def measured_do(handle, request):
         if threading.current_thread() is not tester:

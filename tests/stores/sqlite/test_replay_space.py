@@ -39,7 +39,7 @@ with mqlite.open("mq.db") as mq:
 
 
 @pytest.mark.parametrize(
-    ("batches", "subject", "outcome"), [(64, 0, "is refused"), (20, 600, "stalled.*--cancel")]
+    ("batches", "subject", "outcome"), [(68, 0, "is refused"), (20, 600, "stalled.*--cancel")]
 )
 def test_a_replay_is_refused_or_can_be_canceled(tmp_path, batches, subject, outcome):
     pytest.importorskip("resource")

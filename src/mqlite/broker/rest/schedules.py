@@ -143,7 +143,7 @@ async def update_schedule(request: RestRequest, payload: inputs.ScheduleUpdate) 
 
 @endpoint("DELETE", _SCHEDULE_PATH, "manage", statuses=(204,))
 async def delete_schedule(request: RestRequest) -> RestReply:
-    """Delete a schedule and its history; the messages that it has published are kept."""
+    """Delete a schedule and its past runs; the messages that it has published are kept."""
     await request.run(schedules.delete(_schedule_ref(request)))
     return RestReply(status=204)
 

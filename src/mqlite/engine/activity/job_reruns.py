@@ -40,7 +40,7 @@ from mqlite.errors import GroupRequired, InvalidArgument
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.jobs import POSITIONAL_COUNT_PROPERTY, UPDATED_PROPERTY, Job, Limit, OutJob
 from mqlite.types.messages import OutMessage
-from mqlite.types.reruns import RerunCalls, RerunPlan
+from mqlite.types.reruns import RerunCalls, RerunPlan, RerunSteps
 
 _ARGUMENT_PROPERTIES: Final = (POSITIONAL_COUNT_PROPERTY, UPDATED_PROPERTY)
 """These describe the body. mqlite's other properties say where the original came from."""
@@ -166,12 +166,12 @@ def read_rerun_calls(request: RerunRequest) -> OperationSteps[RerunCalls]:
 
 
 @operation(read_only=True)
-def list_rerun_steps(job_id: str) -> OperationSteps[list[str]]:
-    """Returns the names that a rerun accepts as `from_step`. Raises InvalidArgument, NotFound."""
+def list_rerun_steps(job_id: str) -> OperationSteps[RerunSteps]:
+    """Raises InvalidArgument, NotFound."""
     check_name(job_id, "id")
     original, options = yield from _read_original(job_id)
     stored = yield from rerun_records.read(original)
-    return RecordChoice(stored, was_running=options.lease_until > 0).list_from_steps()
+    return RecordChoice(stored, was_running=options.lease_until > 0).list_accepted()
 
 
 def _check_request(request: RerunRequest) -> None:

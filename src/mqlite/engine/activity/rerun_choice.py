@@ -21,7 +21,7 @@ from mqlite.errors import InvalidArgument
 from mqlite.runtime.quoting import quote_name
 from mqlite.types.activity import StepTiming
 from mqlite.types.integers import MAX_INT64
-from mqlite.types.reruns import RerunPlan
+from mqlite.types.reruns import RerunPlan, RerunSteps
 
 RETRY_ADVICE: Final = "to continue a failed job, use retry, which keeps its id and idempotency keys"
 _ADVICE_BY_STATE: Final = {
@@ -112,8 +112,7 @@ class RecordChoice:
         """Raises InvalidArgument unless each name has a result, a caught error or a value."""
         records, headers = self._stored.records, self._stored.headers
         errors = [each for each in records if each.id in headers and headers[each.id].is_replayed]
-        values = [each for each in records if each.kind in _VALUE_KINDS]
-        for name in sorted(names.difference(self._completed_at, map(self._name, errors + values))):
+        for name in sorted(names.difference(self._list_keepable())):
             raise InvalidArgument(
                 f"job {self._job.id!r} has no completed step {quote_name(name)} to keep; it has"
                 f" {quote_names(self._completed_at)}"
@@ -138,15 +137,30 @@ class RecordChoice:
                 " fallback; to keep its error, add it to keep",
             )
 
-    def list_from_steps(self) -> list[str]:
-        """Returns the names that `keep_before` accepts."""
-        lost = (each.position for each in self._stored.records if self._describe_lost_child(each))
-        last_cut = min(lost, default=MAX_INT64)
-        return [
+    def list_accepted(self) -> RerunSteps:
+        lost = {
+            each.name: each.position
+            for each in self._stored.records
+            if self._describe_lost_child(each)
+        }
+        last_cut = min(lost.values(), default=MAX_INT64)
+        from_step = [
             name
             for name, cut in self._find_cuts().items()
             if cut <= last_cut and not any(self._find_lost_errors(cut, name))
         ]
+        keep = [
+            name
+            for name in self._list_keepable()
+            if name not in lost
+            and not any(self._find_lost_errors(self._completed_at.get(name, 0), name))
+        ]
+        return RerunSteps(from_step, keep)
+
+    def _list_keepable(self) -> list[str]:
+        raised = [each.step for each in self._stored.headers.values() if each.is_replayed]
+        values = [each.name for each in self._stored.records if each.kind in _VALUE_KINDS]
+        return [*dict.fromkeys([*self._completed_at, *raised, *values])]
 
     def describe(self, last_calls: Sequence[StepTiming]) -> RerunPlan:
         """`last_calls` are the steps that the job's last run has called."""

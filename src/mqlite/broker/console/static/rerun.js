@@ -11,34 +11,36 @@ import { href, redraw } from "./page.js";
 import { notice } from "./parts.js";
 
 const RESUME = "\tresume"; // No step's name has a control character.
+const NO_STEPS = { from_step: [], keep: [] };
 const STEPS_FRESH_MS = 60000;
 
-/** Loads the names of the steps from which a job can be rerun. That reads all its children, so a refresh reuses them. */
+/** Loads the names that a job's rerun accepts, as {from_step, keep}. That reads all its children, so a refresh reuses them. */
 export async function loadRerunSteps(page, job, saved) {
-  if (!job.finished_at_ms) return [];
+  if (!job.finished_at_ms) return NO_STEPS;
   const part = page.part(`rerun steps ${job.finished_at_ms}`);
-  if (!part.names || Date.now() > part.at + STEPS_FRESH_MS) {
-    const { names = [] } = await page.call("AdminService/ListRerunSteps", { id: job.id }).catch((problem) => {
-      if (problem.status === 400) return {}; // The job was retried meanwhile.
+  if (!part.steps || Date.now() > part.at + STEPS_FRESH_MS) {
+    const steps = await page.call("AdminService/ListRerunSteps", { id: job.id }).catch((problem) => {
+      if (problem.status === 400) return NO_STEPS; // The job was retried meanwhile.
       if (problem.status !== 404) throw problem;
       // An older broker cannot say which steps it would refuse.
-      return { names: [...new Set(saved.steps?.filter(({ kind }) => kind !== "signal").map(({ name }) => name))] };
+      return { keep: [], from_step: [...new Set(saved.steps?.filter(({ kind }) => kind !== "signal").map(({ name }) => name))] };
     });
-    Object.assign(part, { names, at: Date.now() });
+    Object.assign(part, { steps, at: Date.now() });
   }
-  return part.names;
+  return part.steps;
 }
 
 /** Renders the button in the details of a step. `data` is that of the job's page. */
 export const rerunButton = (data, step) =>
-  data.rerunSteps.includes(step) && h("div.actions.changes", h("button", { type: "button", onclick: () => rerun(data, step) }, "Rerun from here"));
+  data.rerunSteps.from_step.includes(step) && h("div.actions.changes", h("button", { type: "button", onclick: () => rerun(data, step) }, "Rerun from here"));
 
 export const rerunAs = ({ reruns }) => reruns && ["This job was rerun as ", jobLink(reruns.at(-1)), reruns.length > 1 ? `, and ${count(reruns.length - 1)} more. ` : ". "];
 
 export function rerun({ job, rerunSteps }, step) {
-  const canResume = job.state === "canceled" && rerunSteps.length > 0;
+  const canResume = job.state === "canceled" && rerunSteps.keep.length > 0;
+  const keepable = new Set(rerunSteps.keep);
   const first = step ?? (canResume ? RESUME : "");
-  const options = [canResume && [RESUME, "Where it was canceled"], ["", "The start"], ...rerunSteps.map((name) => [name, name])].filter(Boolean);
+  const options = [canResume && [RESUME, "Where it was canceled"], ["", "The start"], ...rerunSteps.from_step.map((name) => [name, name])].filter(Boolean);
   const state = { keep: new Set(), offered: [] };
 
   const body = ({ from_step: from, kwargs = "" }) => {
@@ -60,7 +62,7 @@ export function rerun({ job, rerunSteps }, step) {
     }
     if (state.values === values) {
       Object.assign(state, shown);
-      if (shown.plan && !state.keep.size) state.offered = completed(shown.plan).filter((name) => name !== values.from_step);
+      if (shown.plan && !state.keep.size) state.offered = shown.plan.repeated.filter((name) => keepable.has(name) && name !== values.from_step);
       redraw();
     }
     return shown;

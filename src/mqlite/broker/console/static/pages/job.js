@@ -115,7 +115,7 @@ function property([name, value], paused) {
   return h(
     "div.property",
     { key: name },
-    h("div.clip", h("a", { href: href("jobs", propertyQuery(name, value)) }, pair)),
+    h("a", { href: href("jobs", propertyQuery(name, value)) }, pair),
     isPaused ? changeButton("Resume", pair, () => resumeProperty(name, value)) : changeButton("Pause", pair, () => pauseProperty(name, value)),
   );
 }

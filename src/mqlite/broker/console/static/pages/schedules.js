@@ -190,7 +190,7 @@ async function runNow(queue, name) {
 async function remove(queue, name) {
   const gone = await act({
     title: `Delete ${name}`,
-    text: "The schedule and its history are deleted. Messages that it has sent stay.",
+    text: "The schedule and its past runs are deleted. Messages that it has sent stay.",
     button: "Delete schedule",
     danger: true,
     type: name,
