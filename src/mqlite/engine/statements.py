@@ -58,7 +58,7 @@ _NAMED_PARAMETER: Final = lazy_regex(r"'[^']*'|::|([:$])([a-z_][a-z0-9_]*)")
 
 
 _VALUES_OF_PLACEHOLDERS: Final = lazy_regex(
-    r"\bVALUES (\(\?(?:, (?:\?|nullif\(\?, \S+?\)|'\w+'|0))*\))"
+    r"\bVALUES (\(\?(?:,\s+(?:\?|nullif\(\?, \S+?\)|'\w+'|0))*\))"
 )
 
 
