@@ -170,10 +170,10 @@ def test_the_programs_of_the_readme_run(tmp_path):
         else:
             printed.append(run_shell_block(block, tmp_path))
     message, result, resumed, listed = printed
-    assert re.sub(r" history_from=\S+", "", message).splitlines() == [
+    assert re.sub(r" (history_from|since)=\S+", "", message).splitlines() == [
         "{'total': 500}",
         "review: completed=1",
-        "ok: action=replay subscription=review replayed=1",
+        "ok: action=replay subscription=review replayed=1 until=now",
     ]
     assert result == "5\n"
     assert "payment 7, approved by Ada" in resumed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import http.client
 import logging
@@ -35,6 +36,11 @@ print("closed", flush=True)
 
 def broker_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "mqlite-broker"]
+
+
+def test_serving_leaves_the_programs_choice_of_event_loop_alone(mq: Embedded) -> None:
+    with serving(mq, tokens=[TOKEN]), closing(asyncio.new_event_loop()) as loop:
+        assert isinstance(loop, asyncio.BaseEventLoop)
 
 
 def test_the_broker_stops_when_the_serving_block_ends(mq: Embedded) -> None:

@@ -12,6 +12,7 @@ import itertools
 import re
 import signal
 import socket
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.util import find_spec
@@ -67,6 +68,11 @@ class BrokerServer(uvicorn.Server):
         self._loop: asyncio.AbstractEventLoop | None = None
         self._stop = asyncio.Event()
         super().__init__(_build_config(broker, timeouts))
+
+    def run(self, sockets: list[socket.socket] | None = None) -> None:
+        # Older versions of uvicorn would replace the event loop policy of the whole program.
+        with asyncio.Runner(loop_factory=_new_event_loop) as runner:
+            runner.run(self.serve(sockets))
 
     def stop(self) -> None:
         """Begin the shutdown now, without waiting for the next tick. Safe from any thread."""
@@ -168,6 +174,17 @@ class BrokerServer(uvicorn.Server):
             connection.transport.abort()
 
 
+def _new_event_loop() -> asyncio.AbstractEventLoop:
+    if sys.platform == "win32":
+        return asyncio.ProactorEventLoop()
+    elif find_spec("uvloop"):
+        import uvloop
+
+        return uvloop.new_event_loop()
+    else:
+        return asyncio.SelectorEventLoop()
+
+
 def _connection_options(broker: Broker, timeouts: Timeouts) -> dict[str, Any]:
     """Chooses the connection class. Imports only that one, because the other might not load."""
     version = tuple(map(int, re.findall(r"\d+", uvicorn.__version__)))
@@ -195,8 +212,6 @@ def _connection_options(broker: Broker, timeouts: Timeouts) -> dict[str, Any]:
 def _build_config(broker: Broker, timeouts: Timeouts) -> BrokerConfig:
     config = BrokerConfig(
         **_connection_options(broker, timeouts),
-        # With "auto", uvicorn would prefer other event loops, which the broker was not tested on.
-        loop="uvloop" if find_spec("uvloop") else "asyncio",
         ws="none",
         lifespan="off",
         interface="asgi3",
