@@ -133,7 +133,7 @@ def run_shell_block(block, folder):
             while words and re.match(r"[A-Z_]+=", words[0]):
                 (exported if is_export else settings).update([words.pop(0).split("=", 1)])
             match words:
-                case [] | ["kill", *_]:
+                case [] | ["kill" | "unset", *_]:
                     pass
                 case ["until", "mqlite", command, *_]:
                     check = partial(python, folder, "-m", "mqlite", command, settings=settings)
