@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import errno
 import http.client
 import logging
@@ -38,9 +37,15 @@ def broker_threads() -> list[threading.Thread]:
     return [thread for thread in threading.enumerate() if thread.name == "mqlite-broker"]
 
 
-def test_serving_leaves_the_programs_choice_of_event_loop_alone(mq: Embedded) -> None:
-    with serving(mq, tokens=[TOKEN]), closing(asyncio.new_event_loop()) as loop:
-        assert isinstance(loop, asyncio.BaseEventLoop)
+@pytest.mark.slow
+def test_serving_leaves_the_programs_choice_of_event_loop_alone() -> None:
+    # This needs a new process, because other tests run uvicorn themselves.
+    program = """
+import asyncio, mqlite
+with mqlite.open(":memory:") as mq, mq.serving(tokens="off"), asyncio.Runner() as runner:
+    print(type(runner.get_loop()).__module__)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program]).startswith(b"asyncio.")
 
 
 def test_the_broker_stops_when_the_serving_block_ends(mq: Embedded) -> None:
