@@ -1497,19 +1497,17 @@ SELECT WHERE false;
          GROUP BY queue_id, line HAVING min(CASE WHEN head = 1 THEN seq END) <> min(seq) LIMIT 6;
 
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a FIFO group has no head, or more than one] (no_lock)
-        SELECT * FROM (
         SELECT queue_id, line FROM mqlite_messages WHERE line IS NOT NULL
-         GROUP BY queue_id, line HAVING sum(head) <> 1 LIMIT 6) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+         GROUP BY queue_id, line HAVING sum(head) <> 1 EXCEPT
+        SELECT queue_id, name FROM mqlite_follow_ups WHERE kind = 'group' LIMIT 6;
 
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a checkpoint belongs to no job] (no_lock, uses_jobs_table)
-        SELECT * FROM (
         SELECT id FROM mqlite_checkpoints AS c
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id) LIMIT 6) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+         WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.job_id = c.job_id) EXCEPT
+        SELECT id FROM mqlite_checkpoints WHERE job_id IN (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits')) LIMIT 6;
 
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a job is blocked, and has nothing to wait for] (no_lock, uses_jobs_table)
-        SELECT * FROM (
         SELECT j.job_id FROM mqlite_jobs AS j LEFT JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE j.phase = 'blocked' AND j.waiting_for = 0 AND (c.id IS NULL OR CASE c.kind
     WHEN 'wait' THEN (
@@ -1520,17 +1518,17 @@ SELECT WHERE false;
     mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
     WHERE link.job_id = c.job_id
       AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
-    ELSE 1 = 0 END) LIMIT 6) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+    ELSE 1 = 0 END) EXCEPT SELECT * FROM (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits') UNION ALL
+    SELECT job_id FROM mqlite_dependencies WHERE after_id IN (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits'))) AS pending LIMIT 6;
 
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a job waits for a slot, and none is taken] (no_lock, uses_jobs_table)
-        SELECT * FROM (
         SELECT job_id FROM mqlite_jobs AS j WHERE phase = 'limited'
-    AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key) LIMIT 6) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+    AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key) EXCEPT SELECT job_id FROM mqlite_jobs WHERE phase = 'limited'
+    AND limit_key IN (SELECT name FROM mqlite_follow_ups WHERE kind = 'limit') LIMIT 6;
 
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a job waits for its timeout, although its wait is over] (no_lock, uses_jobs_table)
-        SELECT * FROM (
         SELECT j.job_id FROM mqlite_messages AS m JOIN mqlite_jobs AS j ON j.seq = m.seq
           JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
          WHERE m.state = 'scheduled' AND m.visible_at = c.due_at AND CASE c.kind
@@ -1542,16 +1540,19 @@ SELECT WHERE false;
     mqlite_dependencies AS link JOIN mqlite_jobs AS child ON child.job_id = link.after_id
     WHERE link.job_id = c.job_id
       AND link.place >= c.id * -10000 AND link.place < c.id * -10000 + c.children AND child.forget_at + 0 = 0 ORDER BY link.place DESC LIMIT 1) IS NULL
-    ELSE 1 = 0 END LIMIT 6) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+    ELSE 1 = 0 END EXCEPT SELECT * FROM (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits') UNION ALL
+    SELECT job_id FROM mqlite_dependencies WHERE after_id IN (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits'))) AS pending LIMIT 6;
 
 -- doctor.CHECKS_UNLESS_FOLLOW_UPS_PENDING[a job's pending dependencies do not match its predecessors] (no_lock, uses_jobs_table)
-        SELECT * FROM (
         SELECT job_id FROM mqlite_jobs AS j
          WHERE forget_at = 0 AND waiting_for > 0 AND waiting_for <> (
             SELECT count(*) FROM mqlite_dependencies AS d JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-             WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0) LIMIT 6) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups);
+             WHERE d.job_id = j.job_id AND d.place >= 0 AND a.forget_at = 0) EXCEPT SELECT * FROM (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits') UNION ALL
+    SELECT job_id FROM mqlite_dependencies WHERE after_id IN (SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    'link', 'followers', 'waits'))) AS pending LIMIT 6;
 
 -- doctor.REPAIRS[0] (exclusive, is_exclusive, may_wait_for_row_lock)
 UPDATE mqlite_messages AS m SET line = NULL, head = 1 WHERE state = 'dead_lettered' AND line IS NOT NULL
@@ -1649,7 +1650,8 @@ SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE phase = 'limited'
 -- doctor.SELECT_WAITING_WITHOUT_PAUSE (no_lock, uses_jobs_table)
     SELECT job_id FROM mqlite_jobs AS j WHERE phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key) AND coalesce((SELECT o.paused_until FROM mqlite_limit_overrides AS o WHERE o.limit_key = j.limit_key), 0) = 0
-       AND NOT EXISTS (SELECT 1 FROM mqlite_follow_ups) LIMIT 6;
+    EXCEPT SELECT job_id FROM mqlite_jobs WHERE phase = 'limited'
+    AND limit_key IN (SELECT name FROM mqlite_follow_ups WHERE kind = 'limit') LIMIT 6;
 
 -- entry_positions.MOVE_AHEAD (write, may_wait_for_row_lock)
 UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE seq = ANY (ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb)::bigint));

@@ -13,7 +13,7 @@ from mqlite.engine import content, markers
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import blocks_sql, queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
-from mqlite.engine.state import control_sql, failure_history, fifo
+from mqlite.engine.state import control_sql, failure_history, fifo, follow_ups
 from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
@@ -192,25 +192,38 @@ CHECKS: Final = {
 }
 """The query for each problem. Each query reads one row more than the report shows, so that the
 report can say whether it has left rows out."""
-_REPAIRED_BY_FOLLOW_UPS: Final = (
-    "a FIFO group has no head, or more than one",
-    "a job's pending dependencies do not match its predecessors",
-    "a job waits for a slot, and none is taken",
-    *_CHECKPOINT_CHECKS,
-)
-"""The problems that can appear briefly in a healthy database. These problems may exist until a
-follow-up has run.
-"""
-CHECKS_UNLESS_FOLLOW_UPS_PENDING: Final = {
-    description: Sql.no_lock(f"""
-        SELECT * FROM ({CHECKS[description].text}) AS found
-         WHERE NOT EXISTS (SELECT 1 FROM mqlite_follow_ups)""")
-    for description in _REPAIRED_BY_FOLLOW_UPS
+_JOBS_WITH_FOLLOW_UP: Final = f"""SELECT name FROM mqlite_follow_ups WHERE kind IN (
+    '{follow_ups.LINK_TO_PREDECESSORS}', '{follow_ups.UPDATE_DEPENDENTS}', '{follow_ups.CHECK_WAITS}')"""
+_JOBS_TO_BE_UPDATED: Final = f"""SELECT * FROM ({_JOBS_WITH_FOLLOW_UP} UNION ALL
+    SELECT job_id FROM mqlite_dependencies WHERE after_id IN ({_JOBS_WITH_FOLLOW_UP})) AS pending"""
+"""A job's follow-up also updates its dependents and its parents."""
+_JOBS_TO_BE_ADMITTED: Final = f"""SELECT job_id FROM mqlite_jobs WHERE phase = 'limited'
+    AND limit_key IN (SELECT name FROM mqlite_follow_ups WHERE kind = '{follow_ups.ASSIGN_SLOTS}')"""
+_REPAIRED_BY_FOLLOW_UPS: Final = {
+    "a FIFO group has no head, or more than one": f"""
+        SELECT queue_id, name FROM mqlite_follow_ups WHERE kind = '{follow_ups.PROMOTE_GROUP_HEAD}'""",
+    "a job's pending dependencies do not match its predecessors": _JOBS_TO_BE_UPDATED,
+    "a job waits for a slot, and none is taken": _JOBS_TO_BE_ADMITTED,
+    "a checkpoint belongs to no job": f"""
+        SELECT id FROM mqlite_checkpoints WHERE job_id IN ({_JOBS_WITH_FOLLOW_UP})""",
+    "a job is blocked, and has nothing to wait for": _JOBS_TO_BE_UPDATED,
+    "a job waits for its timeout, although its wait is over": _JOBS_TO_BE_UPDATED,
 }
-"""Queries for the same problems, which return no rows while any follow-up has yet to run."""
+"""The problems that can appear briefly in a healthy database, each with a query for the rows that a
+pending follow-up will repair."""
+CHECKS_UNLESS_FOLLOW_UPS_PENDING: Final = {
+    description: Sql.no_lock(
+        f"{sql} EXCEPT {_REPAIRED_BY_FOLLOW_UPS[description]} LIMIT {_MAX_ROWS_SHOWN + 1}"
+    )
+    for group in _CHECKS_BY_REQUIRED_TABLE.values()
+    for description, sql in group.items()
+    if description in _REPAIRED_BY_FOLLOW_UPS
+}
+"""Queries for the same problems, without those rows. A busy database always has some follow-ups, so
+these must not hide the problems of other rows."""
 SELECT_WAITING_WITHOUT_PAUSE: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT} AND {control_sql.paused_until("j.limit_key")} = 0
-       AND NOT EXISTS (SELECT 1 FROM mqlite_follow_ups) LIMIT {_MAX_ROWS_SHOWN + 1}
+    EXCEPT {_JOBS_TO_BE_ADMITTED} LIMIT {_MAX_ROWS_SHOWN + 1}
 """)
 """Replaces the check for unused limits in a schema where a key can be paused."""
 SELECT_BLOCKING_WITHOUT_SETTING: Final = Sql.no_lock(

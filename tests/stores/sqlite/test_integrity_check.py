@@ -98,6 +98,32 @@ def test_unrepairable_damage_is_still_reported_after_a_repair(
     assert mq.examine() == before
 
 
+@pytest.mark.parametrize(
+    ("sql", "says", "follow_up"),
+    [
+        ("UPDATE mqlite_messages SET head = 0 WHERE line = 'g'", "no head", ("group", 1, "g")),
+        ("UPDATE mqlite_jobs SET waiting_for = 2 * waiting_for", "match", ("followers", 0, "a")),
+        ("UPDATE mqlite_jobs SET waiting_for = 2 * waiting_for", "match", ("link", 0, "b")),
+        ("UPDATE mqlite_jobs SET waiting_for = 0", "nothing to wait for", ("waits", 0, "b")),
+        (
+            "UPDATE mqlite_jobs SET phase = 'limited', limit_key = 'k' WHERE job_id = 'a'",
+            "waits for a slot",
+            ("limit", 0, "k"),
+        ),
+    ],
+)
+def test_only_its_own_follow_up_excuses_a_problem(mq, path, sql, says, follow_up) -> None:
+    mq.enqueue("q", id="a")
+    mq.enqueue("q", id="b", after=["a"])
+    spoil(path, sql)
+    kind, queue_id, name = follow_up
+    spoil(path, f"INSERT INTO mqlite_follow_ups VALUES (1, '{kind}', {queue_id}, 'other', 0)")
+    [problem] = mq.examine()
+    assert says in problem
+    spoil(path, f"UPDATE mqlite_follow_ups SET name = '{name}'")
+    assert mq.examine() == []
+
+
 def test_a_repair_wakes_the_receivers_of_a_stuck_group(mq: mqlite.Embedded, path: Path) -> None:
     spoil(path, "UPDATE mqlite_messages SET head = 0 WHERE line = 'h'")
     woken: list[int] = []
