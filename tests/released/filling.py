@@ -10,6 +10,7 @@ import hashlib
 from datetime import date
 from decimal import Decimal
 from typing import Any
+from unittest.mock import patch
 
 import mqlite
 from mqlite import testing
@@ -43,7 +44,7 @@ def fill(mq: Any) -> dict[str, Any]:
     if hasattr(mq, "replay"):
         notes |= subscribers(mq) | reruns(mq)
     if hasattr(mq, "preview_rerun"):
-        notes |= kept_workflow(mq) | erasure(mq)
+        notes |= kept_workflow(mq) | erasure(mq) | canceled_replay(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -410,6 +411,7 @@ def erasure(mq: Any) -> dict[str, Any]:
     """An erased message whose key remains, and a leased batch of one FIFO group."""
     mq.create_topic("visits", retain="30d")
     mq.subscribe("visits", "counter")
+    mq.create_queue("counter", kind="subscription", **_KEEP)
     for key in ("a1", "b1", "b2"):
         mq.publish("visits", key, group_id=key[0], idempotency_key=key)
     mq.erase(queue="visits", group_id="a")
@@ -417,6 +419,26 @@ def erasure(mq: Any) -> dict[str, Any]:
 
     batch = mq.do(Receive(queue="counter", max_messages=2, max_per_group=2)).messages
     return {"erasure": [[each.seq_number, each.lock_token] for each in batch]}
+
+
+def canceled_replay(mq: Any) -> dict[str, Any]:
+    """A replay with deduplication, whose cancel has removed one of its two copies."""
+    from mqlite.requests.replays import CancelReplay, Replay
+
+    mq.create_topic("clicks", retain="30d")
+    mq.subscribe("clicks", "funnel")
+    mq.create_queue("funnel", kind="subscription", dedup_window="1h")
+    for number in range(4):
+        mq.send("clicks", str(number), message_id=f"click-{number}")
+    # Small chunks leave both requests unfinished.
+    with (
+        patch("mqlite.engine.messages.replay_copying._CHUNK_ROWS", 2),
+        patch("mqlite.engine.admin.replays._CHUNKS_PER_CALL", 2),
+        patch.multiple("mqlite.engine.admin.replay_cancels", _CHUNK_ROWS=1, _CHUNKS_PER_CALL=1),
+    ):
+        mq.do(Replay(queue="funnel", since_ms=0))
+        mq.do(CancelReplay(queue="funnel"))
+    return {"canceled_replay": True}
 
 
 def schedules(mq: Any) -> None:

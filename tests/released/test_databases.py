@@ -302,6 +302,14 @@ def test_an_erased_message_stays_erased_and_its_neighbors_stay_in_order(mq, note
         message.complete()
 
 
+def test_the_cancel_of_a_replay_continues(mq, notes) -> None:
+    if "canceled_replay" not in notes:
+        filling.canceled_replay(mq)
+    assert mq.receive("funnel") == []
+    assert mq.cancel_replay("funnel").count == 2
+    assert drained(mq, "funnel") == ["0", "1", "2", "3"]
+
+
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
     def execute(sql: str):
         if database.startswith("postgresql"):
