@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from functools import partial
 from math import inf
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, Final
 
 from mqlite.clock import Clock
@@ -54,6 +54,10 @@ _RUN_DUE_TIME_LIMIT_S: Final = 1.0
 seconds, that method starts no further operation."""
 _SLOW_PASS_S: Final = 0.05
 """Once a pass has run for this long, it lets urgent passes run between its operations."""
+_MAX_WRITER_PAUSE_S: Final = 0.05
+"""The longest pause that a cleanup leaves for other writers after one of its transactions."""
+_PAUSE_FOR_WRITERS_UNTIL_S: Final = 15.0
+"""A cleanup that has run this long no longer pauses, so that it keeps up with any writers."""
 _RETRY_PAUSE_MS: Final = 1000
 """The pause before a failed timed pass runs again."""
 _LOW_PRIORITY_DELAY_MS: Final = 100
@@ -115,6 +119,8 @@ class Maintenance:
         """If false, a pass runs only when its work is known to be due."""
         self.other_process_has_priority: Callable[[], bool] = lambda: False
         """Returns whether another process has priority, so that this process has low priority."""
+        self.blocks_other_writers: Callable[[], bool] = lambda: False
+        """Returns whether other connections are writing, and need the same lock as a pass."""
         meter.register_tasks([pass_.name for pass_ in passes])
 
     def mark_enabled_in_metrics(self) -> None:
@@ -249,14 +255,19 @@ class Maintenance:
         self._early_cleanups.discard(pass_.name)
         cleanup = self._cleanups.get(pass_.name)
         other_urgent = [other for other in urgent if other is not pass_]
-        becomes_slow_at = monotonic() + _SLOW_PASS_S
+        started_at = monotonic()
 
         def run_after_urgent_passes(operation: Operation[Any]) -> Any:
-            if monotonic() >= becomes_slow_at:
+            if monotonic() >= started_at + _SLOW_PASS_S:
                 for other in other_urgent:
                     if self._ms_until_next_run(other) <= 0 and not self._stop.requested:
                         self._run_pass(other, other_urgent)
-            return (runner or self._default_runner)(operation)
+            operation_started_at = monotonic()
+            result = (runner or self._default_runner)(operation)
+            caller_waits = even_if_done or self._awaited_passes
+            if cleanup and not caller_waits and not operation.read_only:
+                self._pause_for_other_writers(started_at, operation_started_at)
+            return result
 
         # `refreshing` forgets a timed pass's due time. If the pass succeeds, it stores the new one.
         refreshing_due_time = (
@@ -282,6 +293,13 @@ class Maintenance:
                 self._last_ended_at[pass_.name] = monotonic()
                 if self._awaited_passes and not (cleanup and cleanup.is_claimed_elsewhere):
                     self._awaited_passes.discard(pass_.name)
+
+    def _pause_for_other_writers(self, pass_started_at: float, operation_started_at: float) -> None:
+        """Leaves the write lock free for as long as a cleanup's last operation took. Other
+        connections poll for that lock, so they rarely get it between consecutive transactions."""
+        now = monotonic()
+        if now - pass_started_at < _PAUSE_FOR_WRITERS_UNTIL_S and self.blocks_other_writers():
+            sleep(min(now - operation_started_at, _MAX_WRITER_PAUSE_S))
 
     def _run_plan(
         self,

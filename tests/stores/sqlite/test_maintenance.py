@@ -232,6 +232,45 @@ def test_a_store_with_its_own_clock_maintains_itself(path: Path) -> None:
     store.close()
 
 
+@pytest.mark.parametrize(
+    ("situation", "expected_pauses"),
+    [("shared", [0.03, 0.05]), ("alone", []), ("awaited", []), ("not a cleanup", [])],
+)
+def test_a_cleanup_pauses_for_other_writers_until_it_falls_behind(
+    path, monkeypatch, situation, expected_pauses
+):
+    time, pauses, done = SimpleNamespace(now=0.0), [], threading.Event()
+    monkeypatch.setattr("mqlite.stores.maintenance.monotonic", lambda: time.now)
+    monkeypatch.setattr("mqlite.stores.maintenance.sleep", pauses.append)
+    monkeypatch.setattr("mqlite.stores.sqlite.external_commits.monotonic", lambda: 100)
+
+    def write_until(end):
+        yield from put(b"chunk").create_steps()
+        time.now = end
+
+    def plan():
+        for end in (0.03, 1, 20, 20.03):
+            yield Operation("chunk", lambda end=end: write_until(end))
+        done.set()
+
+    with closing(SqliteStore(path)) as store:
+        is_cleanup = situation != "not a cleanup"
+        store.install_maintenance_passes(
+            [MaintenancePass("sweep", 60_000, plan, is_cleanup=is_cleanup)]
+        )
+        store.start()
+        store.run(put(b"first"))
+        if situation != "alone":
+            with closing(foreign(path)) as other:
+                other.execute("CREATE TABLE orders (id)")
+        if situation == "awaited":
+            store.maintain()
+        else:
+            store._maintenance.request_pass("sweep")
+        assert done.wait(PATIENCE_S)
+    assert pauses == expected_pauses
+
+
 def test_effects_survive_the_database() -> None:
     effects = [
         MessagesReady(1, 2),

@@ -302,6 +302,8 @@ class SqliteStore(Store):
                 self._maintenance.other_process_has_priority = (
                     self._coordinator.other_process_is_server
                 )
+                commits = self._committer.external_commits
+                self._maintenance.blocks_other_writers = lambda: commits.saw_recent_commit
                 # After a full disk has used up the reserved disk space, the store refuses sends.
                 # Try to reserve the space again right away, so that sends can resume.
                 if self.reserve.refuses_sends:
