@@ -97,10 +97,10 @@ class Bare:
             claim = (LATER, secrets.token_hex(12), 1, NOW, 100, MAX_RESPONSE_BYTES)
             rows = execute(LEASE_BATCH.text, claim).fetchall()
             execute("COMMIT")
-            held = (json.dumps({row[0]: row[6] for row in rows}), 1, NOW)
+            held = json.dumps({row[0]: row[6] for row in rows})
             execute("BEGIN IMMEDIATE")
-            execute(settle_batch.INSERT_COMPLETION_RECEIPTS.text, held)
-            execute(settle_batch.DELETE_SIMPLE_MESSAGES.text, held)
+            execute(settle_batch.INSERT_COMPLETION_RECEIPTS.text, (NOW, held, 1))
+            execute(settle_batch.DELETE_SIMPLE_MESSAGES.text, (held, 1, NOW))
             execute("COMMIT")
 
 

@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 
 from mqlite import ManualClock
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, split_insert
 from mqlite.engine.steps import (
-    DeleteWithReceipts,
     ExecuteAndCount,
     ExecuteMany,
     Insert,
@@ -32,9 +31,6 @@ UNDECLARED = {
     "Statement(PLAIN)": Statement(PLAIN),
     "ExecuteMany(PLAIN, [()])": ExecuteMany(PLAIN, [()]),
     "ExecuteAndCount(PLAIN, ())": ExecuteAndCount(PLAIN, ()),
-    "DeleteWithReceipts(Sql.write(PLAIN), PLAIN, ())": DeleteWithReceipts(
-        Sql.write(PLAIN), PLAIN, ()
-    ),
     "Insert(PLAIN, '', [()])": Insert(PLAIN, "", [()]),
 }
 
@@ -58,7 +54,7 @@ def test_mypy_refuses_a_plain_string(tmp_path: Path) -> None:
     refused = [*UNDECLARED, "Statement(f'{Sql.write(PLAIN).text} RETURNING 1')", "Sql(PLAIN)"]
     lines = [
         f"from {Sql.__module__} import Sql",
-        f"from {Statement.__module__} import DeleteWithReceipts, ExecuteAndCount, ExecuteMany",
+        f"from {Statement.__module__} import ExecuteAndCount, ExecuteMany",
         f"from {Statement.__module__} import Insert, Statement",
         f"PLAIN = {PLAIN!r}",
         *refused,
@@ -89,11 +85,29 @@ def test_one_module_has_the_statements_that_change_a_phase() -> None:
     assert found == ["mqlite.engine.state.job_transitions"]
 
 
-def test_each_lock_mode_fits_its_statement() -> None:
+def test_a_statement_declares_whether_it_writes() -> None:
+    change = re.compile(r"\b(?:INSERT INTO|DELETE FROM|UPDATE \w+(?: AS \w+)?\s+SET)\b")
     for name, sql in declared().items():
-        selects = sql.text.lstrip().startswith("SELECT")
-        if sql.lock_mode != "advisory":
-            assert selects == (sql.lock_mode not in ("write", "exclusive")), name
+        assert sql.writes == bool(change.search(sql.text + sql.postgres)), name
+
+
+def test_the_rows_of_every_plain_insert_share_one_statement() -> None:
+    """Those that are listed compute their values, so a store runs them once for each row."""
+    row_by_row = set()
+    for name, sql in declared().items():
+        if sql.merges_rows:
+            assert split_insert(sql.text).placeholders.count("?") == sql.text.count("?"), name
+        elif re.search(r"\bVALUES\b", sql.text) and "_PREFIX" not in name:
+            row_by_row.add(name)
+    assert row_by_row == {
+        *("finished_counts.STORE", "finished_counts.CLAIM_REFRESH", "workers.REGISTER_WORKER"),
+        *("checkpoints.SAVE", "job_events.INSERT", "job_notes.INSERT"),
+    }
+
+
+def test_an_insert_that_cannot_share_its_statement_is_refused() -> None:
+    with pytest.raises(ValueError, match="cannot share one INSERT"):
+        split_insert(Sql.insert("INSERT INTO t (a, b) VALUES (?, lower(?))").text)
 
 
 def test_postgresql_gets_the_declared_row_locks() -> None:

@@ -7,8 +7,9 @@ from functools import cache
 
 import pytest
 
-from mqlite.engine.messages import settle
-from mqlite.engine.statements import Sql
+from mqlite.engine.messages import settle, settle_batch
+from mqlite.engine.statements import Sql, dialects
+from mqlite.stores.postgres import completions
 
 from . import schema
 from .statements import declared, sources
@@ -36,21 +37,34 @@ COLUMN_LISTS = (
 
 
 def test_names_become_positions_but_strings_and_casts_stay():
-    text = "SELECT :b, ':a', '$a', :a::text, :b"
-    sql = Sql.no_lock(text, postgres="SELECT $a, $b")
-    assert (sql.text, sql.postgres) == ("SELECT ?, ':a', '$a', ?::text, ?", "SELECT $2, $1")
-    assert sql.bind(a=1, b=2) == (2, 1, 2)
-    sql = Sql.no_lock(text, numbered=("a", "b"))
-    assert (sql.text, sql.bind(b=2, a=1)) == ("SELECT ?2, ':a', '$a', ?1::text, ?2", (1, 2))
+    sql = Sql.no_lock("SELECT :b, ':a', :a::text", postgres="SELECT :a, :b, :a")
+    assert (sql.text, sql.postgres) == ("SELECT ?, ':a', ?::text", "SELECT ?2, ?1, ?2")
+    assert sql.bind(a=1, b=2) == (2, 1)
 
 
-@pytest.mark.parametrize(
-    "options",
-    [{"postgres": ":b :a"}, {"postgres": "$c"}, {"postgres": ":a ?"}, {"numbered": ("a",)}],
-)
-def test_a_declaration_that_would_confuse_its_values_is_refused(options):
+def test_a_repeated_value_is_sent_once():
+    sql = Sql.no_lock("SELECT :b, :a, :b")
+    assert (sql.text, sql.bind(a=1, b=2)) == ("SELECT ?1, ?2, ?1", (2, 1))
+
+
+def test_each_database_gets_its_own_form_of_a_part():
+    sql = Sql.no_lock(f"SELECT {dialects(':a', postgres=':b + :a')}, :b")
+    assert (sql.text, sql.postgres) == ("SELECT ?, ?", "SELECT ?2 + ?1, ?2")
+
+
+@pytest.mark.parametrize("postgres", [":c", ":a ?"])
+def test_a_declaration_that_would_confuse_its_values_is_refused(postgres):
     with pytest.raises(ValueError, match="parameters"):
-        Sql.no_lock(":a :b", **options)
+        Sql.no_lock(":a :b", postgres=postgres)
+
+
+def test_authors_write_only_names_and_question_marks():
+    others = {name for name, text in sources().items() if re.search(r"\?\d|\$\w", text)}
+    assert others == {"mqlite.engine.statements"}
+
+
+def test_statements_that_share_their_values_take_them_in_one_order():
+    assert completions.COMPLETE.names == settle_batch.DELETE_SIMPLE_MESSAGES.names
 
 
 @pytest.mark.parametrize(
@@ -69,10 +83,8 @@ def test_a_wrong_name_is_reported_with_its_statement(more, text):
 def test_long_lists_and_repeated_parameters_have_names():
     for name, sql in declared().items():
         if not sql.names and name.split()[0] not in COLUMN_LISTS:
-            for text in sql.text, sql.postgres:
-                numbers = re.findall(r"[?$](\d+)", text)
-                assert len(numbers) == len({*numbers}), name
-                assert max(len(numbers), text.count("?")) < 4, name
+            assert sql.text.count("?") < 4, name
+            assert sql.postgres.count("?") in (0, sql.text.count("?")), name
 
 
 @cache

@@ -12,7 +12,6 @@ import pytest
 from mqlite import chain, job
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs import job_enqueueing, job_events, job_tracking
-from mqlite.engine.jobs.job_insertion import INSERT_JOB
 from mqlite.engine.messages import (
     deadletters,
     receive,
@@ -23,8 +22,6 @@ from mqlite.engine.messages import (
     undo_claims,
 )
 from mqlite.engine.state import lease_expiry
-from mqlite.engine.state.failure_history import INSERT_FAILURE
-from mqlite.engine.statements import split_insert
 from mqlite.engine.steps import (
     DeleteWithReceipts,
     ExecuteMany,
@@ -171,8 +168,3 @@ CASES: dict[str, tuple[Callable[[Database], Operation[Any]], int]] = {
 def test_a_hundred_messages_take_few_statements(case: str, database: Database) -> None:
     prepare, most = CASES[case]
     assert count(database, prepare(database)) == most
-
-
-@pytest.mark.parametrize("sql", [INSERT_JOB, INSERT_FAILURE], ids=["jobs", "failures"])
-def test_the_rows_of_a_batch_share_one_insert_despite_a_line_break(sql) -> None:
-    assert split_insert(sql.text).placeholders.count("?") == sql.text.count("?")

@@ -231,7 +231,7 @@ SELECT_BLOCKING_WITHOUT_SETTING: Final = Sql.no_lock(
 )
 """Replaces the check for dead letters in groups, in a schema that has `block_on_dead_letter`."""
 SELECT_TABLE_EXISTS: Final = Sql.no_lock(
-    "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT $1::text"
+    "SELECT 1 FROM sqlite_master WHERE name = ?", postgres="SELECT ?::text"
 )
 """Returns a row if the table exists. On PostgreSQL, every table is assumed to exist."""
 
@@ -273,17 +273,15 @@ SELECT_MISSING_TOPICS: Final = Sql.no_lock(f"""
 SELECT_UNUSED_LIMITS_WITH_WAITING_JOBS: Final = Sql.no_lock(
     f"SELECT DISTINCT limit_key FROM mqlite_jobs AS j WHERE {_WAITS_FOR_UNUSED_LIMIT}"
 )
-_ONLY_ON_SQLITE: Final = "SELECT $table::text, $highest::bigint"
+_ONLY_ON_SQLITE: Final = "SELECT :table::text, :highest::bigint"
 ADVANCE_SEQUENCE: Final = (
     Sql.write(
         "UPDATE sqlite_sequence SET seq = :highest WHERE name = :table",
-        numbered=("table", "highest"),
         postgres=_ONLY_ON_SQLITE,
     ),
     Sql.write(
         """INSERT INTO sqlite_sequence (name, seq)
            SELECT :table, :highest WHERE NOT EXISTS (SELECT 1 FROM sqlite_sequence WHERE name = :table)""",
-        numbered=("table", "highest"),
         postgres=_ONLY_ON_SQLITE,
     ),
 )

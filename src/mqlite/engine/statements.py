@@ -8,12 +8,12 @@ declaration. The stores accept only `Sql` objects, so that no statement can omit
 Some statements must lock something that has no row yet, such as an unused deduplication key. They
 take an *advisory lock*: a lock on a name, which lasts until the transaction ends.
 
-A statement with four or more parameters, or a repeated one, names them, as in `seq > :after`. Its
-declaration replaces each name with a `?`, so the stores see only positional parameters. Two forms
-send a repeated value only once:
+A statement names its parameters, as in `seq > :after`. A short one may use `?` instead, if it has at
+most three parameters and repeats none. The stores get the values by position, in the order in which
+the names first appear in SQLite's text.
 
-- With `numbered=("queue_id", "now")`, those names become `?1` and `?2`.
-- In the SQL for PostgreSQL, `$now` becomes a parameter such as `$2`, which no translation rewrites.
+PostgreSQL gets a translation of that text. Where it needs other SQL, `postgres=` gives it: to the
+declaration for the whole statement, or to `dialects` for a part.
 """
 
 from __future__ import annotations
@@ -53,13 +53,31 @@ LockKind = Literal[
 """The kind of name that an advisory lock protects. It tells the PostgreSQL store how to lock."""
 
 
-_NAMED_PARAMETER: Final = lazy_regex(r"'[^']*'|::|([:$])([a-z_][a-z0-9_]*)")
+_NAMED_PARAMETER: Final = lazy_regex(r"'[^']*'|::|:([a-z_][a-z0-9_]*)")
 """Also matches strings and casts, so that their colons are skipped."""
 
 
 _VALUES_OF_PLACEHOLDERS: Final = lazy_regex(
     r"\bVALUES (\(\?(?:,\s+(?:\?|nullif\(\?, \S+?\)|'\w+'|0))*\))"
 )
+
+
+_START, _MIDDLE, _END = "\x01\x02\x03"
+"""Control characters that enclose the two forms of a part, until its statement is declared."""
+
+
+def dialects(sqlite: str, *, postgres: str) -> str:
+    """Returns a part of a statement that has a form for each database. Parts cannot be nested."""
+    return f"{_START}{sqlite}{_MIDDLE}{postgres}{_END}"
+
+
+def _choose_dialect(text: str, *, for_postgres: bool) -> str:
+    chosen, *parts = text.split(_START)
+    for part in parts:
+        forms, following = part.split(_END)
+        sqlite, postgres = forms.split(_MIDDLE)
+        chosen += (postgres if for_postgres else sqlite) + following
+    return chosen
 
 
 def in_list(column: str, parameter: str = "?") -> str:
@@ -119,6 +137,11 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     """Replaces `text` on PostgreSQL, if automatic translation cannot handle the statement. It
     takes the same parameters."""
     advisory_key: LockKeySpec | None = None
+    writes: bool = False
+    """Whether the statement can change rows. Otherwise it is a query, which needs no savepoint, and
+    which a store may wrap in another query."""
+    merges_rows: bool = False
+    """Whether a store may insert many rows with one statement; see `insert`."""
     only_changes_leases: bool = False
     """Whether the statement only takes or extends leases. The commit then need not wait for the
     disk: if a crash loses a lease, the message is simply delivered again.
@@ -135,7 +158,6 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     the transaction that it would open to set that timeout."""
     names: tuple[str, ...] = ()
     """The name of each positional parameter, if the statement names them."""
-    _name_count: int = 0
     _get_values: Callable[[Mapping[str, Any]], tuple[Any, ...]] = tuple
 
     def bind(self, /, **values: SqlValue) -> tuple[Any, ...]:
@@ -144,7 +166,7 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     def order_values(self, values: Mapping[str, SqlValue]) -> tuple[Any, ...]:
         try:
-            if len(values) == self._name_count:
+            if len(values) == len(self.names):
                 return self._get_values(values)
         except KeyError:
             pass
@@ -169,28 +191,30 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
         lock_mode: LockMode,
         postgres: str = "",
         key: LockKeySpec | None = None,
-        numbered: tuple[str, ...] = (),
         **flags: Any,
     ) -> Sql:
-        names = numbered or _find_names(text)
-        if not names:
+        if postgres or _START in text:
+            postgres = _choose_dialect(postgres or text, for_postgres=True)
+            text = _choose_dialect(text, for_postgres=False)
+        uses = [*filter(None, _NAMED_PARAMETER.findall(text))] if ":" in text else []
+        if not uses:
             return cls(text, lock_mode, postgres, key, **flags)
+        names = (*dict.fromkeys(uses),)
         return cls(
-            _replace_names(text, names, bool(numbered)),
+            _replace_names(text, names, with_numbers=len(uses) > len(names)),
             lock_mode,
-            _replace_names(postgres, names, bool(numbered)),
+            _replace_names(postgres, names, with_numbers=True),
             key,
             names=names,
-            _name_count=len({*names}),
             _get_values=itemgetter(*names) if len(names) > 1 else lambda one: (one[names[0]],),
             **flags,
         )
 
     @classmethod
-    def no_lock(cls, text: str, *, postgres: str = "", numbered: tuple[str, ...] = ()) -> Sql:
+    def no_lock(cls, text: str, *, postgres: str = "") -> Sql:
         """A SELECT that locks nothing. Other transactions may change the selected rows at any time,
         unless this transaction has already locked the rows."""
-        return cls._declare(text, "no_lock", postgres, numbered=numbered)
+        return cls._declare(text, "no_lock", postgres)
 
     @classmethod
     def write(
@@ -198,7 +222,6 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
         text: str,
         *,
         postgres: str = "",
-        numbered: tuple[str, ...] = (),
         only_changes_leases: bool = False,
         stores_error_text: bool = False,
         never_locked_by_app: bool = False,
@@ -208,11 +231,17 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
             text,
             "write",
             postgres,
-            numbered=numbered,
+            writes=True,
             only_changes_leases=only_changes_leases,
             stores_error_text=stores_error_text,
             never_locked_by_app=never_locked_by_app,
         )
+
+    @classmethod
+    def insert(cls, text: str, **flags: bool) -> Sql:
+        """An INSERT whose rows can share one statement, which makes `ExecuteMany` much faster. All
+        its parameters must be in one `VALUES (...)` of simple values. `flags` are those of `write`."""
+        return cls._declare(text, "write", "", None, writes=True, merges_rows=True, **flags)
 
     @classmethod
     def for_update(cls, text: str) -> Sql:
@@ -238,43 +267,32 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
 
     @classmethod
     def with_advisory_lock(
-        cls, text: str, *, key: LockKeySpec, postgres: str = "", numbered: tuple[str, ...] = ()
+        cls, text: str, *, key: LockKeySpec, postgres: str = "", writes: bool = False
     ) -> Sql:
         """A statement about rows that may not exist yet, and so cannot be locked themselves.
 
         The store first takes the advisory locks that `key` describes, and only then starts the
         statement. So the statement sees everything that the previous holder of a lock committed.
         """
-        return cls._declare(text, "advisory", postgres, key, numbered)
+        return cls._declare(text, "advisory", postgres, key, writes=writes)
 
     @classmethod
     def exclusive(cls, text: str) -> Sql:
         """A statement that waits for all other writing transactions, and blocks new ones."""
-        return cls._declare(text, "exclusive")
+        return cls._declare(text, "exclusive", writes=True)
 
 
-def _find_names(text: str) -> tuple[str, ...]:
-    if ":" not in text:
-        return ()
-    return tuple(name for prefix, name in _NAMED_PARAMETER.findall(text) if prefix == ":")
-
-
-def _replace_names(text: str, names: tuple[str, ...], is_numbered: bool) -> str:
-    """Raises ValueError if a value would reach the wrong parameter."""
-    expected = iter(names)
+def _replace_names(text: str, names: tuple[str, ...], *, with_numbers: bool) -> str:
+    """Replaces each name with `?`, or with a number such as `?2`, by which a value can repeat."""
 
     def replace(match: re.Match[str]) -> str:
-        prefix, name = match.groups()
-        if not name:
+        if not (name := match[1]):
             return match[0]
-        if prefix == ":" and not is_numbered:
-            if name == next(expected, None):
-                return "?"
-        elif name in names:
-            return f"{'?' if prefix == ':' else '$'}{names.index(name) + 1}"
-        raise ValueError(
-            f"the parameters are {', '.join(names)}, so {match[0]} is wrong in: {text}"
-        )
+        if name not in names:
+            raise ValueError(
+                f"the parameters are {', '.join(names)}, so :{name} is wrong in: {text}"
+            )
+        return f"?{names.index(name) + 1}" if with_numbers else "?"
 
     if "?" in text:
         raise ValueError(f"a statement must name all its parameters, or none: {text}")
@@ -289,9 +307,9 @@ class InsertParts(NamedTuple):
 
 
 @cache
-def split_insert(sql: str) -> InsertParts | None:
-    """Splits an INSERT around its `VALUES (?, ...)`. Returns None for any other statement."""
+def split_insert(sql: str) -> InsertParts:
+    """Splits the text of an `Sql.insert` around its `VALUES (?, ...)`."""
     match = _VALUES_OF_PLACEHOLDERS.search(sql)
-    if match is None:
-        return None
+    if match is None or match[1].count("?") != sql.count("?"):
+        raise ValueError(f"the rows of this statement cannot share one INSERT: {sql}")
     return InsertParts(sql[: match.start()], match[1], sql[match.end() :])

@@ -80,11 +80,9 @@ class DeleteWithReceipts(_Step, frozen=True):
     the same transaction as the deletion.
     """
 
-    sql: Sql
-    receipt_sql: Sql
-    """The statement that writes the receipts. It runs first."""
-    params: Sequence[Any]
-    """The parameters of both statements."""
+    delete: Statement
+    insert_receipts: Statement
+    """It runs first."""
 
 
 class Insert(_Step, frozen=True):

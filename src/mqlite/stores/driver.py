@@ -203,8 +203,8 @@ class Driver(ABC):
         """Writes a receipt for each message, deletes the messages, and returns how many were
         deleted.
         """
-        self._execute_statement(Statement(step.receipt_sql, step.params))
-        return self._execute_and_count(ExecuteAndCount(step.sql, step.params))
+        self._execute_statement(step.insert_receipts)
+        return self._execute_and_count(ExecuteAndCount(step.delete.sql, step.delete.params))
 
     def _execute_statements(self, step: tuple[Statement, ...]) -> list[list[Row]]:
         return [self._execute_statement(statement) for statement in step]

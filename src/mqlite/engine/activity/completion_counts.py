@@ -40,8 +40,7 @@ SELECT_RECEIPTS: Final = Sql.no_lock(
            max(seq) AS highest_seq
       FROM ({_COMPLETION_RECEIPTS}) AS completions
      GROUP BY 1, 2
-""",
-    numbered=("min_expiry", "max_expiry", "highest_counted_seq", "max_receipts", "space"),
+"""
 )
 """Counts completions by queue and minute. `CompletionRow` explains the columns. A receipt stores
 only its expiry time, so the time of the completion is that minus the receipt's lifetime."""

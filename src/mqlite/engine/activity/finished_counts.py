@@ -44,8 +44,7 @@ COUNT_CHUNK: Final = Sql.no_lock(
                     THEN {job_states.state_sql("''")} END AS state
           FROM chunk AS j) AS states
      GROUP BY queue_name, subject, state
-""",
-    numbered=("after_seq", "limit"),
+"""
 )
 """Without `queues`, PostgreSQL may read the table of queues again for each dead letter."""
 SELECT_STORED: Final = Sql.no_lock(

@@ -56,8 +56,7 @@ SELECT_MESSAGE: Final = Sql.no_lock(
     SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_messages WHERE seq = :seq
     UNION ALL
     SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_finished WHERE seq = :seq
-""",
-    numbered=("seq",),
+"""
 )
 SELECT_LIMIT_OPTIONS: Final = Sql.no_lock(
     "SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = ?"

@@ -38,9 +38,9 @@ _COLUMNS: Final = "concurrency, rate, per_ms, paused_until, changed_at, changed_
 _HAS_ENDED: Final = "concurrency + rate = 0 AND paused_until > 0 AND paused_until <= ?"
 
 SELECT_OVERRIDE: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_limit_overrides WHERE limit_key = ?1"
+    f"SELECT {_COLUMNS} FROM mqlite_limit_overrides WHERE limit_key = ?"
 )
-INSERT_OVERRIDE: Final = Sql.write(
+INSERT_OVERRIDE: Final = Sql.insert(
     f"INSERT INTO mqlite_limit_overrides (limit_key, {_COLUMNS})"
     f" VALUES (:limit_key, :concurrency, :rate, :per_ms, :paused_until, :changed_at, :changed_by)"
 )
@@ -71,8 +71,7 @@ SELECT_OWN_NUMBERS: Final = Sql.no_lock(
         (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = :key AND j.phase = 'limited'
           ORDER BY j.priority DESC, j.seq LIMIT 1),
         (SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = :key AND s.free_at IS NULL LIMIT 1))
-""",
-    numbered=("key",),
+"""
 )
 _COUNT_HOLDERS: Final = """(
     SELECT count(*) FROM mqlite_slots AS s WHERE s.limit_key = :key AND s.free_at IS NULL
@@ -82,8 +81,7 @@ COUNT_RUNNING_AND_WAITING: Final = Sql.no_lock(
     SELECT {_COUNT_HOLDERS.format("locked")}, {_COUNT_HOLDERS.format("active")}
            + (SELECT count(*) FROM mqlite_jobs
                WHERE limit_key = :key AND phase = 'limited'), {control_sql.has_shares(":key")}
-""",
-    numbered=("key",),
+"""
 )
 SELECT_LARGEST_SHARES: Final = Sql.no_lock(
     f"""
@@ -96,8 +94,7 @@ SELECT_LARGEST_SHARES: Final = Sql.no_lock(
                  WHERE s.limit_key = :key AND s.free_at IS NULL
                    AND {no_text_index("m.state")} IN ('locked', 'active')) AS jobs
         ) AS named GROUP BY share ORDER BY count(*) DESC, share LIMIT {_MAX_LISTED_SHARES}
-""",
-    numbered=("key",),
+"""
 )
 SELECT_OVERRIDDEN_KEYS: Final = Sql.no_lock(f"""
     SELECT limit_key FROM mqlite_limit_overrides WHERE limit_key > ? AND NOT ({_HAS_ENDED})

@@ -29,7 +29,7 @@ from mqlite.types.controls import PausedProperty
 _MAX_VALUE_CHARS: Final = 1024
 """Each listing of the pauses repeats the value."""
 
-INSERT_PAUSE: Final = Sql.write("""
+INSERT_PAUSE: Final = Sql.insert("""
     INSERT INTO mqlite_paused_properties (digest, property, changed_at, changed_by)
     VALUES (:digest, :property, :changed_at, :changed_by)
     ON CONFLICT (digest) DO NOTHING

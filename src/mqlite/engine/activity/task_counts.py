@@ -50,8 +50,7 @@ COUNT_MESSAGES: Final = Sql.no_lock(
                END AS state
           FROM chunk AS m) AS states
      GROUP BY queue_id, subject, state, is_job
-""",
-    numbered=("after_seq", "limit"),
+"""
 )
 
 

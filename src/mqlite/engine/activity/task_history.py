@@ -58,7 +58,7 @@ SELECT_PERIODS_BETWEEN: Final = Sql.no_lock("""
     SELECT start_at, task_id, totals FROM mqlite_task_periods
      WHERE span_ms = ? AND start_at >= ? AND start_at < ?
 """)
-ADD_SNOOZES: Final = Sql.write(f"""
+ADD_SNOOZES: Final = Sql.insert(f"""
     INSERT INTO mqlite_task_snoozes (span_ms, start_at, task_id, snoozed)
     VALUES (:span_ms, :start_at, :task_id, :snoozed)
     ON CONFLICT (span_ms, start_at, task_id)
@@ -73,12 +73,12 @@ DELETE_SNOOZES_UNTIL: Final = Sql.write(
 DELETE_LIFETIME_SNOOZES: Final = Sql.write(
     "DELETE FROM mqlite_task_snoozes WHERE span_ms = 0 AND start_at = 0 AND task_id = ?"
 )
-SAVE_TASK: Final = Sql.write("""
+SAVE_TASK: Final = Sql.insert("""
     INSERT INTO mqlite_tasks (task_id, name, first_at, last_at, totals)
     VALUES (:task_id, :name, :first_at, :last_at, :totals)
     ON CONFLICT (task_id) DO UPDATE SET last_at = excluded.last_at, totals = excluded.totals
 """)
-SAVE_PERIOD: Final = Sql.write("""
+SAVE_PERIOD: Final = Sql.insert("""
     INSERT INTO mqlite_task_periods (span_ms, start_at, task_id, totals)
     VALUES (:span_ms, :start_at, :task_id, :totals)
     ON CONFLICT (span_ms, start_at, task_id) DO UPDATE SET totals = excluded.totals

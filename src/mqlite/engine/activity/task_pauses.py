@@ -20,7 +20,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.controls import PausedTask
 
-INSERT_PAUSE: Final = Sql.write(
+INSERT_PAUSE: Final = Sql.insert(
     "INSERT INTO mqlite_paused_tasks (task, changed_at, changed_by) VALUES (?, ?, ?) ON CONFLICT (task) DO NOTHING"
 )
 SELECT_PAUSES: Final = Sql.no_lock("""

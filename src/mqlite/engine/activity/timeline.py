@@ -45,8 +45,7 @@ SELECT_MESSAGE: Final = Sql.no_lock(
     UNION ALL
     SELECT outcome, delivery_count, failure_count, finished_at, NULL, NULL
       FROM mqlite_finished WHERE seq = :seq AND queue_id = :queue_id
-""",
-    numbered=("seq", "queue_id"),
+"""
 )
 SELECT_FAILURES: Final = Sql.no_lock("""
     SELECT rejected, delivery_count, failure_count, failed_at, attempt, error, error_type, location,

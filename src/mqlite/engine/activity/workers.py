@@ -64,18 +64,17 @@ REGISTER_WORKER: Final = Sql.write(
      WHERE coalesce(mqlite_workers.key_id, excluded.key_id) = excluded.key_id
     RETURNING counted, drain
 """,
-    numbered=("worker_id", "key_id", "now", "draining", "stopped", "report"),
     never_locked_by_app=True,  # An application's own transaction never writes a worker's row.
 )
 """Inserts or updates a worker's row. It returns no row if the worker belongs to another access
 key."""
 DETACH_FROM_INVALID_KEY: Final = Sql.write("""
     UPDATE mqlite_workers SET key_id = NULL
-     WHERE worker_id = ?1 AND EXISTS (
+     WHERE worker_id = ? AND EXISTS (
         SELECT 1 FROM mqlite_keys AS k
-         WHERE k.id = mqlite_workers.key_id AND (k.revoked_at > 0 OR k.expires_at BETWEEN 1 AND ?2))
+         WHERE k.id = mqlite_workers.key_id AND (k.revoked_at > 0 OR k.expires_at BETWEEN 1 AND ?))
 """)
-"""Detaches a worker from its access key, if that key is revoked or has expired by the time `?2`. An
+"""Detaches a worker from its access key, if that key is revoked or has expired by the given time. An
 `expires_at` of 0 means that the key never expires."""
 SET_LAST_COUNTED_BATCH: Final = Sql.write(
     "UPDATE mqlite_workers SET counted = ? WHERE worker_id = ?"

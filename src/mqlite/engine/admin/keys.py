@@ -66,10 +66,10 @@ SELECT_BY_DIGEST: Final = Sql.no_lock(
 SELECT_BY_MARKED_DIGEST: Final = Sql.no_lock(f"""
     SELECT id, permissions, expires_at, revoked_at, {_QUEUES_COLUMN} FROM mqlite_keys WHERE digest = ?
 """)
-INSERT_KEY_QUEUES: Final = Sql.write(
+INSERT_KEY_QUEUES: Final = Sql.insert(
     "INSERT INTO mqlite_key_queues (key_id, patterns) VALUES (?, ?)"
 )
-INSERT_KEY: Final = Sql.write("""
+INSERT_KEY: Final = Sql.insert("""
     INSERT INTO mqlite_keys (digest, id, name, permissions, created_at, expires_at)
     VALUES (:digest, :id, :name, :permissions, :created_at, :expires_at) ON CONFLICT DO NOTHING RETURNING id
 """)

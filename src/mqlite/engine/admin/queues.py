@@ -50,7 +50,7 @@ MAX_DURATION_MS: Final = 2**62
 """The longest duration that can be added to a time without overflowing 64 bits."""
 _MAX_DELIVERIES: Final = 2**31 - 1
 
-INSERT_QUEUE: Final = Sql.write(f"""
+INSERT_QUEUE: Final = Sql.insert(f"""
     INSERT INTO mqlite_queues (name, kind, created_at, updated_at, {", ".join(SETTING_COLUMNS)})
     VALUES (?, ?, ?, ?, {", ".join("?" * len(SETTING_COLUMNS))})
     RETURNING id
@@ -59,7 +59,7 @@ UPDATE_QUEUE: Final = Sql.write(f"""
     UPDATE mqlite_queues SET updated_at = ?, {", ".join(f"{name} = ?" for name in SETTING_COLUMNS)}
      WHERE id = ?
 """)
-START_BLOCKING: Final = Sql.write("INSERT INTO mqlite_blocking_queues (queue_id) VALUES (?)")
+START_BLOCKING: Final = Sql.insert("INSERT INTO mqlite_blocking_queues (queue_id) VALUES (?)")
 STOP_BLOCKING: Final = Sql.write("DELETE FROM mqlite_blocking_queues WHERE queue_id = ?")
 SELECT_LIVE_WORKERS: Final = Sql.no_lock(
     "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"

@@ -54,7 +54,7 @@ LOCK_WITHOUT_WRITERS: Final = Sql.exclusive(
 """Returns the replay if it still waits. It changes nothing, but keeps all other writers out."""
 SELECT_RUNNING_OF_QUEUE: Final = Sql.no_lock(f"{_SELECT} WHERE queue_id = ? AND state <> 'done'")
 SELECT_ALL: Final = Sql.no_lock(f"{_SELECT} ORDER BY started_at, replay_id")
-INSERT: Final = Sql.write(
+INSERT: Final = Sql.insert(
     f"INSERT INTO mqlite_replays ({', '.join(_COLUMNS)}) VALUES ({', '.join('?' * len(_COLUMNS))})"
 )
 UPDATE: Final = Sql.write(
@@ -66,7 +66,7 @@ SELECT_FILTER: Final = Sql.no_lock("SELECT expr FROM mqlite_subscriptions WHERE 
 SELECT_STOP: Final = Sql.no_lock(
     "SELECT stalled_by, cancel_id, removed FROM mqlite_replay_stops WHERE replay_id = ?"
 )
-SAVE_STOP: Final = Sql.write(
+SAVE_STOP: Final = Sql.insert(
     """
     INSERT INTO mqlite_replay_stops (replay_id, stalled_by, cancel_id, removed)
     VALUES (:replay_id, :stalled_by, :cancel_id, :removed) ON CONFLICT (replay_id) DO UPDATE

@@ -110,8 +110,8 @@ SELECT_OPEN_WRITERS: Final = Sql.no_lock(
      WHERE l.database = (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())
        AND l.relation = 'mqlite_catalogue'::regclass AND l.granted AND l.mode <> 'AccessShareLock'
        AND l.pid IS DISTINCT FROM pg_backend_pid()
-       AND coalesce(a.xact_start < clock_timestamp() - CASE $only_long::bigint
-               WHEN 0 THEN interval '250 ms' ELSE interval '5 s' END, $only_long::bigint = 0)
+       AND coalesce(a.xact_start < clock_timestamp() - CASE :only_long::bigint
+               WHEN 0 THEN interval '250 ms' ELSE interval '5 s' END, :only_long::bigint = 0)
      ORDER BY 1 LIMIT 10
     """,
 )

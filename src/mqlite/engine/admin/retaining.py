@@ -27,7 +27,7 @@ from mqlite.types.queues import replay_cancel_advice
 
 _ERASE_PAGE: Final = 500
 
-UPSERT_HISTORY: Final = Sql.write("""
+UPSERT_HISTORY: Final = Sql.insert("""
     INSERT INTO mqlite_topic_histories (topic_id, retain_ms, began_at) VALUES (?, ?, ?)
         ON CONFLICT (topic_id) DO UPDATE SET retain_ms = excluded.retain_ms, began_at = excluded.began_at
 """)

@@ -19,13 +19,13 @@ SELECT_CALLERS: Final = Sql.no_lock(
     SELECT p.oid::regproc::text, p.prosrc, t.tgname::text, t.tgrelid::regclass::text, t.tgargs,
            ours.nspname::text,
            (SELECT count(*) FROM pg_catalog.pg_proc AS other
-             WHERE other.proname = $function::name AND other.pronamespace = p.pronamespace
+             WHERE other.proname = :function::name AND other.pronamespace = p.pronamespace
                AND other.pronamespace <> ours.oid)
       FROM pg_catalog.pg_proc AS p
       JOIN pg_catalog.pg_namespace AS ours
         ON ours.oid = (SELECT relnamespace FROM pg_catalog.pg_class WHERE oid = 'mqlite_queues'::regclass)
       LEFT JOIN pg_catalog.pg_trigger AS t ON t.tgfoid = p.oid AND t.tgenabled <> 'D'
-     WHERE strpos(lower(p.prosrc), $function::text) > 0 AND p.proname <> $function::text
+     WHERE strpos(lower(p.prosrc), :function::text) > 0 AND p.proname <> :function::text
        AND (t.oid IS NOT NULL OR p.prorettype <> 'trigger'::regtype)
      ORDER BY 1, 3, 4
     """,

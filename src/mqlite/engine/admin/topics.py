@@ -52,7 +52,7 @@ from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
 from mqlite.types.queues import QueueConfig, SubscriptionInfo, TopicInfo
 
-INSERT_TOPIC: Final = Sql.write("""
+INSERT_TOPIC: Final = Sql.insert("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (:uuid, :name, :lasting, :created_at)
         ON CONFLICT (name) DO UPDATE SET lasting = max(mqlite_topics.lasting, excluded.lasting)
 """)
@@ -67,7 +67,7 @@ SET_TOPIC_PAUSED: Final = Sql.write("UPDATE mqlite_topics SET paused = ? WHERE n
 SELECT_TOPICS: Final = Sql.no_lock(f"""
     SELECT name, uuid, paused, created_at, {TOPIC_RETAIN_SQL} FROM mqlite_topics WHERE name > ? ORDER BY name LIMIT ?
 """)
-INSERT_SUBSCRIPTION: Final = Sql.write("""
+INSERT_SUBSCRIPTION: Final = Sql.insert("""
     INSERT INTO mqlite_subscriptions (queue_id, topic, name, expr, created_at, updated_at)
     VALUES (:queue_id, :topic, :name, :expr, :created_at, :updated_at)
 """)
@@ -90,8 +90,7 @@ DELETE_SUBSCRIPTION: Final = Sql.write("DELETE FROM mqlite_subscriptions WHERE q
 COUNT_UNFINISHED: Final = Sql.no_lock(
     f"""
     SELECT {count_in_state_sql("active")} + {count_in_state_sql("scheduled")} + {count_in_state_sql("deferred")}, {count_in_state_sql("locked")}
-""",
-    numbered=("queue_id",),
+"""
 )
 """Counts a queue's waiting (active, scheduled or deferred) messages, and its locked ones."""
 SELECT_SUBSCRIPTIONS: Final = Sql.no_lock("""

@@ -33,8 +33,7 @@ SELECT_STALLED_QUEUES: Final = Sql.no_lock(
         f"(SELECT {_IS_OVERDUE_TASK_JOB} FROM mqlite_messages WHERE {first} LIMIT 1)"
         for first in _FIRST_WAITING
     )
-    + ")",
-    numbered=("since", "now"),
+    + ")"
 )
 """Selects the queues in which a task's job has been due since `:since`, and nothing runs at `:now`."""
 SELECT_UNKNOWN_TASKS: Final = Sql.no_lock(
@@ -50,8 +49,7 @@ SELECT_UNKNOWN_TASKS: Final = Sql.no_lock(
              WHERE j.seq = m.seq), 0)
           FROM mqlite_failures AS f WHERE f.seq = m.seq ORDER BY f.id DESC LIMIT 1)
      GROUP BY q.name
-""",
-    numbered=("since", "due_by"),
+"""
 )
 """A worker postpones the job of an unknown task for at most 30 s, so it is among the next to be due."""
 SELECT_RECENT_REPORTS: Final = Sql.no_lock("SELECT report FROM mqlite_workers WHERE seen_at > ?")

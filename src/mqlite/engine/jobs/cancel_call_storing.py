@@ -17,7 +17,7 @@ from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps
 from mqlite.runtime.uuids import new_uuid
 from mqlite.types.jobs import OutJob
 
-INSERT_CALL: Final = Sql.write(
+INSERT_CALL: Final = Sql.insert(
     "INSERT INTO mqlite_cancel_calls (call_key, queue_name, status, job) VALUES (?, ?, 'stored', ?)"
 )
 INSERT_STEPS: Final = Sql.write(f"""

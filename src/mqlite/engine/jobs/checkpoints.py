@@ -96,8 +96,7 @@ UPDATE_EXISTING: Final = Sql.write(
        SET state = :state, saved_at = :saved_at, value = CASE kind WHEN 'signal' THEN value ELSE :value END,
            fatal = CASE WHEN kind = 'gather' AND {markers.IS_KEPT_GATHER} THEN 0 ELSE :fatal END
      WHERE job_id = :job_id AND name = :name AND kind = :kind RETURNING id
-""",
-    numbered=("kind", "name", "state", "saved_at", "fatal", "value", "job_id"),
+"""
 )
 """Updates a signal or a gather, with the parameters of `SAVE`. Creating one needs the permission to
 send. A signal keeps its value, because only a sender may set that. A gather that a rerun has kept

@@ -38,8 +38,7 @@ POSTPONE: Final = Sql.write(
        SET state = 'scheduled', visible_at = :due_at, sort_at = :due_at, standby = 0,
            expires_at = CASE WHEN expires_at > 0 THEN :due_at + ttl_ms ELSE 0 END
      WHERE seq = :seq
-""",
-    numbered=("due_at", "seq"),
+"""
 )
 """Schedules the message `:seq` for the time `:due_at`. If the message has a time to live, that time now
 starts at `:due_at`.

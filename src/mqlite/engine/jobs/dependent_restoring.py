@@ -35,7 +35,7 @@ SELECT_FORMER_KEYS: Final = Sql.no_lock(f"""
 """Selects the unique keys that the given jobs gave up when they ended. Debounced jobs are left out.
 """
 SELECT_UNIQUE_KEY_HOLDER: Final = Sql.no_lock(
-    "SELECT seq FROM mqlite_jobs WHERE queue_id = ?1 AND unique_key = ?2 AND unique_key <> ''"
+    "SELECT seq FROM mqlite_jobs WHERE queue_id = ? AND unique_key = ? AND unique_key <> ''"
 )
 RETAKE_KEYS: Final = Sql.write(
     f"UPDATE mqlite_jobs SET unique_key = former_key WHERE {in_list('seq')} AND {no_index('forget_at')} = 0"

@@ -41,7 +41,7 @@ SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.queue_id, child.job_id, child.seq
       FROM mqlite_dependencies AS link
      CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
-     WHERE link.job_id = ?1 AND link.place >= ?2 AND link.place < ?3
+     WHERE link.job_id = ? AND link.place >= ? AND link.place < ?
        AND {no_text_index("child.phase")} NOT IN ('completed', 'canceled')
 """)
 """Selects the failed and the unfinished children of one gather.

@@ -67,7 +67,6 @@ SELECT_POSSIBLE_MATCHES: Final = Sql.no_lock(
             ]
         ),
     ),
-    numbered=("lowest_seq", "before_seq", "limit", "pattern", "mark0", "mark1", "mark2", "mark3"),
     postgres=_SELECT_POSSIBLE.format(
         f"""lower(encode({_SEARCHED}, 'escape') COLLATE "C") LIKE :pattern""",
         " OR ".join(f"position(:mark{n}::bytea IN {_SEARCHED}) > 0" for n in range(_MARK_COUNT)),

@@ -24,7 +24,7 @@ from mqlite.types.jobs import DEFAULT_RETAIN_MS, Limit, OutJob
 MAX_SUBJECT_CHARS: Final = 255
 """How much of the message's subject is copied to the job's row."""
 
-INSERT_JOB: Final = Sql.write(f"""
+INSERT_JOB: Final = Sql.insert(f"""
     INSERT INTO mqlite_jobs (
         {columns.NEW_JOB_COLUMN_LIST},
         followed, if_failed, expire_running, debounce_key, keep_arguments)

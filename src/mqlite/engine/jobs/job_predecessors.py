@@ -31,7 +31,7 @@ PROTECT_PREDECESSORS: Final = Sql.for_key_share(f"""
      WHERE {in_list("job_id")}
 """)
 """Returns the same rows as `FLAG_AS_PREDECESSORS`, but only protects the jobs from deletion."""
-INSERT_DEPENDENCY: Final = Sql.write("""
+INSERT_DEPENDENCY: Final = Sql.insert("""
     INSERT INTO mqlite_dependencies (job_id, place, after_id) VALUES (?, ?, ?)
 """)
 """For a predecessor, `place` is its index in the list `OutJob.after`."""

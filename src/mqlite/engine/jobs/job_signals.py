@@ -30,7 +30,7 @@ from mqlite.errors import MessageTooLarge
 from mqlite.types.job_steps import MAX_STEPS
 from mqlite.types.jobs import Job
 
-INSERT_SIGNAL: Final = Sql.write("""
+INSERT_SIGNAL: Final = Sql.insert("""
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, call_id, value)
     VALUES (:job_id, 'signal', :name, 'completed', :now, :call_id, :value)
     ON CONFLICT (job_id, name, kind) DO NOTHING RETURNING id
@@ -39,8 +39,7 @@ REPLACE_SIGNAL: Final = Sql.write(
     """
     UPDATE mqlite_checkpoints SET saved_at = :now, call_id = :call_id, value = :value, fatal = 0
      WHERE job_id = :job_id AND name = :name AND kind = 'signal' AND fatal = 1 RETURNING id
-""",
-    numbered=("job_id", "name", "now", "call_id", "value"),
+"""
 )
 """Replaces a signal that the job could not decode. Such a signal has `fatal = 1`.
 

@@ -64,18 +64,14 @@ _SELECT_HOLDERS_IN_RANGE: Final = f"""
 
 The conditions `<> ''` let the database use its indexes, which omit the jobs without a key.
 """
-SELECT_HOLDERS: Final = Sql.no_lock(
-    _SELECT_HOLDERS_IN_RANGE, numbered=("queue_id", "key", "end_key")
-)
-SELECT_READY_DEPENDENT: Final = Sql.no_lock(
-    f"{_SELECT_HOLDERS_IN_RANGE} AND {_IS_READY} LIMIT 1", numbered=("queue_id", "key", "end_key")
-)
+SELECT_HOLDERS: Final = Sql.no_lock(_SELECT_HOLDERS_IN_RANGE)
+SELECT_READY_DEPENDENT: Final = Sql.no_lock(f"{_SELECT_HOLDERS_IN_RANGE} AND {_IS_READY} LIMIT 1")
 """Like `SELECT_HOLDERS`, but selects at most one job, which must be ready."""
 SELECT_LAST_DEBOUNCED: Final = Sql.no_lock("""
-    SELECT job_id FROM mqlite_jobs WHERE queue_id = ?1 AND debounce_key = ?2 AND debounce_key <> ''
+    SELECT job_id FROM mqlite_jobs WHERE queue_id = ? AND debounce_key = ? AND debounce_key <> ''
      ORDER BY seq DESC LIMIT 1
 """)
-"""Selects the newest job of the queue `?1` that was debounced with the key `?2`."""
+"""Selects the newest job of a queue that was debounced with the given key."""
 LOCK_UNSTARTED: Final = Sql.for_update(f"""
     SELECT seq, payload_id FROM mqlite_messages
      WHERE {in_list("seq")} AND delivery_count = 0 AND state <> 'dead_lettered' AND NOT {waits.HAS_CHECKPOINTS_SQL}

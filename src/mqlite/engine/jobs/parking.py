@@ -49,7 +49,7 @@ _NO_WAIT: Final = ""
 _MAX_WAIT_MS: Final = 1000 * 365 * 24 * 3600 * 1000
 """Limits a wait to about 1,000 years, so that clients can still display its deadline as a date."""
 
-INSERT_WAIT: Final = Sql.write("""
+INSERT_WAIT: Final = Sql.insert("""
     INSERT INTO mqlite_checkpoints (job_id, kind, name, state, saved_at, due_at, children)
     VALUES (:job_id, :kind, :name, 'waiting', :now, :due_at, :children)
     ON CONFLICT (job_id, name, kind) DO UPDATE
@@ -82,8 +82,7 @@ PARK_MESSAGE: Final = Sql.write(
            ttl_ms = 0, expires_at = 0,
            lock_token = NULL, locked_until = 0, delivery_count = max(delivery_count - 1, 0)
      WHERE seq = :seq
-""",
-    numbered=("state", "due_at", "seq"),
+"""
 )
 """Ends the lease of the message `:seq`, and sets its state to `:state` and its due time to `:due_at`.
 

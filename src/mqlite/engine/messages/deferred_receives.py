@@ -116,7 +116,7 @@ def _find_waiting_in_groups(queue_id: int, rows: Sequence[Row]) -> OperationStep
     if not group_by_seq:
         return set()
     if groups_with_other_head := {group for _, _, group, is_head in rows if not is_head}:
-        yield Statement(fifo.LOCK_HEADS, (queue_id, json.dumps([*groups_with_other_head])))
+        yield bind(fifo.LOCK_HEADS, queue_id=queue_id, groups=json.dumps([*groups_with_other_head]))
     earliest = {group: seq for seq, group in sorted(group_by_seq.items(), reverse=True)}.values()
     busy = yield Statement(SELECT_IN_BUSY_GROUP, (json.dumps([*earliest]),))
     return (group_by_seq.keys() - earliest) | {seq for (seq,) in busy}

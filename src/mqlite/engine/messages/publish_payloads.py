@@ -50,7 +50,7 @@ SELECT_EARLIER_PUBLICATIONS: Final = Sql.with_advisory_lock(
     """,
     key=LockKeySpec(parameter_indexes=(), json_list_index=0, lists_full_names=True),
     postgres=f"""
-    SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text($1::text::jsonb))) AS wanted (message_id)
+    SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb))) AS wanted (message_id)
      CROSS JOIN LATERAL (
         SELECT id, fingerprint, scheduled_at FROM mqlite_payloads WHERE id = {_EARLIER_PAYLOAD_ID} OFFSET 0) AS p
     """,

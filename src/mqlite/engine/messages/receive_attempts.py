@@ -44,7 +44,7 @@ SELECT_STILL_LOCKED: Final = Sql.no_lock(f"""
      WHERE {in_list("seq")} AND queue_id = ? AND state = 'locked'
        AND locked_until > ?
 """)
-UPSERT_ATTEMPT: Final = Sql.write("""
+UPSERT_ATTEMPT: Final = Sql.insert("""
     INSERT INTO mqlite_attempts (queue_id, attempt_id, mode, answer, expires_at)
     VALUES (:queue_id, :attempt_id, :mode, :answer, :expires_at) ON CONFLICT (queue_id, attempt_id) DO UPDATE
        SET mode = excluded.mode, answer = excluded.answer, expires_at = excluded.expires_at

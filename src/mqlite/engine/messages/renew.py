@@ -49,19 +49,19 @@ RENEW_BATCH: Final = Sql.write(
     postgres=f"""
     WITH held AS MATERIALIZED (
         SELECT seq AS place, lock_token AS token, locked_until AS until FROM mqlite_messages AS m
-         WHERE m.seq = ANY (ARRAY(SELECT (jsonb_array_elements($leases::text::jsonb) ->> 0)::bigint))
+         WHERE m.seq = ANY (ARRAY(SELECT (jsonb_array_elements(:leases::text::jsonb) ->> 0)::bigint))
            AND ((m.seq, m.lock_token) IN (
                 SELECT (value ->> 0)::bigint, value ->> 1
-                  FROM jsonb_array_elements($leases::text::jsonb))) IS TRUE
-           AND m.queue_id = $queue_id AND {no_text_index("m.state")} = 'locked'
-           AND {lease_is_live_sql("$now", "m.")}),
+                  FROM jsonb_array_elements(:leases::text::jsonb))) IS TRUE
+           AND m.queue_id = :queue_id AND {no_text_index("m.state")} = 'locked'
+           AND {lease_is_live_sql(":now", "m.")}),
     free AS MATERIALIZED (
         SELECT seq AS place FROM mqlite_messages
          WHERE seq = ANY (ARRAY(SELECT place FROM held))
            AND ((seq, lock_token) IN (SELECT place, token FROM held)) IS TRUE
            FOR NO KEY UPDATE SKIP LOCKED),
     renewed AS (
-        UPDATE mqlite_messages SET locked_until = greatest(locked_until, $deadline)
+        UPDATE mqlite_messages SET locked_until = greatest(locked_until, :deadline)
          WHERE seq = ANY (ARRAY(SELECT place FROM free))
         RETURNING seq AS place, locked_until)
     SELECT place, token, coalesce(locked_until, until) FROM held LEFT JOIN renewed USING (place)

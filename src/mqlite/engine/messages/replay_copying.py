@@ -53,9 +53,9 @@ COUNT_REST: Final = Sql.no_lock(f"""
 KEEP_EARLIER_HEADS: Final = Sql.no_lock(
     "SELECT '' WHERE :groups IS NULL AND :queue_id = :before_seq",
     postgres="""
-    SELECT value FROM jsonb_array_elements_text($groups::text::jsonb) AS value, LATERAL (
-        SELECT FROM mqlite_messages WHERE queue_id = $queue_id AND line = value AND head = 1
-           AND seq + 0 < $before_seq AND state <> 'locked' FOR KEY SHARE SKIP LOCKED) AS earlier
+    SELECT value FROM jsonb_array_elements_text(:groups::text::jsonb) AS value, LATERAL (
+        SELECT FROM mqlite_messages WHERE queue_id = :queue_id AND line = value AND head = 1
+           AND seq + 0 < :before_seq AND state <> 'locked' FOR KEY SHARE SKIP LOCKED) AS earlier
     """,
 )
 """Selects the groups whose head is before a chunk, and keeps those heads until the commit. Such a
@@ -76,7 +76,7 @@ CREATE_SEQUENCE_ROW: Final = Sql.write(
 """SQLite creates this row with the first message."""
 RESERVE_SEQS: Final = Sql.write(
     "UPDATE sqlite_sequence SET seq = seq + ? WHERE name = 'mqlite_messages' RETURNING seq",
-    postgres="SELECT $1::bigint",
+    postgres="SELECT ?::bigint",
 )
 """Skips this many sequence numbers, and returns the last of them. On PostgreSQL, a trigger on
 `mqlite_replays` does that instead, and corrects the row's `seq_offset`."""
@@ -92,7 +92,7 @@ LOCK_MESSAGES: Final = Sql.for_key_share(f"""
       FROM mqlite_finished WHERE {in_list("seq")} ORDER BY seq
 """)
 """The lock keeps a concurrent erasure from deleting a payload that is about to get a delivery."""
-INSERT_DELIVERIES: Final = Sql.write(f"""
+INSERT_DELIVERIES: Final = Sql.insert(f"""
     INSERT INTO mqlite_messages (
         seq, line, head, {insertion.STATE_AND_TIME_COLUMN_LIST}, {columns.SENDER_COLUMN_LIST})
     VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS})

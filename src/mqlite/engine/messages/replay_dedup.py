@@ -20,7 +20,7 @@ _HAS_KEYS: Final = f"replay_id = ? AND {in_list('key_digest')}"
 SELECT_KEYS: Final = Sql.no_lock(
     f"SELECT key_digest, published_at FROM mqlite_replay_keys WHERE {_HAS_KEYS}"
 )
-UPSERT_KEY: Final = Sql.write("""
+UPSERT_KEY: Final = Sql.insert("""
     INSERT INTO mqlite_replay_keys (replay_id, key_digest, published_at) VALUES (?, ?, ?)
         ON CONFLICT (replay_id, key_digest) DO UPDATE SET published_at = excluded.published_at
 """)

@@ -56,13 +56,13 @@ DELETED_MESSAGE_COLUMNS: Final = ", ".join(
 """SQL for the fields of a `DeletedMessage`, in their order."""
 DELETED_MESSAGE_COLUMN_COUNT: Final = columns.MESSAGE_COLUMN_COUNT + len(_INTERNAL_COLUMNS) + 1
 
-RESTORE: Final = Sql.write(f"""
+RESTORE: Final = Sql.insert(f"""
     INSERT INTO mqlite_messages (
         seq, queue_id, state, line, head, delivery_count, failure_count, enqueued_at,
         {", ".join(_INTERNAL_COLUMNS)}, {columns.SENDER_COLUMN_LIST})
     VALUES (?, ?, 'active', ?, ?, ?, ?, ?, ?, ?, ?, ?, {columns.SENDER_PLACEHOLDERS})
 """)
-INSERT_FINISHED: Final = Sql.write(f"""
+INSERT_FINISHED: Final = Sql.insert(f"""
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, visible_at,
         {columns.SENDER_COLUMN_LIST})

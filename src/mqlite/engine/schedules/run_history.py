@@ -65,7 +65,7 @@ SELECT_RUNS: Final = Sql.no_lock(f"""
     SELECT {_RUN_COLUMNS} FROM mqlite_runs WHERE schedule_id = ? AND scheduled_for < ?
      ORDER BY scheduled_for DESC LIMIT ?
 """)
-UPSERT_RUN: Final = Sql.write(
+UPSERT_RUN: Final = Sql.insert(
     f"""
     INSERT INTO mqlite_runs (
         schedule_id, scheduled_for, status, message_id, started_at, finished_at, error)

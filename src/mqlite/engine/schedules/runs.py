@@ -100,8 +100,7 @@ SELECT_AHEAD_OF_CLOCK: Final = Sql.no_lock(
     SELECT id FROM mqlite_schedules WHERE updated_at > :after
     UNION ALL SELECT s.id FROM mqlite_runs AS r CROSS JOIN mqlite_schedules AS s ON s.id = r.schedule_id
      WHERE r.started_at > :after
-""",
-    numbered=("after",),
+"""
 )
 """Finds the schedules with a change or a run in the future, which means that the clock
 was set back."""

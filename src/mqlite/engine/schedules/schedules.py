@@ -91,7 +91,7 @@ SELECT_BY_IDS: Final = Sql.no_lock(f"""
     SELECT {_COLUMNS} FROM mqlite_schedules
      WHERE {in_list("id")} ORDER BY target, name
 """)
-INSERT_SCHEDULE: Final = Sql.write(f"""
+INSERT_SCHEDULE: Final = Sql.insert(f"""
     INSERT INTO mqlite_schedules (target, created_at, {_CONFIG_COLUMNS})
     VALUES (:target, :created_at, {named_values(_CONFIG_COLUMNS)})
 """)
@@ -117,7 +117,7 @@ INSERT_LIMIT_OPTIONS: Final = Sql.write("""
 """)
 DELETE_LIMIT_OPTIONS: Final = Sql.write("""
     DELETE FROM mqlite_schedule_limits
-     WHERE id IN (SELECT s.id FROM mqlite_schedules AS s WHERE s.target = ?1 AND s.name = coalesce(?2, s.name))
+     WHERE id IN (SELECT s.id FROM mqlite_schedules AS s WHERE s.target = ? AND s.name = coalesce(?, s.name))
 """)
 DELETE_LIMIT_OPTIONS_BY_ID: Final = Sql.write("DELETE FROM mqlite_schedule_limits WHERE id = ?")
 DELETE_SCHEDULES: Final = Sql.write(

@@ -37,7 +37,7 @@ SELECT_STORED_KEYS: Final = Sql.with_advisory_lock(
     key=LockKeySpec(parameter_indexes=(0,), json_list_index=1, kind="dedup"),
 )
 """The same for a JSON list of keys, with a lock for each."""
-UPSERT_KEY: Final = Sql.write("""
+UPSERT_KEY: Final = Sql.insert("""
     INSERT INTO mqlite_dedup (queue_id, key, body_digest, seq, seen_at)
     VALUES (:queue_id, :key, :body_digest, :seq, :seen_at)
     ON CONFLICT (queue_id, key) DO UPDATE

@@ -53,7 +53,7 @@ Despite its name, the `rejected` column is not a boolean:
 - 2 or more: not a failure. For example, the handler postponed (snoozed) the message on purpose.
   See `activity/uncounted_runs.py`.
 """
-INSERT_FAILURE: Final = Sql.write(
+INSERT_FAILURE: Final = Sql.insert(
     """
     INSERT INTO mqlite_failures (
         seq, failure_count, delivery_count, failed_at, error, rejected, attempt, error_type, location,

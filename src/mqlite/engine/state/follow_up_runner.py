@@ -34,6 +34,7 @@ LOCK_AND_DELETE: Final = Sql.with_advisory_lock(
      WHERE {in_list("id")} AND length(CAST(? AS TEXT)) > 0
     RETURNING kind, queue_id, name
     """,
+    writes=True,
     key=LockKeySpec(parameter_indexes=(), json_list_index=1, kind="engine", lists_full_names=True),
 )
 """Deletes follow-ups by id, and returns them. The first parameter is a JSON list of their ids.

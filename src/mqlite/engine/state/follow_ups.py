@@ -53,7 +53,7 @@ concurrency and rate limits, so it uses their timer. One run of the task is call
 LOCKED_ROW_RETRY_MS: Final = 50
 """The delay before retrying work on a row that another transaction has locked."""
 
-INSERT_FOLLOW_UP: Final = Sql.write(
+INSERT_FOLLOW_UP: Final = Sql.insert(
     "INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at) VALUES (:kind, :queue_id, :name, :due_at)"
 )
 TRY_PASS_LOCK: Final = Sql.no_lock(

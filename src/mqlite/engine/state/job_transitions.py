@@ -147,8 +147,7 @@ REOPEN: Final = Sql.write(
            note = '', error = '', arguments = NULL,
            debounce_key = CASE WHEN queue_id = :queue_id THEN debounce_key ELSE '' END
      WHERE job_id = :job_id
-""",
-    numbered=("seq", "queue_id", "queue_name", "job_id"),
+"""
 )
 """Makes the failed job `:job_id` unfinished again. Its message, `:seq`, may have moved to another queue.
 The job then loses its `debounce_key`, which identifies its duplicates only within one queue."""

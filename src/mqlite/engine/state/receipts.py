@@ -36,7 +36,7 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 ON_CONFLICT_EXTEND: Final = (
     "ON CONFLICT (seq, digest) DO UPDATE SET expires_at = excluded.expires_at"
 )
-INSERT_RECEIPT: Final = Sql.write(f"""
+INSERT_RECEIPT: Final = Sql.insert(f"""
     INSERT INTO mqlite_receipts (seq, digest, expires_at) VALUES (?, ?, ?) {ON_CONFLICT_EXTEND}
 """)
 

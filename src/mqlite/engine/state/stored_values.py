@@ -46,8 +46,8 @@ _UPSERT: Final = """
         ON CONFLICT (key) DO UPDATE
        SET version = excluded.version, expires_at = excluded.expires_at, items = excluded.items
 """
-UPSERT_KEEPING_DATA: Final = Sql.write(_UPSERT)
-UPSERT: Final = Sql.write(f"{_UPSERT}, data = excluded.data")
+UPSERT_KEEPING_DATA: Final = Sql.insert(_UPSERT)
+UPSERT: Final = Sql.insert(f"{_UPSERT}, data = excluded.data")
 SELECT_SIZES: Final = Sql.no_lock(
     f"SELECT key, version, length(data), expires_at FROM mqlite_values WHERE {in_list('key')}"
 )
@@ -58,14 +58,14 @@ SELECT_EXPIRED: Final = Sql.skip_locked(
     "SELECT key FROM mqlite_values WHERE expires_at <= ? ORDER BY expires_at LIMIT ?"
 )
 DELETE_VALUES: Final = Sql.with_advisory_lock(
-    f"DELETE FROM mqlite_values WHERE {in_list('key')}", key=_LOCK_EACH_KEY
+    f"DELETE FROM mqlite_values WHERE {in_list('key')}", writes=True, key=_LOCK_EACH_KEY
 )
 DELETE_EXPIRED: Final = Sql.write(f"DELETE FROM mqlite_values WHERE {in_list('key')}")
 DELETE_ITEMS: Final = Sql.write(f"DELETE FROM mqlite_value_items WHERE {in_list('key')}")
 SELECT_POSITION: Final = Sql.no_lock(
     "SELECT place FROM mqlite_value_items WHERE key = ? AND item_id = ?"
 )
-INSERT_ITEM: Final = Sql.write(
+INSERT_ITEM: Final = Sql.insert(
     "INSERT INTO mqlite_value_items (key, place, item_id, data) VALUES (:key, :place, :item_id, :data)"
 )
 _FROM_ITEM_PAGE: Final = (

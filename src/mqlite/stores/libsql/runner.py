@@ -326,7 +326,8 @@ class LibsqlRunner(Driver):
         trip.
         """
         queries = [
-            Query(sql.text, step.params, returns_rows=False) for sql in (step.receipt_sql, step.sql)
+            Query(each.sql.text, each.params, returns_rows=False)
+            for each in (step.insert_receipts, step.delete)
         ]
         begins_transaction = not (self._is_app_transaction or self._stream.is_open)
         _, result = self._flush(queries, commit=begins_transaction)

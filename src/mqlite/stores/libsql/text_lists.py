@@ -21,9 +21,10 @@ from typing import Any, Final
 
 from mqlite.runtime.lazy_regex import lazy_regex
 
-_LIST_PARAMETER: Final = lazy_regex(r"json_each\(\?\)(?!\s+AS\b)")
+_LIST_PARAMETER: Final = lazy_regex(r"json_each\(\?\d*\)(?!\s+AS\b)")
 """Matches a `json_each(?)` that is not followed by `AS name`. The rewritten SQL adds `AS texts`, so
 a list that already has an alias cannot be rewritten."""
+_NUMBERED_PARAMETER: Final = lazy_regex(r"\?(\d+)")
 _MISREAD_TEXT: Final = lazy_regex(r'\\|"[-+.\deE ]+"')
 """Matches a JSON escape, or a text that looks like a number."""
 _NEEDS_ESCAPE: Final = lazy_regex(r'[\x00-\x1f"\\%]')
@@ -36,8 +37,11 @@ _MAX_NESTED_CALLS: Final = 12
 
 def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Sequence[Any]]:
     """Returns an equivalent statement and parameters, with the problematic lists rewritten."""
-    if "json_each(?)" not in sql:
+    if not _LIST_PARAMETER.search(sql):
         return sql, params
+    if numbers := _NUMBERED_PARAMETER.findall(sql):
+        # A split list adds parameters, which is simpler without numbers.
+        sql, params = _NUMBERED_PARAMETER.sub("?", sql), [params[int(n) - 1] for n in numbers]
     rewritten = False
     # Go backwards, so that a replacement does not move the matches that remain.
     for match in reversed([*_LIST_PARAMETER.finditer(sql)]):

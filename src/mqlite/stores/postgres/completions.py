@@ -23,27 +23,27 @@ COMPLETE: Final = Sql.write(
     f"""
     WITH leased AS MATERIALIZED (
         SELECT seq, line, {worker_leases.IS_FOLLOWER_SQL} AS is_follower FROM mqlite_messages
-         WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys($leases::text::jsonb)::bigint))
-           AND lock_token = (SELECT $leases::text::jsonb) ->> seq::text AND {no_index("queue_id")} = $queue_id::bigint
-           AND {no_text_index("state")} = 'locked' AND {worker_leases.lease_is_live_sql("$now::bigint")} AND job_id = ''
+         WHERE seq = ANY (ARRAY(SELECT jsonb_object_keys(:leases::text::jsonb)::bigint))
+           AND lock_token = (SELECT :leases::text::jsonb) ->> seq::text AND {no_index("queue_id")} = :queue_id::bigint
+           AND {no_text_index("state")} = 'locked' AND {worker_leases.lease_is_live_sql(":now::bigint")} AND job_id = ''
          ORDER BY seq FOR UPDATE),
     unfinished AS MATERIALIZED (
         SELECT followed.name, (
-            SELECT seq FROM mqlite_messages WHERE queue_id = (SELECT $queue_id::bigint) AND line = followed.name
+            SELECT seq FROM mqlite_messages WHERE queue_id = (SELECT :queue_id::bigint) AND line = followed.name
                AND seq NOT IN (SELECT seq FROM leased) ORDER BY seq LIMIT 1) AS first_seq
           FROM (SELECT DISTINCT line AS name FROM leased WHERE is_follower) AS followed),
     deleted AS (
         DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(
             SELECT seq FROM leased WHERE NOT is_follower
                 OR NOT EXISTS (SELECT FROM unfinished WHERE name = line AND first_seq < seq)))
-        RETURNING *, (SELECT retain_completed_ms > 0 FROM mqlite_queues WHERE id = $queue_id::bigint)
+        RETURNING *, (SELECT retain_completed_ms > 0 FROM mqlite_queues WHERE id = :queue_id::bigint)
             OR {finished.HAS_IDEMPOTENCY_KEY} AS is_retained),
     retained AS (
         INSERT INTO mqlite_finished (outcome, finished_at, {_RETAINED_COLUMNS})
-        SELECT 'completed', $now::bigint, {_RETAINED_COLUMNS} FROM deleted WHERE is_retained),
+        SELECT 'completed', :now::bigint, {_RETAINED_COLUMNS} FROM deleted WHERE is_retained),
     new_receipts AS (
         INSERT INTO mqlite_receipts (seq, digest, expires_at)
-        SELECT seq, convert_to(queue_id || ' ' || lock_token, 'UTF8'), $now::bigint + {receipts.RECEIPT_LIFETIME_MS}
+        SELECT seq, convert_to(queue_id || ' ' || lock_token, 'UTF8'), :now::bigint + {receipts.RECEIPT_LIFETIME_MS}
           FROM deleted {receipts.ON_CONFLICT_EXTEND}),
     failures AS (
         DELETE FROM mqlite_failures WHERE seq = ANY (ARRAY(
@@ -58,10 +58,9 @@ COMPLETE: Final = Sql.write(
     SELECT count(*), count(*) FILTER (WHERE {IS_SIMPLE_MESSAGE}), count(DISTINCT line) FILTER (WHERE head = 0),
            ARRAY(SELECT id FROM released)
       FROM deleted
-    HAVING set_config('mqlite.queue', $queue_id::bigint::text, true) || set_config('mqlite.groups',
+    HAVING set_config('mqlite.queue', :queue_id::bigint::text, true) || set_config('mqlite.groups',
         coalesce(array_agg(DISTINCT line) FILTER (WHERE line IS NOT NULL), '{{}}')::text, true) <> ''
-    """,
-    numbered=("leases", "queue_id", "now"),
+    """
 )
 """Leaves out a follower that would overtake an unfinished message. The general path releases it."""
 
@@ -74,11 +73,11 @@ PROMOTE: Final = Sql.write(f"""
     {fifo.PG_PROMOTE_TABLES.format(groups=_GROUPS)},
     skipped AS (
         INSERT INTO mqlite_follow_ups (kind, queue_id, name, due_at)
-        SELECT '{follow_ups.PROMOTE_GROUP_HEAD}', $1::bigint, name, $2::bigint FROM first
+        SELECT '{follow_ups.PROMOTE_GROUP_HEAD}', :queue_id::bigint, name, :retry_at::bigint FROM first
          WHERE place NOT IN (SELECT place FROM next) RETURNING 1)
     SELECT count(*), (SELECT count(*) FROM skipped) FROM promoted WHERE state = 'active'
 """)
-"""Parameters: the queue's id, and when to retry a group whose next message is locked."""
+"""`retry_at` says when to retry a group whose next message is locked."""
 
 
 class Result(NamedTuple):

@@ -94,8 +94,7 @@ def render(schema: str, sql: Sql, async_lease_commit: bool = False) -> RenderedS
         is_exclusive=sql.lock_mode == "exclusive",
         may_wait_for_row_lock=not never_waits,
         uses_jobs_table="mqlite_jobs" in text,
-        only_reads=sql.lock_mode == "no_lock"
-        or (sql.lock_mode == "advisory" and text.lstrip().startswith("SELECT")),
+        only_reads=not sql.writes and sql.lock_mode not in _ROW_LOCK_CLAUSES,
     )
 
 
@@ -138,7 +137,6 @@ def add_inserts(
     tables = []
     for number, step in enumerate(inserts):
         parts = split_insert(step.sql.text)
-        assert parts is not None
         types, values = columns.Columns.from_rows(step.rows)
         insert = columns.build_insert_sql(
             parts.before_values,

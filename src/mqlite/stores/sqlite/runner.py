@@ -72,7 +72,7 @@ class SqliteRunner(Driver):
         super().__init__(clock, names, get_due_time, effects)
 
     def _execute_statement(self, step: Statement) -> list[Row]:
-        if self.before_write is not None and not _only_reads(step.sql.text):
+        if self.before_write is not None and step.sql.writes:
             self._call_before_write_once()
         self._execute_with_params(step.sql.text, step.params)
         return self._fetchall()
@@ -114,7 +114,8 @@ class SqliteRunner(Driver):
         if self.before_write is not None:
             self._call_before_write_once()
         rows = step.rows
-        if len(rows) > 1 and (insert := split_insert(step.sql.text)):
+        if len(rows) > 1 and step.sql.merges_rows:
+            insert = split_insert(step.sql.text)
             # Each length is another prepared statement, so only a few lengths are used.
             for length in _INSERT_LENGTHS:
                 sql = (
@@ -125,7 +126,10 @@ class SqliteRunner(Driver):
                 for start in range(0, end, length):
                     self.execute(sql, [*chain.from_iterable(rows[start : start + length])])
                 rows = rows[end:]
-        self._executemany(step.sql.text, rows)
+        if _NUMBERED_PARAMS_NEED_DICT and "?1" in step.sql.text:
+            self._executemany(step.sql.text, map(_by_number, rows))
+        else:
+            self._executemany(step.sql.text, rows)
 
     def _handle_catalog_change(self, step: CatalogChanged) -> None:
         """Stores a new random catalog version in the database, which makes the other processes drop
@@ -168,9 +172,11 @@ class SqliteRunner(Driver):
 def _execute_with_params_in_dict(
     cursor: sqlite3.Cursor, sql: str, params: Sequence[Any]
 ) -> sqlite3.Cursor:
-    if "?1" in sql:
-        return cursor.execute(sql, {str(number): value for number, value in enumerate(params, 1)})
-    return cursor.execute(sql, params)
+    return cursor.execute(sql, _by_number(params) if "?1" in sql else params)
+
+
+def _by_number(params: Sequence[Any]) -> dict[str, Any]:
+    return {str(number): value for number, value in enumerate(params, 1)}
 
 
 def _is_single_statement(step: Statement | ExecuteMany | Insert) -> bool:
@@ -179,11 +185,6 @@ def _is_single_statement(step: Statement | ExecuteMany | Insert) -> bool:
         return True
     rows_per_statement = MAX_INSERT_ROWS if isinstance(step, Insert) else 1
     return len(step.rows) <= rows_per_statement
-
-
-@cache
-def _only_reads(sql: str) -> bool:
-    return sql.lstrip().startswith(("SELECT", "PRAGMA"))
 
 
 @cache

@@ -26,12 +26,9 @@ from mqlite.types.messages import MESSAGE_STATES
 from mqlite.types.queues import QueueStats
 
 COUNT_BY_STATE: Final = {
-    state: Sql.no_lock(f"SELECT {count_in_state_sql(state)}", numbered=("queue_id",))
-    for state in MESSAGE_STATES
+    state: Sql.no_lock(f"SELECT {count_in_state_sql(state)}") for state in MESSAGE_STATES
 }
-COUNT_ALL: Final = Sql.no_lock(
-    f"SELECT {', '.join(map(count_in_state_sql, MESSAGE_STATES))}", numbered=("queue_id",)
-)
+COUNT_ALL: Final = Sql.no_lock(f"SELECT {', '.join(map(count_in_state_sql, MESSAGE_STATES))}")
 """Counts the messages of every state in one statement. With a separate statement for each state, a
 message that changed its state between two statements could be missed."""
 

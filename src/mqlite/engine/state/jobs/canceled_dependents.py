@@ -92,10 +92,10 @@ SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
 kept."""
 SELECT_RETRYABLE: Final = Sql.no_lock(f"""
     SELECT j.seq FROM mqlite_jobs AS j
-     WHERE j.workflow = ?1 AND {_IS_IN_WORKFLOW}
+     WHERE j.workflow = ? AND {_IS_IN_WORKFLOW}
        AND 0 < (SELECT m.dead_lettered_at FROM mqlite_messages AS m WHERE m.seq = j.seq) LIMIT 1
 """)
-"""Returns a row if the workflow `?1` has a job that the user may retry, now or later.
+"""Returns a row if the workflow has a job that the user may retry, now or later.
 
 `dead_lettered_at` is set on a job's message when the job fails. The job can be retried for as long
 as that message exists. A job that is being retried still matches, because it may fail again.

@@ -38,7 +38,7 @@ SELECT_STATES: Final = Sql.no_lock(f"""
 """)
 SELECT_NEXT_FOR_SLOTS: Final = Sql.no_lock(f"""
     SELECT seq, {control_sql.pause_of("j")} FROM mqlite_jobs AS j
-     WHERE limit_key = ?1 AND phase = 'limited' ORDER BY priority DESC, seq LIMIT ?2
+     WHERE limit_key = ? AND phase = 'limited' ORDER BY priority DESC, seq LIMIT ?
 """)
 SELECT_HELD_AMONG: Final = Sql.no_lock(
     f"SELECT seq FROM mqlite_jobs AS j WHERE {in_list('seq')} AND {control_sql.is_held('j')}"
@@ -69,9 +69,7 @@ def _select_resumed_sql(kind: PauseKind) -> str:
     """
 
 
-SELECT_RESUMED: Final = Sql.no_lock(
-    "UNION ALL".join(map(_select_resumed_sql, PAUSE_TABLES)), numbered=("after",)
-)
+SELECT_RESUMED: Final = Sql.no_lock("UNION ALL".join(map(_select_resumed_sql, PAUSE_TABLES)))
 
 
 class _JobState(NamedTuple):

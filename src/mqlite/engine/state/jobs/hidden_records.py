@@ -27,7 +27,7 @@ CALL_DIGESTS: Final = "calls"
 _ERRORS_PER_READ: Final = 100
 
 _HAS_KEY: Final = "job_id = ? AND name = ? AND kind = ?"
-SAVE: Final = Sql.write("""
+SAVE: Final = Sql.insert("""
     INSERT INTO mqlite_checkpoints (job_id, name, kind, state, saved_at, value)
     VALUES (:job_id, :name, :kind, 'completed', :now, :value)
     ON CONFLICT (job_id, name, kind) DO UPDATE SET value = excluded.value

@@ -53,8 +53,7 @@ INSERT: Final = Sql.write(
     """
     INSERT INTO mqlite_job_notes (seq, kind, run, saved_at, data) VALUES (:seq, :kind, coalesce((
         SELECT id FROM mqlite_failures WHERE seq = :seq ORDER BY id DESC LIMIT 1), 0), :now, :data)
-""",
-    numbered=("seq", "kind", "now", "data"),
+"""
 )
 """A run has no id until it ends, so a note identifies it by the history row that precedes it."""
 KEEP_NEWEST: Final = Sql.write(
@@ -62,8 +61,7 @@ KEEP_NEWEST: Final = Sql.write(
     DELETE FROM mqlite_job_notes WHERE seq = :seq AND kind = :kind AND {no_index("id")} <= (
         SELECT id FROM mqlite_job_notes WHERE seq = :seq AND kind = :kind
          ORDER BY id DESC LIMIT 1 OFFSET :count)
-""",
-    numbered=("seq", "kind", "count"),
+"""
 )
 DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_notes WHERE {in_list('seq')}")
 SELECT_OF_KIND: Final = Sql.no_lock(

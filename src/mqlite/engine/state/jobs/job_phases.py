@@ -53,7 +53,7 @@ ACTIVATE: Final = Sql.write(f"""
 """)
 """Makes deferred messages active."""
 RECORD_HELD: Final = {
-    kind: Sql.write(
+    kind: Sql.insert(
         f"INSERT INTO {tables.held} ({tables.key}, held_seq) VALUES (?, ?) ON CONFLICT ({tables.key}, held_seq) DO NOTHING"
     )
     for kind, tables in control_sql.PAUSE_TABLES.items()

@@ -46,7 +46,7 @@ SHOWN_SQL: Final = f"""CASE WHEN j.keep_arguments = 0 THEN '' ELSE coalesce(
     (SELECT own.properties {_OWN_ROWS} AND own.properties <> '' LIMIT 1)) END"""
 """SQL for the properties that the job `j` shows, to be passed to `decode`."""
 
-INSERT: Final = Sql.write(
+INSERT: Final = Sql.insert(
     "INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)"
     " VALUES (:seq, :digest, :job_id, :properties)"
     " ON CONFLICT DO NOTHING"

@@ -42,10 +42,10 @@ _SEARCH_DEPTH: Final = 64
 SELECT_QUEUE_FRONT: Final = Sql.no_lock(f"""
     SELECT seq, sort_at, (SELECT j.limit_key FROM mqlite_jobs AS j WHERE j.seq = m.seq)
       FROM mqlite_messages AS m
-     WHERE queue_id = ?1 AND state = 'active' AND head = 1 AND priority = ?2 AND sort_at > 0
+     WHERE queue_id = ? AND state = 'active' AND head = 1 AND priority = ? AND sort_at > 0
      ORDER BY sort_at, seq LIMIT {_SEARCH_DEPTH}
 """)
-"""Selects the first messages of the queue `?1` that have the priority `?2`. The third column names
+"""Selects the first messages of a queue that have the given priority. The third column names
 the job's limit, if the job has a limit.
 
 `sort_at > 0` excludes messages that are ordered by `seq` alone, whose `sort_at` is always 0.

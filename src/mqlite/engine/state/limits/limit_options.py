@@ -14,7 +14,7 @@ from mqlite.types.jobs import OutJob
 
 _ROWS_PER_SWEEP: Final = 500
 
-INSERT: Final = Sql.write("""
+INSERT: Final = Sql.insert("""
     INSERT INTO mqlite_job_limits (seq, limit_key, share, counts_starts, started_slot)
     VALUES (:seq, :limit_key, :share, :counts_starts, 0)
 """)

@@ -26,7 +26,7 @@ _SHARE_OF_SLOT: Final = "coalesce(o.share, '')"
 _FROM_UNSTARTED: Final = f"""
       FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
       LEFT JOIN mqlite_job_limits AS o ON o.seq = s.seq
-     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active'
+     WHERE s.limit_key = ? AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active'
        AND s.attempts = m.delivery_count"""
 SELECT_UNSTARTED: Final = Sql.no_lock(
     f"SELECT m.sort_at, m.seq, m.queue_id, m.priority, {_SHARE_OF_SLOT} {_FROM_UNSTARTED}"

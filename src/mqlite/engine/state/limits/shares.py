@@ -49,7 +49,7 @@ SELECT_CURRENT: Final = Sql.no_lock(f"""
 SELECT_ENTRIES: Final = Sql.no_lock(
     f"SELECT seq, limit_key, queue_id, priority, share FROM mqlite_share_jobs WHERE {in_list('seq')}"
 )
-INSERT_ENTRY: Final = Sql.write(
+INSERT_ENTRY: Final = Sql.insert(
     "INSERT INTO mqlite_share_jobs (seq, limit_key, queue_id, priority, share)"
     " VALUES (:seq, :limit_key, :queue_id, :priority, :share)"
 )
@@ -58,27 +58,24 @@ SELECT_TURN_RANGE: Final = Sql.no_lock(
     f"""
     SELECT (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn LIMIT 1),
            (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn DESC LIMIT 1)
-""",
-    numbered=("limit_key", "queue_id", "priority"),
+"""
 )
 _INSERT_TURN: Final = """
     INSERT INTO mqlite_share_turns (limit_key, queue_id, priority, share, turn)
     VALUES (:limit_key, :queue_id, :priority, :share, :turn)
     ON CONFLICT (share, limit_key, queue_id, priority) DO"""
-ADD_TURN: Final = Sql.write(f"{_INSERT_TURN} NOTHING")
-SET_TURN: Final = Sql.write(f"{_INSERT_TURN} UPDATE SET turn = excluded.turn")
+ADD_TURN: Final = Sql.insert(f"{_INSERT_TURN} NOTHING")
+SET_TURN: Final = Sql.insert(f"{_INSERT_TURN} UPDATE SET turn = excluded.turn")
 DELETE_TURN: Final = Sql.write(
-    f"DELETE FROM mqlite_share_turns WHERE {_IN_ROTATION} AND share = :share",
-    numbered=("limit_key", "queue_id", "priority", "share"),
+    f"DELETE FROM mqlite_share_turns WHERE {_IN_ROTATION} AND share = :share"
 )
 SELECT_NEXT_SHARES: Final = Sql.no_lock("""
     SELECT limit_key, queue_id, priority, share FROM mqlite_share_turns
-     WHERE limit_key = ?1 AND queue_id = ?2 ORDER BY priority DESC, turn LIMIT ?3
+     WHERE limit_key = ? AND queue_id = ? ORDER BY priority DESC, turn LIMIT ?
 """)
 SELECT_OF_SHARE: Final = {
     scope: Sql.no_lock(
-        f"SELECT e.seq FROM mqlite_share_jobs AS e WHERE {condition} ORDER BY e.seq LIMIT :limit",
-        numbered=("limit_key", "queue_id", "priority", "share", "limit"),
+        f"SELECT e.seq FROM mqlite_share_jobs AS e WHERE {condition} ORDER BY e.seq LIMIT :limit"
     )
     for scope, condition in _IN_SHARE.items()
 }
@@ -88,7 +85,7 @@ SELECT_JOBS: Final = Sql.no_lock(
 SELECT_NEWEST_HOLDERS: Final = Sql.no_lock(f"""
     SELECT m.seq, m.queue_id, m.priority, m.sort_at
       FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
-     WHERE s.limit_key = ?1 AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active' ORDER BY {no_index("s.id")} DESC LIMIT ?2
+     WHERE s.limit_key = ? AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active' ORDER BY {no_index("s.id")} DESC LIMIT ?
 """)
 SELECT_ENTRIES_OF_HOLDERS: Final = Sql.no_lock(f"""
     SELECT seq, limit_key, queue_id, priority, {_SHARE_OF_JOB} FROM mqlite_jobs AS j

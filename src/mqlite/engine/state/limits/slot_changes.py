@@ -66,7 +66,7 @@ FLAG_IF_COUNTING_STARTS: Final = Sql.write(f"""
 DEFER: Final = Sql.write(
     f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {in_list('seq')}"
 )
-INSERT_SLOT: Final = Sql.write("""
+INSERT_SLOT: Final = Sql.insert("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (:limit_key, :seq, :per_ms, :attempts, :queue_id, :priority, :kept_until)
 """)

@@ -57,6 +57,7 @@ DELETE_EXPIRED_SLOTS: Final = Sql.with_advisory_lock(
     f"""
     DELETE FROM mqlite_slots WHERE {in_list("limit_key")} AND free_at <= ?
     """,
+    writes=True,
     key=LockKeySpec((), json_list_index=0, kind="engine", lists_full_names=True),
 )
 """Locks the given limit keys, and deletes their expired slot rows. The parameters are a JSON list
@@ -66,7 +67,7 @@ _USAGE: Final = f"""
            min({_if_occupied_sql("queue_id")}), max({_if_occupied_sql("queue_id")}), {_OVERRIDE_COLUMNS}
       FROM mqlite_slots WHERE limit_key = :key
 """
-SELECT_USAGE: Final = Sql.no_lock(_USAGE, numbered=("key",))
+SELECT_USAGE: Final = Sql.no_lock(_USAGE)
 """Selects these values for the key `:key`:
 
 - The number of slots that jobs hold. `count(seq)` skips the rows whose `seq` is NULL.
@@ -85,7 +86,6 @@ _NEXT_WAITING_JOB: Final = f"""
 """
 SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(
     _NEXT_WAITING_JOB,
-    numbered=("key",),
     postgres=f"""
     SELECT * FROM ({_NEXT_WAITING_JOB}) AS first_job LEFT JOIN LATERAL (
         SELECT *, (SELECT seq {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1 OFFSET 1)
@@ -100,24 +100,21 @@ To save round trips, the PostgreSQL version reads ahead if a job waits. It adds 
 `SELECT_USAGE`, and the `seq` of the second waiting job.
 """
 SELECT_STARTED: Final = Sql.no_lock(f"""
-    SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = ?1 AND s.per_ms = 0
+    SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = ? AND s.per_ms = 0
        AND {no_index("s.id")} = (SELECT o.started_slot FROM mqlite_job_limits AS o WHERE o.seq = s.seq)
 """)
 """Selects the holders whose start another row counts; see `starts.py`."""
 SELECT_WAITING: Final = Sql.no_lock(
-    f"SELECT {WAITING_COLUMNS} {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT :limit",
-    numbered=("key", "limit"),
+    f"SELECT {WAITING_COLUMNS} {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT :limit"
 )
-"""Selects the first `?2` waiting jobs of a key."""
+"""Selects the first waiting jobs of a key."""
 SELECT_WAITING_IN_QUEUE: Final = Sql.no_lock(
     f"SELECT {WAITING_COLUMNS} {_FROM_WAITING_JOBS} AND queue_id = :queue_id"
-    f" ORDER BY priority DESC, seq LIMIT :limit",
-    numbered=("key", "queue_id", "limit"),
+    f" ORDER BY priority DESC, seq LIMIT :limit"
 )
-"""Selects the first `?3` waiting jobs of a key in the queue `?2`."""
+"""Selects the first waiting jobs of a key in one queue."""
 SELECT_FIRST_WAITING_IN_LATER_QUEUES: Final = Sql.no_lock(
     _first_waiting_in_next_queue_sql(":after_queue_id"),
-    numbered=("key", "after_queue_id"),
     postgres=f"""
     WITH RECURSIVE first_jobs AS (
         ({_first_waiting_in_next_queue_sql(":after_queue_id")})
@@ -136,7 +133,7 @@ SELECT_UNSTARTED: Final = Sql.no_lock(f"""
     SELECT job.priority, -job.seq, job.queue_id, job.queue_name, {markers.reserved_until_sql("slot.")},
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
       FROM mqlite_slots AS slot CROSS JOIN mqlite_jobs AS job ON job.seq = slot.seq
-     WHERE slot.limit_key = ?1 AND slot.free_at IS NULL AND {no_index("job.forget_at")} = 0 AND slot.attempts = (
+     WHERE slot.limit_key = ? AND slot.free_at IS NULL AND {no_index("job.forget_at")} = 0 AND slot.attempts = (
         SELECT message.delivery_count FROM mqlite_messages AS message
          WHERE message.seq = slot.seq AND {no_text_index("message.state")} = 'active')
 """)

@@ -25,7 +25,7 @@ COUNTED_COLUMNS: Final = (
 _INSERT: Final = (
     "INSERT INTO mqlite_used_rates (slot_id, limit_key, counted_at, own_per_ms, forget_at)"
 )
-INSERT: Final = Sql.write(
+INSERT: Final = Sql.insert(
     f"{_INSERT} VALUES (:slot_id, :limit_key, :counted_at, :own_per_ms, :forget_at)"
     f" ON CONFLICT (slot_id) DO NOTHING"
 )
@@ -40,7 +40,7 @@ SELECT_NEWEST: Final = Sql.no_lock(f"""
     SELECT slot_id, counted_at, own_per_ms FROM mqlite_used_rates
      WHERE limit_key = ? AND {no_index("forget_at")} > ? ORDER BY counted_at DESC LIMIT {MAX_CONCURRENCY_OR_RATE}
 """)
-RESTORE_SLOT: Final = Sql.write("""
+RESTORE_SLOT: Final = Sql.insert("""
     INSERT INTO mqlite_slots (id, limit_key, attempts, per_ms, free_at)
     VALUES (:id, :limit_key, 0, :per_ms, :free_at)
     ON CONFLICT (id) DO UPDATE SET per_ms = excluded.per_ms, free_at = excluded.free_at
