@@ -9,9 +9,15 @@ from pathlib import Path
 from support import external
 
 ROOT = Path(__file__).parents[2]
-COMMITS = {"0.3.0": "4b009b6c", "0.4.0": "048507bf", "0.5.0": "b68517c2", "0.6.0": "338cd04d"}
-PREVIOUS = "0.6.0"
-COMPATIBLE = (PREVIOUS, "0.5.0")
+COMMITS = {
+    "0.3.0": "4b009b6c",
+    "0.4.0": "048507bf",
+    "0.5.0": "b68517c2",
+    "0.6.0": "338cd04d",
+    "0.7.0": "10ff6388",
+}
+PREVIOUS = "0.7.0"
+COMPATIBLE = (PREVIOUS, "0.6.0", "0.5.0")
 """The releases that can share a database with this version."""
 
 
