@@ -51,12 +51,10 @@ def list_failure_groups(
     """Returns the groups of similar failures. A long list ends with one group that sums up the
     rest."""
     yield from _check_queue_exists(request.queue)
-    groups, counted_at_ms = yield from database.recent_counts.group_failures(fresh=request.fresh)
-    matching = [
-        group
-        for group in groups
-        if request.queue in ("", group.queue) and request.task in ("", group.task)
-    ]
+    groups, counted_at_ms = yield from database.recent_counts.group_failures(
+        request.queue, fresh=request.fresh
+    )
+    matching = [group for group in groups if request.task in ("", group.task)]
     return [
         replace(group, counted_at_ms=counted_at_ms)
         for group in failure_groups.truncate_groups(matching)

@@ -6,7 +6,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from mqlite.clock import Clock
@@ -23,6 +22,7 @@ function itself is the cache key."""
 
 MIN_CACHED_ROWS: Final = 20_000
 """A result is cached only if its query scanned more than this many rows."""
+_MAX_FAILURE_COLLECTORS: Final = 100
 _MIN_REFRESH_AGE_MS: Final = 4_000
 _CHECK_FINISHED_MS: Final = 30_000
 _MAX_AGE_MS: Final = 60_000
@@ -61,11 +61,8 @@ class CountCache:
         self._entries: dict[CountQuery[Any], _CacheEntry] = {}
         self._refresh_threads: dict[object, threading.Thread] = {}
         self._finished_checked_ms = clock.elapsed()
-
-    @cached_property
-    def _failures(self) -> failure_groups.FailureCollector:
-        """Created on first use, so that a program that only sends does not import its module."""
-        return failure_groups.FailureCollector()
+        self._failure_collectors: dict[str, failure_groups.FailureCollector] = {}
+        """By queue, in the order of their creation. The empty name stands for all queues."""
 
     def get(self, query: CountQuery[T], *, fresh: bool = False) -> TransactionPlan[CountResult[T]]:
         """Returns the query's cached result, or runs the query if there is none or `fresh` is set.
@@ -86,10 +83,18 @@ class CountCache:
             self.refresh_finished_count()
         return counts
 
-    def group_failures(self, *, fresh: bool) -> TransactionPlan[CountResult[list[FailureGroup]]]:
-        if fresh:
-            self._failures.forget()
-        return self.get(self._failures.collect, fresh=fresh)
+    def group_failures(
+        self, queue: str = "", *, fresh: bool
+    ) -> TransactionPlan[CountResult[list[FailureGroup]]]:
+        collectors = self._failure_collectors
+        # After a fresh count, no request may get an older count of the same messages.
+        outdated = ([queue, ""] if queue else [*collectors]) if fresh else []
+        for name in outdated + [*collectors][:-_MAX_FAILURE_COLLECTORS]:
+            if old := collectors.pop(name, None):
+                self._entries.pop(old.collect, None)
+                self._refresh_threads.pop(old.collect, None)
+        collector = collectors.setdefault(queue, failure_groups.FailureCollector(queue))
+        return self.get(collector.collect, fresh=fresh)
 
     def refresh_finished_count(self) -> None:
         """Now and then, refreshes the database's stored count of finished jobs if that is due. A

@@ -46,6 +46,8 @@ Idioms in the SQL:
 - `in_list`, `no_index` and `no_text_index` are explained in `statements.py`. `IS TRUE` also only
   steers the planner.
 - `CROSS JOIN ... ON` is an ordinary join, whose tables SQLite must read in the written order.
+  `lookups.join` also fixes that order on PostgreSQL. Use it for every table that can be large.
+- `lookups.py` also has the conditions that find a queue's first rows, a group or a message id.
 - `(SELECT ... LIMIT 1) IS NOT NULL` means that such a row exists.
 """
 

@@ -67,7 +67,9 @@ _START, _MIDDLE, _END = "\x01\x02\x03"
 
 
 def dialects(sqlite: str, *, postgres: str) -> str:
-    """Returns a part of a statement that has a form for each database. Parts cannot be nested."""
+    """Returns a part of a statement that has a form for each database."""
+    sqlite = _choose_dialect(sqlite, for_postgres=False)
+    postgres = _choose_dialect(postgres, for_postgres=True)
     return f"{_START}{sqlite}{_MIDDLE}{postgres}{_END}"
 
 

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from mqlite.engine import lookups
 from mqlite.engine.messages.views.paging import FAILED_CONDITIONS
 from mqlite.engine.state import failure_causes
 from mqlite.engine.state.failure_history import IS_COUNTED_FAILURE_SQL
@@ -48,7 +49,7 @@ _MAX_KEPT_GROUPS: Final = 20_000
 SELECT_FAILING_QUEUES: Final = Sql.no_lock(
     "SELECT q.id, q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND ("
     + " OR ".join(
-        f"(SELECT seq FROM mqlite_messages WHERE queue_id = q.id AND {condition} ORDER BY seq LIMIT 1) > 0"
+        f"(SELECT seq FROM mqlite_messages WHERE {lookups.in_queue('q.id')} AND {condition} {lookups.by_seq()} LIMIT 1) > 0"
         for condition in FAILED_CONDITIONS.values()
     )
     + ")"
@@ -60,8 +61,8 @@ SELECT_FAILING: Final = {
              WHERE e.seq = m.seq AND e.{IS_COUNTED_FAILURE_SQL} AND e.error_type = f.error_type
                AND e.location = f.location AND (f.error_type <> '' OR e.error = f.error))
       FROM mqlite_messages AS m {failure_causes.JOIN_LATEST_FAILURE}
-     WHERE m.queue_id = ? AND {condition.replace("failure_count", "m.failure_count")} AND m.seq > ?
-     ORDER BY m.seq LIMIT ?
+     WHERE {lookups.in_queue("?", "m.")} AND {condition.replace("failure_count", "m.failure_count")} AND m.seq > ?
+     {lookups.by_seq("m.")} LIMIT ?
     """)
     for kind, condition in FAILED_CONDITIONS.items()
 }
@@ -104,20 +105,20 @@ class _KeptBlocks(NamedTuple):
 
 
 class FailureCollector:
-    """Collects the failure groups of one database. Concurrent calls are safe, because each replaces
-    the kept blocks as a whole."""
+    """Collects the failure groups of one queue, or of all. Concurrent calls are safe, because each
+    replaces the kept blocks as a whole."""
 
-    def __init__(self) -> None:
+    def __init__(self, queue: str = "") -> None:
+        self._queue = queue
         self._kept: _KeptBlocks | None = None
-
-    def forget(self) -> None:
-        self._kept = None
 
     def collect(self) -> TransactionPlan[tuple[list[FailureGroup], int]]:
         """Returns all failure groups, largest first, and the total number of their messages."""
         old = yield from self._blocks_without_new_failures()
         totals = _Totals(old.blocks)
         for queue_id, queue_name in (yield from _read(SELECT_FAILING_QUEUES).run()):
+            if self._queue not in ("", queue_name):
+                continue
             for kind, sql in SELECT_FAILING.items():
                 checksums = yield from _read(SELECT_CHECKSUMS[kind], queue_id).run()
                 blocks = [_Block(queue_id, kind, *row) for row in checksums]

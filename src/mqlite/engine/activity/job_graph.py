@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.jobs import job_selection
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.messages.views.browse import PeekCriteria
@@ -17,15 +17,15 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, operation
 
 SELECT_AWAITED: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.{markers.IS_CHILD} FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE {in_list("j.seq")}
 """)
 """Selects a job, a job that it waits for, and whether that is its child."""
 SELECT_WAITING: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.{markers.IS_CHILD} FROM mqlite_jobs AS a
-     CROSS JOIN mqlite_dependencies AS d ON d.after_id = a.job_id
-     CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+     {lookups.join("mqlite_dependencies AS d", "d.after_id = a.job_id")}
+     {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
      WHERE {in_list("a.seq")}
 """)
 """Selects the same columns, given the awaited jobs."""

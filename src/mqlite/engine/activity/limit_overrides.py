@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.jobs import checkpoints
@@ -90,7 +90,7 @@ SELECT_LARGEST_SHARES: Final = Sql.no_lock(
           FROM (SELECT seq, 0 AS running FROM mqlite_jobs WHERE limit_key = :key AND phase = 'limited'
                 UNION ALL
                 SELECT s.seq, CASE WHEN m.state = 'locked' THEN 1 ELSE 0 END
-                  FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
+                  FROM mqlite_slots AS s {lookups.join("mqlite_messages AS m", "m.seq = s.seq")}
                  WHERE s.limit_key = :key AND s.free_at IS NULL
                    AND {no_text_index("m.state")} IN ('locked', 'active')) AS jobs
         ) AS named GROUP BY share ORDER BY count(*) DESC, share LIMIT {_MAX_LISTED_SHARES}

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from mqlite.engine import lookups
 from mqlite.engine.jobs import job_selection
 from mqlite.engine.jobs.job_selection import Candidate
 from mqlite.engine.state.jobs import job_notes, waits
@@ -26,16 +27,16 @@ SELECT_ORIGINALS: Final = Sql.no_lock(f"""
 """The last column is true if the original was retried after its last rerun."""
 SELECT_FAILED_PARENTS: Final = Sql.no_lock(f"""
     SELECT child.seq, parent.seq FROM mqlite_jobs AS child
-     CROSS JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
+     {lookups.join("mqlite_jobs AS parent", "parent.job_id = child.parent_id")}
      WHERE {in_list("child.seq")} AND {no_text_index("parent.phase")} = 'failed'
        AND parent.enqueued_at <= child.enqueued_at
 """)
 SELECT_FATAL_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, child.seq FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id
-     CROSS JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
-     WHERE {in_list("j.seq")} AND c.fatal = 1 AND {waits.IS_LINK_OF_WAIT_SQL}
+     {lookups.join("mqlite_checkpoints AS c", "c.job_id = j.job_id")}
+     {lookups.join("mqlite_dependencies AS link", f"link.job_id = j.job_id AND {waits.IS_LINK_OF_WAIT_SQL}")}
+     {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
+     WHERE {in_list("j.seq")} AND c.fatal = 1
        AND {no_text_index("child.phase")} = 'failed'
 """)
 """Selects the children that are retried together with these jobs."""

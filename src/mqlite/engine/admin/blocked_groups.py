@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.state import fifo
 from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import OperationSteps, Statement, operation
@@ -16,7 +17,7 @@ _MAX_GROUP_CHARS: Final = 255
 
 _BLOCKING_HEADS: Final = f"""
     SELECT seq, queue_id, coalesce(line, '') AS line FROM mqlite_messages
-     WHERE queue_id = ? AND {fifo.IS_BLOCKING_SQL} AND {no_index("head")} = 1 ORDER BY seq
+     WHERE {lookups.in_queue("?")} AND {fifo.IS_BLOCKING_SQL} AND {no_index("head")} = 1 {lookups.by_seq()}
 """
 """The `coalesce` keeps SQLite from reading all grouped messages when it joins on `line`."""
 SELECT_BLOCKING_QUEUES: Final = Sql.no_lock("""
@@ -29,7 +30,7 @@ COUNT_BLOCKED: Final = Sql.no_lock(f"""
            count(CASE WHEN m.state NOT IN ('locked', 'dead_lettered') THEN 1 END),
            count(CASE WHEN m.state = 'active' THEN 1 END)
       FROM ({_BLOCKING_HEADS}) AS d
-     CROSS JOIN mqlite_messages AS m ON m.queue_id = d.queue_id AND m.line = d.line
+     {lookups.join("mqlite_messages AS m", lookups.in_group("d.queue_id", "d.line", "m."))}
 """)
 """Selects the numbers of `BlockedCounts`."""
 SELECT_FIRST_BLOCKED: Final = Sql.no_lock(f"""

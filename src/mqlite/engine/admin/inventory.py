@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from mqlite.engine import lookups
 from mqlite.engine.admin.blocked_groups import count_blocked
 from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
 from mqlite.engine.messages.views import queue_stats
@@ -21,17 +22,17 @@ QUEUES_PER_PAGE: Final = 64
 snapshot of the database for a long time. The store can switch to a newer snapshot only between two
 statements."""
 
-COUNT_LOCKED: Final = Sql.no_lock("""
+COUNT_LOCKED: Final = Sql.no_lock(f"""
     SELECT l.queue_id, l.number, l.ends, m.enqueued_at FROM (
         SELECT queue_id, count(*) AS number, min(seq) AS first, min(locked_until) AS ends
           FROM mqlite_messages WHERE state = 'locked' GROUP BY queue_id) AS l
-      JOIN mqlite_messages AS m ON m.seq = l.first
+     {lookups.join("mqlite_messages AS m", "m.seq = l.first")}
 """)
 """Selects a row for each queue that has locked messages. The columns are the queue's id, the count
 of locked messages, the earliest lease deadline, and when the first of them was enqueued."""
 _OLDEST_ACTIVE_COLUMNS: Final = ", ".join(
-    f"({sql.text.replace('?', 'q.id')})"
-    for index_range, sql in queue_stats.SELECT_OLDEST_CANDIDATES.items()
+    f"({sql})"
+    for index_range, sql in queue_stats.oldest_candidates_sql("q.id").items()
     if index_range != "locked"
 )
 """Subqueries that find when the oldest active message of the queue `q` was enqueued.

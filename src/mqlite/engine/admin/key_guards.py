@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from mqlite.engine.catalog import Queue, require_backing_queue
 from mqlite.engine.ids import decode_row_uuid
 from mqlite.engine.messages.claimed import ClaimedMessages
-from mqlite.engine.messages.delivery_lookup import HAS_UUID_LENGTH
+from mqlite.engine.messages.delivery_lookup import with_listed_ids_sql
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     Operation,
@@ -37,12 +37,9 @@ SELECT_JOB_IDS: Final = Sql.no_lock(f"""
     UNION ALL SELECT {_QUEUE_NAME}, seq, job_id FROM mqlite_jobs WHERE {in_list("seq", ":seqs")}
 """)
 """Reads both tables, because a job outlives its message."""
-_HAS_MESSAGE_ID: Final = (
-    f"{in_list('message_id', ':message_ids')} AND {HAS_UUID_LENGTH} AND queue_id = :queue_id"
-)
 SELECT_SEQS_BY_MESSAGE_ID: Final = Sql.no_lock(f"""
-    SELECT seq FROM mqlite_messages WHERE {_HAS_MESSAGE_ID}
-    UNION ALL SELECT seq FROM mqlite_finished WHERE {_HAS_MESSAGE_ID}
+    SELECT seq {with_listed_ids_sql("mqlite_messages")}
+    UNION ALL SELECT seq {with_listed_ids_sql("mqlite_finished")}
 """)
 
 

@@ -23,7 +23,7 @@ from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.schedules import schedules
 from mqlite.engine.state import fifo
 from mqlite.engine.state.limits import job_limits
-from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -89,8 +89,8 @@ _COUNT_LIMIT: Final = 1000
 COUNT_UP_TO_LIMIT: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"SELECT '{index_range}', count(*) FROM (SELECT 1 FROM mqlite_messages"
-        f" WHERE queue_id = :queue_id AND {condition} LIMIT {_COUNT_LIMIT + 1}) AS of_state"
-        for index_range, condition in INDEX_RANGE_CONDITIONS.items()
+        f" WHERE {in_range_order_sql(index_range, ':queue_id')} LIMIT {_COUNT_LIMIT + 1}) AS of_state"
+        for index_range in INDEX_RANGE_CONDITIONS
     )
 )
 """Counts a queue's messages by state, and returns rows of (state, count). Each count stops at

@@ -6,18 +6,19 @@ from typing import Final
 
 import msgspec
 
+from mqlite.engine import lookups
 from mqlite.engine.state import fifo
-from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, index_ranges
+from mqlite.engine.state.state_ranges import (
+    in_range_order_sql,
+    index_ranges,
+)
 from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import OperationSteps, Statement, bind
 from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerReport, served_queues
 
 _UNATTENDED_AFTER_MS: Final = 60_000
 _FIRST_WAITING: Final = (
-    *(
-        f"queue_id = q.id AND {INDEX_RANGE_CONDITIONS[name]} ORDER BY seq"
-        for name in index_ranges(["active"])
-    ),
+    *(in_range_order_sql(name, "q.id") for name in index_ranges(["active"])),
     "queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq",
     # While no process has the database open, a job stays scheduled after it is due.
     f"{no_index('queue_id')} = q.id AND state = 'scheduled' AND visible_at <= :since ORDER BY visible_at",
@@ -45,7 +46,7 @@ SELECT_UNKNOWN_TASKS: Final = Sql.no_lock(
      WHERE m.enqueued_at <= :since AND (
         SELECT f.error LIKE '{UNKNOWN_TASK_REASON_PREFIX}: %' AND f.failed_at <= :since
            AND f.failed_at >= coalesce((
-            SELECT c.saved_at FROM mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+            SELECT c.saved_at FROM mqlite_jobs AS j {lookups.join("mqlite_checkpoints AS c", "c.id = j.parked_in")}
              WHERE j.seq = m.seq), 0)
           FROM mqlite_failures AS f WHERE f.seq = m.seq ORDER BY f.id DESC LIMIT 1)
      GROUP BY q.name

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from mqlite.engine import lookups
 from mqlite.engine.jobs import job_arguments, job_tracking
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import control_sql, job_states
@@ -86,9 +87,9 @@ SELECT_GATHER: Final = Sql.no_lock(
     "SELECT id, children FROM mqlite_checkpoints WHERE job_id = ? AND name = ? AND kind = 'gather'"
 )
 """Selects the id of a job's gather, and its number of children."""
-SELECT_CHILD_SIZES: Final = Sql.no_lock("""
+SELECT_CHILD_SIZES: Final = Sql.no_lock(f"""
     SELECT a.seq, coalesce(length(a.result), 0), d.place
-      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+      FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE d.job_id = :job_id AND d.place >= :first_place AND d.place < :end_place
      ORDER BY d.place LIMIT :limit
 """)
@@ -107,7 +108,7 @@ SELECT_CHILD_STATES: Final = Sql.no_lock(f"""
            CASE WHEN j.forget_at = 0 THEN coalesce({control_sql.pause_of("j")},
                CASE WHEN j.limit_key <> '' AND {control_sql.paused_until("j.limit_key")} > :now THEN 'limit' END,
                (SELECT 'queue' FROM mqlite_queues AS q WHERE q.id = j.queue_id AND q.paused = 1)) END
-      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.after_id
+      FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS j", "j.job_id = d.after_id")}
      WHERE d.job_id = :job_id AND d.place >= :first_place AND d.place < :end_place ORDER BY d.place
 """)
 SELECT_CHILDREN: Final = Sql.no_lock(f"""

@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import job_enqueueing, job_predecessors
 from mqlite.engine.state.jobs import held_jobs, job_notes, job_properties, waits
@@ -21,6 +21,7 @@ from mqlite.engine.steps import (
     ExecuteMany,
     OperationSteps,
     Statement,
+    bind,
 )
 from mqlite.errors import InvalidArgument
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, PARENT_PROPERTY, Job, OutJob
@@ -52,9 +53,9 @@ LOCK_CYCLE_SEARCH: Final = Sql.with_advisory_lock(
 _SELECT_AWAITED_TEMPLATE: Final = f"""
     SELECT j.job_id, a.job_id, a.subject, m.queue_id, CASE WHEN m.head = 0 THEN m.line END, m.seq
       FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
-     CROSS JOIN mqlite_messages AS m ON m.seq = a.seq
+     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
+     {lookups.join("mqlite_messages AS m", "m.seq = a.seq")}
      WHERE {in_list("j.job_id")} AND {no_index("a.forget_at")} = 0 AND {{}}
 """
 SELECT_AWAITED: Final = (
@@ -71,7 +72,8 @@ of the awaited job only if another message comes first in it."""
 SELECT_WAITING_AHEAD: Final = Sql.no_lock(f"""
     SELECT job_id, subject FROM (
         SELECT job_id, subject, state FROM mqlite_messages
-         WHERE queue_id = ? AND line = ? AND seq < ? ORDER BY seq LIMIT {_FIFO_SEARCH_DEPTH}) AS ahead
+         WHERE {lookups.in_group(":queue_id", ":group")} AND seq < :before
+         {lookups.by_seq()} LIMIT {_FIFO_SEARCH_DEPTH}) AS ahead
      WHERE job_id <> '' AND state IN ('deferred', 'scheduled')
 """)
 
@@ -165,7 +167,8 @@ def check_no_deadlock(parent_id: str) -> OperationSteps[None]:
                     key = queue_id, group
                     last_in_group[key] = max(last_in_group.get(key, (0, "")), (seq, job_id))
         selects = tuple(
-            Statement(SELECT_WAITING_AHEAD, (*key, seq)) for key, (seq, _) in last_in_group.items()
+            bind(SELECT_WAITING_AHEAD, queue_id=queue_id, group=group, before=seq)
+            for (queue_id, group), (seq, _) in last_in_group.items()
         )
         row_lists = (yield selects) if selects else []
         for ((_, group), (_, waiter_id)), rows in zip(

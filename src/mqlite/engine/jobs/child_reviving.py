@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine import columns, markers
+from mqlite.engine import columns, lookups, markers
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import redriving
 from mqlite.engine.state.jobs import canceled_dependents, job_ending
@@ -38,14 +38,14 @@ LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
       FROM mqlite_jobs AS j
      WHERE {in_list("job_id")} AND {no_text_index("phase")} = 'canceled' AND (
         SELECT m.seq FROM mqlite_dependencies AS d
-         CROSS JOIN mqlite_jobs AS parent ON parent.job_id = d.job_id
-         CROSS JOIN mqlite_messages AS m ON m.seq = parent.seq
+         {lookups.join("mqlite_jobs AS parent", "parent.job_id = d.job_id")}
+         {lookups.join("mqlite_messages AS m", "m.seq = parent.seq")}
          WHERE d.after_id = j.job_id AND d.{markers.without_index(markers.IS_CHILD)} LIMIT 1) IS NOT NULL
 """)
 """Selects a `_CanceledChild` for each given job that has a parent which can still run."""
 SELECT_CANCELED_WITH_PARENT: Final = Sql.no_lock(f"""
     SELECT child.job_id FROM mqlite_dependencies AS d
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
      WHERE {in_list("d.job_id")} AND d.{markers.IS_CHILD}
        AND child.error = '{canceled_dependents.PARENT_CANCELED_ERROR}'
 """)

@@ -18,6 +18,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.jobs import checkpoints
 from mqlite.engine.state import delayed
 from mqlite.engine.state.jobs import waits
@@ -40,7 +41,7 @@ RESTART_FATAL_GATHERS: Final = Sql.write(f"""
 SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.queue_id, child.job_id, child.seq
       FROM mqlite_dependencies AS link
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
      WHERE link.job_id = ? AND link.place >= ? AND link.place < ?
        AND {no_text_index("child.phase")} NOT IN ('completed', 'canceled')
 """)
@@ -53,7 +54,7 @@ LOCK_AWAITING_ATTEMPT: Final = Sql.for_update(f"""
     SELECT job_id, seq, queue_id FROM mqlite_messages AS m
      WHERE {in_list("seq")} AND {no_text_index("state")} NOT IN ('locked', 'dead_lettered')
        AND (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id AND c.fatal = 1 LIMIT 1) IS NOT NULL
-       AND (SELECT j.seq FROM mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
+       AND (SELECT j.seq FROM mqlite_jobs AS j {lookups.join("mqlite_checkpoints AS c", "c.id = j.parked_in")}
              WHERE j.seq = m.seq
                AND ({no_text_index("j.phase")} = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at))) IS NULL
      ORDER BY seq
@@ -65,13 +66,13 @@ SELECT_CHILDREN_OF_OPEN_GATHERS: Final = Sql.no_lock(f"""
         cm.state = 'scheduled' AND cm.failure_count > 0 AND cm.visible_at <> coalesce(
             (SELECT w.due_at FROM mqlite_checkpoints AS w WHERE w.id = child.parked_in), 0))
       FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
-     CROSS JOIN mqlite_checkpoints AS c ON c.id = j.parked_in
-     CROSS JOIN mqlite_dependencies AS link ON link.job_id = j.job_id
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
-     CROSS JOIN mqlite_messages AS cm ON cm.seq = child.seq
+     {lookups.join("mqlite_messages AS m", "m.seq = j.seq")}
+     {lookups.join("mqlite_checkpoints AS c", "c.id = j.parked_in")}
+     {lookups.join("mqlite_dependencies AS link", f"link.job_id = j.job_id AND {waits.IS_LINK_OF_WAIT_SQL}")}
+     {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
+     {lookups.join("mqlite_messages AS cm", "cm.seq = child.seq")}
      WHERE {in_list("j.seq")} AND {no_text_index("m.state")} NOT IN ('locked', 'dead_lettered')
-       AND (c.state = 'waiting' OR c.fatal = 1) AND {waits.IS_LINK_OF_WAIT_SQL}
+       AND (c.state = 'waiting' OR c.fatal = 1)
        AND ({no_text_index("child.phase")} = 'failed' OR child.parked_in + cm.failure_count > 0)
 """)
 """Selects the children that have failed or may have children themselves, and whether each needs a

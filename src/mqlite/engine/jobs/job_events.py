@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.jobs import checkpoints, job_tracking
@@ -51,12 +51,12 @@ _IS_GATHERED: Final = f"""(SELECT d.place FROM mqlite_dependencies AS d WHERE d.
 """False once the job's parent is deleted, even if another job has the parent's id by now."""
 SELECT_PARENT: Final = Sql.no_lock(f"""
     SELECT parent.seq, parent.job_id, parent.parent_id FROM mqlite_jobs AS child
-     CROSS JOIN mqlite_jobs AS parent ON parent.job_id = child.parent_id
+     {lookups.join("mqlite_jobs AS parent", "parent.job_id = child.parent_id")}
      WHERE child.seq = ? AND {_IS_GATHERED}
 """)
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.seq, child.job_id FROM mqlite_dependencies AS d
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
      WHERE {in_list("d.job_id")} AND d.{markers.IS_CHILD} AND child.parent_id = d.job_id
 """)
 LOCK_ROOT_AND_SELECT_LAST: Final = Sql.with_advisory_lock(
@@ -118,7 +118,7 @@ SELECT_LATEST_OF_JOBS: Final = Sql.no_lock(f"""
 SELECT_EVENTS: Final = Sql.no_lock(f"""
     SELECT e.id, e.data, j.job_id, e.attempt, e.run, e.event_id, e.emitted_at,
            (SELECT s.step_name FROM mqlite_event_steps AS s WHERE s.id = e.id)
-      FROM mqlite_task_events AS e CROSS JOIN mqlite_jobs AS j ON j.seq = e.seq
+      FROM mqlite_task_events AS e {lookups.join("mqlite_jobs AS j", "j.seq = e.seq")}
      WHERE {in_list("e.id")} ORDER BY e.id
 """)
 

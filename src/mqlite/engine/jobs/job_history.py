@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.jobs import checkpoint_listing, checkpoints
 from mqlite.engine.messages import settle
@@ -34,9 +35,9 @@ SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
     SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1)
       FROM mqlite_messages AS m WHERE seq = ? AND lock_token = ?
 """)
-SELECT_CHILD_SIZES: Final = Sql.no_lock("""
+SELECT_CHILD_SIZES: Final = Sql.no_lock(f"""
     SELECT a.seq, coalesce(length(a.result), 0), d.place
-      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+      FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE d.job_id = :job_id AND d.place >= :first_place AND d.place < :end_place
      ORDER BY d.place DESC LIMIT :limit
 """)

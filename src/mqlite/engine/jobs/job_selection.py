@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine import content, markers
+from mqlite.engine import content, lookups, markers
 from mqlite.engine.jobs.job_conditions import JobConditions
 from mqlite.engine.jobs.job_insertion import MAX_SUBJECT_CHARS
 from mqlite.engine.jobs.job_tracking import JOBS_WITH_MESSAGES
@@ -60,8 +60,8 @@ SELECT_WORKFLOW: Final = Sql.no_lock(
 )
 SELECT_CREATED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.seq, child.parked_in FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = d.after_id
+     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
      WHERE {in_list("j.seq")} AND d.{markers.IS_CHILD} AND child.parent_id = j.job_id
 """)
 

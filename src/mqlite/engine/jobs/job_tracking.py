@@ -8,7 +8,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.jobs import job_arguments
 from mqlite.engine.messages import settle
@@ -55,7 +55,9 @@ _FIELD_SQL: Final = {
 }
 """The SQL for each field of `Job` that both listings and single lookups return."""
 JOB_COLUMNS: Final = ", ".join(_FIELD_SQL.values())
-JOBS_WITH_MESSAGES: Final = "mqlite_jobs AS j LEFT JOIN mqlite_messages AS m ON m.seq = j.seq"
+JOBS_WITH_MESSAGES: Final = (
+    f"mqlite_jobs AS j {lookups.join('mqlite_messages AS m', 'm.seq = j.seq', left=True)}"
+)
 
 _OPERATOR_COLUMNS: Final = f"""
     CASE WHEN j.forget_at = 0 THEN (SELECT q.paused FROM mqlite_queues AS q WHERE q.id = j.queue_id) END,
@@ -77,7 +79,7 @@ SELECT_PREDECESSORS: Final = Sql.no_lock(
 )
 """Selects the ids of a job's predecessors, in order."""
 COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock(f"""
-    SELECT count(*) FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+    SELECT count(*) FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE d.job_id = ? AND d.{markers.IS_CHILD} AND {no_index("a.forget_at")} = 0
 """)
 LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""

@@ -8,7 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from mqlite.engine import content, markers
+from mqlite.engine import content, lookups, markers
 from mqlite.engine.effects import MessagesReady
 from mqlite.engine.jobs import debouncing, job_tracking
 from mqlite.engine.messages import send
@@ -38,11 +38,11 @@ _MAX_TIME_MS: Final = 2**47
 LOCK_MESSAGE: Final = Sql.for_update(
     "SELECT seq FROM mqlite_messages WHERE seq = (SELECT j.seq FROM mqlite_jobs AS j WHERE j.job_id = ?)"
 )
-SELECT_KEYS_AND_WAIT: Final = Sql.no_lock("""
+SELECT_KEYS_AND_WAIT: Final = Sql.no_lock(f"""
     SELECT j.unique_key || j.former_key || j.debounce_key, (
         SELECT c.name FROM mqlite_checkpoints AS c WHERE c.id = j.parked_in
            AND (j.phase = 'blocked' OR (m.state = 'scheduled' AND m.visible_at = c.due_at)))
-      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE j.seq = ?
+      FROM mqlite_jobs AS j {lookups.join("mqlite_messages AS m", "m.seq = j.seq")} WHERE j.seq = ?
 """)
 SELECT_CONTENT: Final = Sql.no_lock(
     f"SELECT {content.BODY_SQL}, {content.PROPERTIES_SQL}, content_type, payload_id FROM mqlite_messages WHERE seq = ?"

@@ -24,7 +24,7 @@ _UPSERT: Final = """
     ON CONFLICT (name) DO UPDATE SET finished_at = excluded.finished_at, claimed_until = excluded.claimed_until
 """
 STORE: Final = Sql.insert(_UPSERT)
-STORE_IF_UNCHANGED: Final = Sql.insert(f"""{_UPSERT}
+STORE_IF_UNCHANGED: Final = Sql.write(f"""{_UPSERT}
      WHERE mqlite_cleanups.finished_at = :seen_finished_at
        AND mqlite_cleanups.claimed_until = :seen_claimed_until RETURNING name
 """)

@@ -20,7 +20,7 @@ from mqlite.engine.state.jobs import (
 )
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
     GET_TIME,
@@ -154,20 +154,16 @@ def delete_receipts_chunk(
 SELECT_DELETED_QUEUE: Final = Sql.no_lock("""
     SELECT id FROM mqlite_queues WHERE deleted_at IS NOT NULL ORDER BY id LIMIT 1
 """)
-_NOT_LOCKED_CONDITIONS: Final = [
-    condition for state, condition in INDEX_RANGE_CONDITIONS.items() if state != "locked"
-]
-"""SQL conditions on a message's state, each of which matches one index. Together they cover every
-state except "locked". A deleted queue has no locked messages, because deleting it ended their
-leases."""
+_UNLOCKED_RANGES: Final = [name for name in INDEX_RANGE_CONDITIONS if name != "locked"]
 SELECT_QUEUE_MESSAGES: Final = Sql.no_lock(
     " UNION ALL ".join(
         f"""SELECT * FROM (SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-         WHERE queue_id = :queue_id AND {condition} LIMIT :limit) AS of_state"""
-        for condition in _NOT_LOCKED_CONDITIONS
+         WHERE {in_range_order_sql(name, ":queue_id")} LIMIT :limit) AS of_state"""
+        for name in _UNLOCKED_RANGES
     )
 )
-"""Selects some of a queue's messages, as the fields of `MessageRef`."""
+"""Selects some of a deleted queue's messages, as the fields of `MessageRef`. None is locked, because
+deleting the queue ended their leases."""
 DELETE_QUEUE_RECORDS: Final = (
     Sql.write("""DELETE FROM mqlite_dedup WHERE queue_id = :queue_id AND key IN (
         SELECT key FROM mqlite_dedup WHERE queue_id = :queue_id LIMIT :limit) RETURNING 1"""),
@@ -188,7 +184,7 @@ def clear_deleted_queue(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
         return 0
     [(queue_id,)] = queue_rows
 
-    limit_per_condition = max(limit // len(_NOT_LOCKED_CONDITIONS), 1)
+    limit_per_condition = max(limit // len(_UNLOCKED_RANGES), 1)
     message_rows = yield bind(SELECT_QUEUE_MESSAGES, queue_id=queue_id, limit=limit_per_condition)
     if messages := [MessageRef(*row) for row in message_rows]:
         # Large messages can make the chunk too big for one transaction.

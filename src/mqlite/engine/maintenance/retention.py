@@ -16,6 +16,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.catalog import Queue, all_queues
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import chunks, first_due, removal
@@ -43,22 +44,22 @@ _MAY_BE_DELETED: Final = f"""
 """
 """Spares the dead letters whose age counts from a later time than their send, those that have failed
 recently, and those in a FIFO group. `_cutoffs` returns its parameters."""
-SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock("""
+SELECT_FIRST_WITHIN_MAX_AGE: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at >= ? ORDER BY seq LIMIT 1
+     WHERE {lookups.in_queue("?")} AND state = 'dead_lettered' AND enqueued_at >= ? {lookups.by_seq()} LIMIT 1
 """)
 """Selects the first dead letter that was enqueued at or after the cutoff time."""
 SELECT_LAST_TOO_OLD: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = :queue_id AND state = 'dead_lettered' AND seq < :before_seq AND enqueued_at < :due_before
+     WHERE {lookups.in_queue(":queue_id")} AND state = 'dead_lettered' AND seq < :before_seq AND enqueued_at < :due_before
        AND {_MAY_BE_DELETED}
-     ORDER BY seq DESC LIMIT 1
+     {lookups.by_seq(order="DESC")} LIMIT 1
 """)
 """Selects the last dead letter that has a lower sequence number than the given one, and was
 enqueued before the cutoff time."""
-SELECT_NEWEST_OVER_COUNT: Final = Sql.no_lock("""
+SELECT_NEWEST_OVER_COUNT: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1 OFFSET ?
+     WHERE {lookups.in_queue("?")} AND state = 'dead_lettered' {lookups.by_seq(order="DESC")} LIMIT 1 OFFSET ?
 """)
 """Skips the given number of newest dead letters, and selects the next one."""
 SELECT_NEWEST_OVER_BYTES: Final = Sql.no_lock("""
@@ -71,8 +72,8 @@ SELECT_NEWEST_OVER_BYTES: Final = Sql.no_lock("""
 exceeds the limit."""
 SELECT_DEAD_UP_TO: Final = Sql.skip_locked(f"""
     SELECT {MESSAGE_REF_COLUMNS} FROM mqlite_messages
-     WHERE queue_id = :queue_id AND state = 'dead_lettered' AND seq <= :last_seq AND {_MAY_BE_DELETED}
-     ORDER BY seq LIMIT :limit
+     WHERE {lookups.in_queue(":queue_id")} AND state = 'dead_lettered' AND seq <= :last_seq AND {_MAY_BE_DELETED}
+     {lookups.by_seq()} LIMIT :limit
 """)
 
 

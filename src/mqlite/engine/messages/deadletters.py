@@ -19,6 +19,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.durations import MAX_MS
+from mqlite.engine import lookups
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import dependents
@@ -51,14 +52,14 @@ CHUNK_ROWS: Final = 500
 _MAX_PREVIEWED_JOBS: Final = 10_000
 """A preview looks for the dependent jobs of only this many dead letters."""
 
-SELECT_LAST_DEAD: Final = Sql.no_lock("""
+SELECT_LAST_DEAD: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' ORDER BY seq DESC LIMIT 1
+     WHERE {lookups.in_queue("?")} AND state = 'dead_lettered' {lookups.by_seq(order="DESC")} LIMIT 1
 """)
 SELECT_DEAD: Final = Sql.skip_locked(f"""
     SELECT {MESSAGE_REF_COLUMNS}, enqueued_at, group_id FROM mqlite_messages
-     WHERE queue_id = :queue_id AND state = 'dead_lettered' AND seq > :after_seq AND seq <= :last_seq
-     ORDER BY seq LIMIT :limit
+     WHERE {lookups.in_queue(":queue_id")} AND state = 'dead_lettered' AND seq > :after_seq AND seq <= :last_seq
+     {lookups.by_seq()} LIMIT :limit
 """)
 """Locks the next dead letters, and selects the fields of `LockedDeadLetter`."""
 
@@ -72,9 +73,9 @@ COUNT_CHOSEN: Final = Sql.no_lock(f"""
      WHERE {in_list("seq")} AND queue_id = ? AND state = 'dead_lettered'
        AND enqueued_at < ?
 """)
-SELECT_DEAD_JOBS: Final = Sql.no_lock("""
+SELECT_DEAD_JOBS: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'dead_lettered' AND enqueued_at < ? ORDER BY seq LIMIT ?
+     WHERE {lookups.in_queue("?")} AND state = 'dead_lettered' AND enqueued_at < ? {lookups.by_seq()} LIMIT ?
 """)
 SELECT_CHOSEN_DEAD_JOBS: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_messages

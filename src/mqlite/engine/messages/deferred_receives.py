@@ -10,7 +10,7 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine import columns
+from mqlite.engine import columns, lookups
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LEASE_EXPIRY_DUE, WorkDue
 from mqlite.engine.messages.claim_sql import (
@@ -56,10 +56,10 @@ not held by a pause.
 SELECT_IN_BUSY_GROUP: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages AS m
      WHERE {in_list("seq")} AND ({fifo.overtaken_seq_sql("m")} IS NOT NULL OR (
-        SELECT h.state FROM mqlite_messages AS h WHERE h.queue_id = m.queue_id AND h.line = m.line
-         ORDER BY h.seq LIMIT 1) = 'locked' OR (
-        SELECT d.seq FROM mqlite_messages AS d WHERE d.queue_id = m.queue_id AND d.line = m.line
-           AND d.seq < m.seq AND {no_text_index("d.state")} = 'dead_lettered' ORDER BY d.seq LIMIT 1) IS NOT NULL)
+        SELECT h.state FROM mqlite_messages AS h WHERE {lookups.in_group("m.queue_id", "m.line", "h.")}
+         {lookups.by_seq("h.")} LIMIT 1) = 'locked' OR (
+        SELECT d.seq FROM mqlite_messages AS d WHERE {lookups.in_group("m.queue_id", "m.line", "d.")}
+           AND d.seq < m.seq AND {no_text_index("d.state")} = 'dead_lettered' {lookups.by_seq("d.")} LIMIT 1) IS NOT NULL)
 """)
 """Selects those of the given messages whose FIFO group has a leased message or an earlier dead letter."""
 

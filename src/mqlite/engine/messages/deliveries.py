@@ -3,7 +3,7 @@
 The database identifies a message by its sequence number, `seq`. The API identifies a message by a
 UUID, which is one of two kinds:
 
-- A *stored id* is in the row's `message_id` column. The SQL condition `HAS_UUID_LENGTH` restricts a
+- A *stored id* is in the row's `message_id` column. The SQL condition `with_listed_ids_sql` restricts a
   query to the rows that can have such an id.
 - A *derived id* encodes the sequence number. A message gets a derived id if its row has no UUID.
 """
@@ -21,10 +21,10 @@ from mqlite.engine.ids import decode_row_uuid
 from mqlite.engine.messages import receive, redriving, settle
 from mqlite.engine.messages.claimed import ClaimedMessages
 from mqlite.engine.messages.delivery_lookup import (
-    HAS_UUID_LENGTH,
     FoundDelivery,
     find_delivery_by_seq,
     require_delivery,
+    with_listed_ids_sql,
 )
 from mqlite.engine.messages.views import readiness
 from mqlite.engine.state import (
@@ -34,7 +34,7 @@ from mqlite.engine.state import (
     text_truncation,
 )
 from mqlite.engine.state.message_refs import MessageRef
-from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.statements import Sql, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     FinalStatement,
@@ -53,12 +53,11 @@ DEFAULT_ERROR: Final = "delivery negatively acknowledged"
 """The error that is recorded if the subscriber gives none."""
 
 SELECT_HELD: Final = Sql.for_update(f"""
-    SELECT message_id, lock_token, {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages
-     WHERE {in_list("message_id")} AND {HAS_UUID_LENGTH}
-       AND queue_id = ? AND state = 'locked' AND locked_until > ?
+    SELECT message_id, lock_token, {retries.FAILED_MESSAGE_COLUMNS} {with_listed_ids_sql("mqlite_messages")}
+       AND {no_text_index("state")} = 'locked' AND locked_until > :now
 """)
 """Selects and locks the rows of the leased messages with the given stored ids. Expired leases do
-not count. Parameters: the ids, the queue id and the current time."""
+not count."""
 EXTEND_LEASE: Final = Sql.write(
     """
     UPDATE mqlite_messages SET locked_until = min(locked_until + :extension_ms, :latest_deadline)
@@ -69,9 +68,8 @@ EXTEND_LEASE: Final = Sql.write(
     only_changes_leases=True,
 )
 SELECT_SEQS_BY_ID: Final = Sql.no_lock(f"""
-    SELECT message_id, max(seq) FROM mqlite_messages
-     WHERE {in_list("message_id")} AND {HAS_UUID_LENGTH}
-       AND queue_id = ? GROUP BY message_id
+    SELECT message_id, max(seq) {with_listed_ids_sql("mqlite_messages")}
+       GROUP BY message_id
 """)
 """Selects the sequence number for each of the given stored ids. If several messages have the same
 id, the latest message is chosen."""
@@ -304,7 +302,7 @@ def _lock_leased_rows(
     """
     requested = {(item.message_id, item.token) for item in items}
     message_ids = json.dumps([item.message_id for item in items])
-    rows = yield Statement(SELECT_HELD, (message_ids, queue.id, now))
+    rows = yield bind(SELECT_HELD, message_ids=message_ids, queue_id=queue.id, now=now)
     return {
         (message_id, token): tuple(message_columns)
         for message_id, token, *message_columns in rows
@@ -362,7 +360,7 @@ def redrive(
     twice, its second result is False. Raises NotFound if the subscription does not exist."""
     queue = yield from require_backing_queue(topic, subscription)
     ids = [*message_ids]
-    rows = yield Statement(SELECT_SEQS_BY_ID, (json.dumps(ids), queue.id))
+    rows = yield bind(SELECT_SEQS_BY_ID, message_ids=json.dumps(ids), queue_id=queue.id)
     seq_by_id: dict[str, int] = dict(rows)
     # Decode each derived id, and look up each stored id. An unknown id gets the sequence number 0,
     # which no message has.

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.catalog import Queue
 from mqlite.engine.ids import decode_row_uuid, encode_row_uuid, is_uuid
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
@@ -28,10 +29,15 @@ WAITING_STATES: Final = ("active", "scheduled", "deferred")
 """The states of a queued delivery that is neither leased nor a dead letter."""
 DEAD_LETTERED_AT_SQL: Final = "CASE WHEN state = 'dead_lettered' THEN dead_lettered_at ELSE 0 END"
 """SQL for the time at which a message became a dead letter, or 0 if it is not one now."""
-HAS_UUID_LENGTH: Final = "message_id <> '' AND length(message_id) = 36"
-"""The SQL condition that the id has the length of a UUID. `message_id <> ''` looks redundant, but
-the index of message ids leaves out empty ids, and the query planner needs this term to use it."""
-MESSAGE_ID_CONDITION: Final = f"message_id = :message_id AND {HAS_UUID_LENGTH}"
+_HAS_UUID_LENGTH: Final = "length(message_id) = 36"
+MESSAGE_ID_CONDITION: Final = f"{lookups.has_message_id(':message_id')} AND {_HAS_UUID_LENGTH}"
+
+
+def with_listed_ids_sql(table: str) -> str:
+    """Returns the FROM and WHERE clauses for the deliveries in `:queue_id` that `:message_ids` lists."""
+    is_listed = lookups.has_listed_message_id(table, ":message_ids", ":queue_id")
+    return f"FROM {table} WHERE {is_listed} AND {_HAS_UUID_LENGTH}"
+
 
 LOCK_QUEUED_BY_ID: Final = Sql.for_update(f"""
     SELECT seq, state, lock_token, {MESSAGE_REF_COLUMNS} FROM mqlite_messages

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
 
@@ -55,7 +55,7 @@ _IS_UNNEEDED_CHILD: Final = f"""job.parent_id <> ''
     AND (SELECT parent.seq FROM mqlite_jobs AS parent
           WHERE parent.job_id = job.parent_id AND {no_text_index("parent.phase")} = 'canceled') IS NOT NULL
     AND (SELECT other.seq FROM mqlite_dependencies AS link
-          CROSS JOIN mqlite_jobs AS other ON other.job_id = link.job_id
+          {lookups.join("mqlite_jobs AS other", "other.job_id = link.job_id")}
           WHERE link.after_id = job.job_id AND link.{markers.without_index(markers.IS_CHILD)}
             AND {no_text_index("other.phase")} <> 'canceled' LIMIT 1) IS NULL"""
 """The SQL condition that the parent of `job` was canceled, and that no other job gathers it."""
@@ -83,7 +83,7 @@ so the query also accepts a job that never ran and whose error names a predecess
 """
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT job.job_id, link.after_id FROM mqlite_jobs AS job
-     CROSS JOIN mqlite_dependencies AS link ON link.job_id = job.job_id
+     {lookups.join("mqlite_dependencies AS link", "link.job_id = job.job_id")}
      WHERE {_IS_CANCELED_IN_WORKFLOWS}
 """)
 """Selects a pair (job's id, predecessor's id) for each dependency of a canceled job in the given
@@ -92,8 +92,8 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
     SELECT job.job_id FROM mqlite_jobs AS job
      WHERE {in_list("job.seq")} AND (
         SELECT new_job.seq FROM mqlite_dependencies AS link
-         CROSS JOIN mqlite_dependencies AS new_link ON new_link.after_id = link.after_id
-         CROSS JOIN mqlite_jobs AS new_job ON new_job.job_id = new_link.job_id
+         {lookups.join("mqlite_dependencies AS new_link", "new_link.after_id = link.after_id")}
+         {lookups.join("mqlite_jobs AS new_job", "new_job.job_id = new_link.job_id")}
          WHERE link.job_id = job.job_id
            AND {no_index("new_job.seq")} > {_kept_message_sql("redriven_after")}
            AND {no_index("new_job.queue_id")} = job.queue_id

@@ -24,7 +24,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine import content
+from mqlite.engine import content, lookups
 from mqlite.engine.content import ContentColumns, encode_properties
 from mqlite.engine.statements import LockKeySpec, Sql
 from mqlite.engine.steps import (
@@ -35,9 +35,9 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.messages import TRACE_PROPERTIES, MessageData, OutMessage, Publication
 
-_SELECT_PAYLOAD_OF_COPY: Final = """
-    SELECT d.payload_id FROM {table} AS d
-     WHERE d.message_id = wanted.message_id AND d.message_id <> ''
+_SELECT_PAYLOAD_OF_COPY: Final = f"""
+    SELECT d.payload_id FROM {{table}} AS d
+     WHERE {lookups.has_message_id("wanted.value", "d.")}
        AND (SELECT k.fingerprint FROM mqlite_payloads AS k WHERE k.id = d.payload_id) IS NOT NULL
        AND (SELECT q.id FROM mqlite_queues AS q WHERE q.id = d.queue_id AND q.deleted_at IS NULL) IS NOT NULL LIMIT 1"""
 _EARLIER_PAYLOAD_ID: Final = f"""coalesce(
@@ -46,11 +46,11 @@ _EARLIER_PAYLOAD_ID: Final = f"""coalesce(
 SELECT_EARLIER_PUBLICATIONS: Final = Sql.with_advisory_lock(
     f"""
     SELECT wanted.value, p.id, p.fingerprint, p.scheduled_at FROM json_each(?) AS wanted
-     CROSS JOIN mqlite_payloads AS p ON p.id = {_EARLIER_PAYLOAD_ID.replace("wanted.message_id", "wanted.value")}
+     CROSS JOIN mqlite_payloads AS p ON p.id = {_EARLIER_PAYLOAD_ID}
     """,
     key=LockKeySpec(parameter_indexes=(), json_list_index=0, lists_full_names=True),
     postgres=f"""
-    SELECT wanted.message_id, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb))) AS wanted (message_id)
+    SELECT wanted.value, p.* FROM unnest(ARRAY(SELECT jsonb_array_elements_text(?::text::jsonb))) AS wanted (value)
      CROSS JOIN LATERAL (
         SELECT id, fingerprint, scheduled_at FROM mqlite_payloads WHERE id = {_EARLIER_PAYLOAD_ID} OFFSET 0) AS p
     """,

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mqlite.durations import MAX_MS
-from mqlite.engine import columns, filters, markers
+from mqlite.engine import columns, filters, lookups, markers
 from mqlite.engine.catalog import Queue
 from mqlite.engine.messages import insertion, replay_dedup
 from mqlite.engine.messages.send import ESTIMATED_ROW_BYTES
@@ -39,8 +39,8 @@ _FILTER_SECONDS: Final = 0.2
 _UNCOUNTED: Final = -1
 
 SELECT_ENDS: Final = Sql.no_lock(f"""
-    SELECT (SELECT payload_id FROM mqlite_finished WHERE {IN_HISTORY_SQL} ORDER BY seq LIMIT 1),
-           (SELECT payload_id FROM mqlite_finished WHERE {IN_HISTORY_SQL} ORDER BY seq DESC LIMIT 1)
+    SELECT (SELECT payload_id FROM mqlite_finished WHERE {IN_HISTORY_SQL} {lookups.by_seq()} LIMIT 1),
+           (SELECT payload_id FROM mqlite_finished WHERE {IN_HISTORY_SQL} {lookups.by_seq(order="DESC")} LIMIT 1)
 """)
 COUNT_PERIOD: Final = Sql.no_lock(f"""
     SELECT count(*), min({no_index("seq")}), max({no_index("seq")}) FROM mqlite_finished
@@ -52,9 +52,9 @@ COUNT_REST: Final = Sql.no_lock(f"""
 """)
 KEEP_EARLIER_HEADS: Final = Sql.no_lock(
     "SELECT '' WHERE :groups IS NULL AND :queue_id = :before_seq",
-    postgres="""
+    postgres=f"""
     SELECT value FROM jsonb_array_elements_text(:groups::text::jsonb) AS value, LATERAL (
-        SELECT FROM mqlite_messages WHERE queue_id = :queue_id AND line = value AND head = 1
+        SELECT FROM mqlite_messages WHERE {lookups.is_head_of(":queue_id", "value")}
            AND seq + 0 < :before_seq AND state <> 'locked' FOR KEY SHARE SKIP LOCKED) AS earlier
     """,
 )
@@ -64,7 +64,7 @@ SELECT_CHUNK: Final = Sql.no_lock(f"""
     SELECT {topic_history.SIZED_NUMBER_COLUMNS}, body_size FROM mqlite_finished
      WHERE {IN_HISTORY_SQL} AND seq > :after_seq AND seq <= :last_seq
        AND {no_index("finished_at")} >= :since AND {no_index("finished_at")} <= :until
-     ORDER BY seq LIMIT :limit
+     {lookups.by_seq()} LIMIT :limit
 """)
 CREATE_SEQUENCE_ROW: Final = Sql.write(
     """

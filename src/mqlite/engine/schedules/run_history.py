@@ -15,7 +15,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mqlite.durations import MAX_MS
-from mqlite.engine import catalog, markers
+from mqlite.engine import catalog, lookups, markers
 from mqlite.engine.ids import encode_row_uuid
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.schedules import schedules
@@ -40,20 +40,20 @@ RUNS_PER_TRANSACTION: Final = 1000
 
 _RUN_COLUMNS: Final = "id, scheduled_for, status, message_id, started_at, finished_at, error"
 _MESSAGE_IS_UNFINISHED: Final = f"""
-    EXISTS (SELECT 1 FROM mqlite_messages AS m
-             WHERE m.message_id = r.message_id AND m.message_id <> ''
+    ((SELECT 1 FROM mqlite_messages AS m
+             WHERE {lookups.has_message_id("r.message_id", "m.")}
                AND {markers.is_not_replayed_sql("m")}
-               AND m.state <> 'dead_lettered' AND {catalog.queue_exists_sql("m")})
+               AND m.state <> 'dead_lettered' AND {catalog.queue_exists_sql("m")} LIMIT 1) IS NOT NULL)
 """
 """The SQL condition that the message of run `r` is neither finished nor a dead letter. A replayed
 copy does not count; see `markers.ORIGINAL_TIME_SQL`."""
 _MESSAGE_FINISHED_AT: Final = f"""
     (SELECT coalesce(max(at), 0) FROM (
         SELECT f.finished_at AS at FROM mqlite_finished AS f
-         WHERE f.message_id = r.message_id AND f.message_id <> ''
+         WHERE {lookups.has_message_id("r.message_id", "f.")}
            AND f.{markers.without_index(markers.IS_NOT_IN_HISTORY)}
         UNION ALL SELECT m.dead_lettered_at FROM mqlite_messages AS m
-         WHERE m.message_id = r.message_id AND m.message_id <> '') AS ends)
+         WHERE {lookups.has_message_id("r.message_id", "m.")}) AS ends)
 """
 """SQL for when the message of run `r` was finished or dead-lettered, or 0 if that is unknown. A
 topic's history, whose `seq` is negative, does not count."""

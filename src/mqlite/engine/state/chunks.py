@@ -11,6 +11,7 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Final, TypeVar
 
+from mqlite.engine import lookups
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import Operation, OperationSteps, Statement, TransactionPlan, bind
 from mqlite.errors import Unavailable
@@ -25,13 +26,13 @@ are recorded failures, dependencies between jobs, and checkpoints."""
 _SHRINK_FACTOR: Final = 4
 
 _JOBS_WITH_PREDECESSORS: Final = (
-    "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id"
+    f"mqlite_jobs AS j {lookups.join('mqlite_dependencies AS d', 'd.job_id = j.job_id')}"
 )
 _JOBS_WITH_DEPENDENTS: Final = (
-    "mqlite_jobs AS j CROSS JOIN mqlite_dependencies AS d ON d.after_id = j.job_id"
+    f"mqlite_jobs AS j {lookups.join('mqlite_dependencies AS d', 'd.after_id = j.job_id')}"
 )
 _JOBS_WITH_CHECKPOINTS: Final = (
-    "mqlite_jobs AS j CROSS JOIN mqlite_checkpoints AS c ON c.job_id = j.job_id"
+    f"mqlite_jobs AS j {lookups.join('mqlite_checkpoints AS c', 'c.job_id = j.job_id')}"
 )
 
 

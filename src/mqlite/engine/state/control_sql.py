@@ -105,7 +105,9 @@ def has_bypassed_control(message: str) -> str:
 
 
 def has_shares(key: str) -> str:
-    """Returns the condition that a key's waiting jobs take turns; see `limits/shares.py`."""
+    """Returns the condition that a key's waiting jobs take turns; see `limits/shares.py`. The range
+    and its order keep the planner on the index even if one other key has all rows."""
     return f"""coalesce(
         (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = {key} ORDER BY t.queue_id LIMIT 1),
-        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = {key} AND o.share <> '' LIMIT 1)) IS NOT NULL"""
+        (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key BETWEEN {key} AND {key} AND o.share <> ''
+          ORDER BY o.limit_key LIMIT 1)) IS NOT NULL"""

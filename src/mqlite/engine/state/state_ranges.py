@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.types.messages import MESSAGE_STATES
 
 _OTHER_ACTIVE: Final = "aside"
@@ -35,6 +36,16 @@ def index_ranges(states: Collection[str]) -> list[str]:
         for name in INDEX_RANGE_CONDITIONS
         if ("active" if name == _OTHER_ACTIVE else name) in states
     ]
+
+
+def in_range_order_sql(name: str, queue: str, order: str = "ASC") -> str:
+    """Returns the condition and ORDER BY clause that read a range in the order of `seq`.
+
+    Locked messages must be sorted. They have no index by `seq`, because every receive would have to
+    update it. The plus sign keeps the database from walking the primary key to avoid that sort.
+    """
+    order_by = f"ORDER BY +seq {order}" if name == "locked" else lookups.by_seq(order=order)
+    return f"{lookups.in_queue(queue)} AND {INDEX_RANGE_CONDITIONS[name]} {order_by}"
 
 
 def count_in_state_sql(state: str, queue: str = ":queue_id") -> str:

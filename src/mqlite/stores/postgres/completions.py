@@ -11,12 +11,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.columns import SENDER_COLUMN_LIST
 from mqlite.engine.effects import Effect, MessagesReady, WorkDue
 from mqlite.engine.messages.settle import IS_SIMPLE_MESSAGE
+from mqlite.engine.messages.settle_batch import PG_SELECT_ALL_ARE_JOBS
 from mqlite.engine.state import fifo, finished, follow_ups, receipts, worker_leases
 from mqlite.engine.statements import Sql, no_index, no_text_index
 from mqlite.stores.postgres.locking import key_locks
+
+SELECT_ALL_ARE_JOBS: Final = Sql.no_lock(PG_SELECT_ALL_ARE_JOBS)
+"""If it is true, the statements below would complete nothing."""
 
 _RETAINED_COLUMNS: Final = f"seq, queue_id, lock_token, delivery_count, failure_count, enqueued_at, visible_at, {SENDER_COLUMN_LIST}"
 COMPLETE: Final = Sql.write(
@@ -29,8 +34,8 @@ COMPLETE: Final = Sql.write(
          ORDER BY seq FOR UPDATE),
     unfinished AS MATERIALIZED (
         SELECT followed.name, (
-            SELECT seq FROM mqlite_messages WHERE queue_id = (SELECT :queue_id::bigint) AND line = followed.name
-               AND seq NOT IN (SELECT seq FROM leased) ORDER BY seq LIMIT 1) AS first_seq
+            SELECT seq FROM mqlite_messages WHERE {lookups.in_group("(SELECT :queue_id::bigint)", "followed.name")}
+               AND seq NOT IN (SELECT seq FROM leased) {lookups.by_seq()} LIMIT 1) AS first_seq
           FROM (SELECT DISTINCT line AS name FROM leased WHERE is_follower) AS followed),
     deleted AS (
         DELETE FROM mqlite_messages WHERE seq = ANY (ARRAY(

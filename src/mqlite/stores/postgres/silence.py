@@ -81,6 +81,8 @@ class WatchedConnection(psycopg.Connection[Row]):
     is_patient = True
     """Whether checks are less frequent. That suits work that mqlite cannot retry, such as an
     application's transaction or a migration."""
+    is_jit_off = False
+    """Whether the whole session has that setting; see `jit.py`."""
     check_timeout_s = 0.0
     """How long a check connection waits for a response."""
     history: HostHistory

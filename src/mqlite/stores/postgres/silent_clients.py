@@ -18,6 +18,7 @@ from typing import Final
 
 from psycopg.errors import InsufficientPrivilege
 
+from mqlite.stores.postgres import jit
 from mqlite.stores.postgres.connections import Connection
 
 LIMIT_S = 15.0
@@ -30,16 +31,17 @@ STATEMENT_MARK: Final = "/* mqlite: retried if it stalls */"
 # The settings last for the session, so that they also cover a statement without a transaction. A
 # pooler would pass them on to others, but it reports a process id that is not the session's. On
 # Linux, `tcp_user_timeout` replaces the count of keepalives, so it must not exceed their total.
-_LIMIT_TCP_SILENCE: Final = """
-    SELECT set_config('tcp_keepalives_idle', idle::text, false),
+_CONFIGURE_SESSION: Final = f"""
+    SELECT {jit.OFF_IN_SESSION}, CASE WHEN least(idle, pause, probes) > 0 THEN concat(
+           set_config('tcp_keepalives_idle', idle::text, false),
            set_config('tcp_keepalives_interval', pause::text, false),
            set_config('tcp_keepalives_count', probes::text, false),
-           set_config('tcp_user_timeout', least(timeout, 1000 * (idle + pause * probes))::text, false)
+           set_config('tcp_user_timeout', least(timeout, 1000 * (idle + pause * probes))::text, false)) END
       FROM (SELECT least(nullif(current_setting('tcp_keepalives_idle')::int, 0), $2) AS idle,
                    least(nullif(current_setting('tcp_keepalives_interval')::int, 0), 2) AS pause,
                    least(nullif(current_setting('tcp_keepalives_count')::int, 0), $2) AS probes,
                    nullif(current_setting('tcp_user_timeout')::int, 0) AS timeout) AS stricter
-     WHERE pg_backend_pid() = $1 AND least(idle, pause, probes) > 0
+     WHERE pg_backend_pid() = $1
 """
 LIFT_TCP_LIMITS: Final = "; ".join(
     f"SET LOCAL tcp_{name} TO DEFAULT"
@@ -63,9 +65,11 @@ def shortest_limit_s() -> float:
     return LIMIT_S - _check_interval_s()
 
 
-def limit_tcp_silence(connection: Connection) -> None:
-    """Makes the server close the connection if this machine stops acknowledging its packets."""
-    connection.execute(_LIMIT_TCP_SILENCE, (connection.info.backend_pid, max(int(LIMIT_S / 3), 1)))
+def configure_session(connection: Connection) -> None:
+    """If the connection is direct, makes the server close it once this machine stops acknowledging its
+    packets. The same statement turns off JIT compilation, to save a round trip."""
+    parameters = connection.info.backend_pid, max(int(LIMIT_S / 3), 1)
+    connection.is_jit_off = bool(connection.execute(_CONFIGURE_SESSION, parameters).fetchall())
 
 
 def limit_idle_time_sql(*, is_client_slow: bool = False) -> str:

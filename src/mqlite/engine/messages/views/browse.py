@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 from msgspec.structs import astuple
 
-from mqlite.engine import columns, filters
+from mqlite.engine import columns, filters, lookups
 from mqlite.engine.catalog import Queue, Topic, require_queue, resolve_queue
 from mqlite.engine.messages.views.paging import (
     FAILED_CONDITIONS,
@@ -72,8 +72,7 @@ SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT {columns.PEEK_COLUMNS}, {job_phases.JOB_PHASE_SQL},
            CASE WHEN head = 1 THEN {fifo.overtaken_seq_sql("mqlite_messages")} ELSE (
                SELECT h.seq FROM mqlite_messages AS h
-                WHERE h.queue_id = mqlite_messages.queue_id AND h.line = mqlite_messages.line
-                  AND h.head = 1) END,
+                WHERE {lookups.is_head_of("mqlite_messages.queue_id", "mqlite_messages.line", "h.")}) END,
            dead_lettered_at,
            (SELECT j.keep_arguments FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq)
       FROM mqlite_messages WHERE {in_list("seq")}

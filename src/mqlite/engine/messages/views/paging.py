@@ -13,15 +13,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.catalog import Queue
 from mqlite.engine.sizes import (
     SIZE_WITH_DEAD_LETTER_TEXT_SQL,
     count_rows_fitting_response,
     split_into_read_batches,
 )
-from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
 from mqlite.engine.statements import Sql, SqlValue, in_list
 from mqlite.engine.steps import (
     OperationSteps,
@@ -31,16 +32,6 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.limits import ReserveMemory
 
-SEQ_SORT_EXPRESSIONS: Final = dict.fromkeys(INDEX_RANGE_CONDITIONS, "seq") | {"locked": "+seq"}
-"""The ORDER BY expression for the source of each message state.
-
-Most indexes are already ordered by `seq`. The exception is the index of locked messages, which
-receivers are working on. That index is ordered by lock deadline, so its messages must be sorted.
-They have no second index by `seq`, because every receive would have to update it.
-
-The sort is cheap, because few messages are locked at a time. But to avoid the sort, SQLite might
-scan the whole table in `seq` order. Writing `+seq`, which has the same value, prevents that scan.
-"""
 FAILED_CONDITIONS: Final = {
     "dead_lettered": INDEX_RANGE_CONDITIONS["dead_lettered"],
     "retrying": "failure_count > 0 AND state <> 'dead_lettered'",
@@ -49,51 +40,31 @@ FAILED_CONDITIONS: Final = {
 or still being retried."""
 
 
-class _Source(NamedTuple):
-    """The SQL that finds and sorts a source's messages. A parameter in the condition stands for the
-    source's *argument*, such as a group id."""
+def _select_by_source(comparison: str, order: str) -> dict[str, str]:
+    in_queue, by_seq = lookups.in_queue(":queue_id"), lookups.by_seq(order=order)
+    start = f"seq {comparison} :start"
+    clauses = {
+        "retrying": f"{start} AND {in_queue} AND {FAILED_CONDITIONS['retrying']} {by_seq}",
+        # The plus sign keeps a source that must be sorted from using the primary key.
+        **{
+            name: f"{'+' if name == 'locked' else ''}{start} AND {in_range_order_sql(name, ':queue_id', order)}"
+            for name in INDEX_RANGE_CONDITIONS
+        },
+        "line": f"{start} AND {lookups.in_group(':queue_id', ':line')} {by_seq}",
+        "id": f"+{start} AND queue_id = :queue_id AND {lookups.has_message_id(':id')} ORDER BY +seq {order}",
+    }
+    return {
+        name: f"SELECT seq FROM mqlite_messages WHERE {clause} LIMIT :{name}_limit\n"
+        for name, clause in clauses.items()
+    }
 
-    condition: str
-    sort_expression: str
 
-    @property
-    def takes_argument(self) -> bool:
-        return ":" in self.condition
-
-
-_SOURCES: Final = {
-    "retrying": _Source(FAILED_CONDITIONS["retrying"], "seq"),
-    # The sources of the message states.
-    **{
-        name: _Source(INDEX_RANGE_CONDITIONS[name], sort_expression)
-        for name, sort_expression in SEQ_SORT_EXPRESSIONS.items()
-    },
-    # The messages of one FIFO group, which are delivered one at a time. The argument is the group's
-    # name, which is stored in the column `line`.
-    "line": _Source("line = :line", "seq"),
-    # The messages with a given message id. The index on ids omits empty ids, so the database can
-    # use it only if the condition says `message_id <> ''`.
-    "id": _Source("message_id = :id AND message_id <> ''", "+seq"),
-}
-
-_EARLIEST: Final = {
-    name: f"""
-    SELECT seq FROM mqlite_messages
-     WHERE queue_id = :queue_id AND {condition} AND {sort_expression} >= :start
-     ORDER BY {sort_expression} LIMIT :{name}_limit
-    """
-    for name, (condition, sort_expression) in _SOURCES.items()
-}
+_SOURCES_WITH_ARGUMENT: Final = ("line", "id")
+"""The messages of one FIFO group, and those with one message id."""
+_EARLIEST: Final = _select_by_source(">=", "ASC")
+_LATEST: Final = _select_by_source("<=", "DESC")
 SELECT_EARLIEST: Final = {name: Sql.no_lock(text) for name, text in _EARLIEST.items()}
 """For each source, selects sequence numbers in ascending order."""
-_LATEST: Final = {
-    name: f"""
-    SELECT seq FROM mqlite_messages
-     WHERE queue_id = :queue_id AND {condition} AND {sort_expression} <= :start
-     ORDER BY {sort_expression} DESC LIMIT :{name}_limit
-    """
-    for name, (condition, sort_expression) in _SOURCES.items()
-}
 SELECT_LATEST: Final = {name: Sql.no_lock(text) for name, text in _LATEST.items()}
 """Like `SELECT_EARLIEST`, but in descending order."""
 
@@ -135,9 +106,9 @@ def select_seqs(
     values: dict[str, SqlValue] = {}
     # The combined statement reads every source. A source that the caller did not request gets a
     # limit of 0, and so returns no rows.
-    for name in sources if len(sources) == 1 else _SOURCES:
+    for name in sources if len(sources) == 1 else SELECT_EARLIEST:
         values[f"{name}_limit"] = limit if name in sources else 0
-        if _SOURCES[name].takes_argument:
+        if name in _SOURCES_WITH_ARGUMENT:
             values[name] = sources.get(name, "")
     return bind(sql, queue_id=queue.id, start=start_seq, **values)
 

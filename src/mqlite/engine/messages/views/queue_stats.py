@@ -7,11 +7,10 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.catalog import require_queue
-from mqlite.engine.messages.views.paging import SEQ_SORT_EXPRESSIONS
 from mqlite.engine.state import fifo
 from mqlite.engine.state.state_ranges import (
-    INDEX_RANGE_CONDITIONS,
     count_in_state_sql,
+    in_range_order_sql,
     index_ranges,
 )
 from mqlite.engine.statements import Sql
@@ -41,17 +40,23 @@ _ENQUEUED_AT: Final = {
 """A message that waits for a dead letter says nothing about how far the receivers are behind. Millions
 may wait, so the message that would be delivered next stands in for the first that does not. Only this
 range can hold such a message, because it is never a head."""
-SELECT_OLDEST_CANDIDATES: Final = {
-    range_name: Sql.no_lock(f"""
-    SELECT {_ENQUEUED_AT.get(range_name, "enqueued_at")} FROM mqlite_messages
-     WHERE queue_id = ? AND {INDEX_RANGE_CONDITIONS[range_name]} ORDER BY {SEQ_SORT_EXPRESSIONS[range_name]} LIMIT 1
-    """)
-    for range_name in index_ranges(("active", "locked"))
-} | {
-    "next job": Sql.no_lock("""
+
+
+def oldest_candidates_sql(queue: str) -> dict[str, str]:
+    return {
+        name: f"""
+    SELECT {_ENQUEUED_AT.get(name, "enqueued_at")} FROM mqlite_messages
+     WHERE {in_range_order_sql(name, queue)} LIMIT 1"""
+        for name in index_ranges(("active", "locked"))
+    } | {
+        "next job": f"""
     SELECT CASE WHEN job_id <> '' THEN enqueued_at END FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1
-    """)
+     WHERE queue_id = {queue} AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq LIMIT 1"""
+    }
+
+
+SELECT_OLDEST_CANDIDATES: Final = {
+    name: Sql.no_lock(text) for name, text in oldest_candidates_sql("?").items()
 }
 """Statements that find the oldest message that is active or locked, without scanning the queue.
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.names import check_nonempty_text, check_range
 from mqlite.engine.state import control_sql, fifo
 from mqlite.engine.state.jobs import held_jobs
+from mqlite.engine.state.state_ranges import in_range_order_sql
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, bind, operation
 from mqlite.errors import InvalidArgument
@@ -30,6 +31,11 @@ SELECT_NEXT: Final = Sql.no_lock(f"""
 """Selects each named queue, whether it or its topic is paused, and its next ready message as
 "<sequence number>.<delivery count>". Parameters: the current time and the names.
 """
+_MAY_HAVE_LIMITED_JOBS: Final = " OR ".join(
+    f"(SELECT seq FROM mqlite_messages WHERE {in_range_order_sql(name, 'q.id')} LIMIT 1) IS NOT NULL"
+    for name in ("deferred", "aside")
+)
+"""No index finds the limited jobs of one queue, so this first looks for their messages."""
 SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
     SELECT q.id FROM mqlite_queues AS q
      WHERE {in_list("q.name", ":names")} AND q.deleted_at IS NULL AND q.paused = 0
@@ -43,9 +49,10 @@ SELECT_QUEUE_WITH_WORK: Final = Sql.no_lock(f"""
         (SELECT seq FROM mqlite_messages
           WHERE state = 'scheduled' AND visible_at <= :now AND {no_index("queue_id")} = q.id
           ORDER BY visible_at LIMIT 1),
-        (SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND {no_index("j.queue_id")} = q.id
+        CASE WHEN {_MAY_HAVE_LIMITED_JOBS} THEN (
+         SELECT j.seq FROM mqlite_jobs AS j WHERE j.phase = 'limited' AND {no_index("j.queue_id")} = q.id
             AND {control_sql.paused_until("j.limit_key")} <= :resumes_by
-            AND {control_sql.pause_of("j")} IS NULL LIMIT 1),
+            AND {control_sql.pause_of("j")} IS NULL LIMIT 1) END,
         (SELECT id FROM mqlite_schedules
           WHERE paused = 0 AND next_run_at > 0 AND next_run_at <= :now
             AND {no_text_index("target")} = q.name LIMIT 1),

@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.names import check_range
 from mqlite.engine.statements import Sql, in_list, no_index
@@ -16,8 +17,8 @@ SELECT_WITH_SUCCESSOR: Final = Sql.no_lock(f"""
     SELECT m.seq FROM mqlite_messages AS m
      WHERE {in_list("m.seq")} AND {no_index("m.queue_id")} = ?
        AND (SELECT later.state FROM mqlite_messages AS later
-             WHERE later.queue_id = m.queue_id AND later.line = m.line AND later.seq > m.seq
-             ORDER BY later.seq LIMIT 1) = 'active'
+             WHERE {lookups.in_group("m.queue_id", "m.line", "later.")} AND later.seq > m.seq
+             {lookups.by_seq("later.")} LIMIT 1) = 'active'
 """)
 """Selects those of the given messages whose successor in their group is due."""
 

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_notes, waits
 from mqlite.engine.state.jobs.canceled_dependents import PARENT_CANCELED_ERROR
@@ -50,7 +50,7 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
             (SELECT f.seq FROM mqlite_finished AS f
               WHERE f.seq = j.seq AND f.{markers.without_index(markers.IS_IN_NO_QUEUE)})) IS NOT NULL
       FROM mqlite_cancel_steps AS s
-      LEFT JOIN mqlite_jobs AS j ON j.job_id = s.step_id AND {markers.plain_call_id_sql("j.")} = s.enqueued_by
+      {lookups.join("mqlite_jobs AS j", f"j.job_id = s.step_id AND {markers.plain_call_id_sql('j.')} = s.enqueued_by", left=True)}
      WHERE {in_list("s.call_key")}
 """)
 SELECT_REASONS: Final = Sql.no_lock(f"""

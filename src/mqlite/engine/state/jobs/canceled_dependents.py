@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from mqlite.engine import columns, content, markers
+from mqlite.engine import columns, content, lookups, markers
 from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
@@ -47,8 +47,8 @@ _IS_REVIVABLE_CHILD: Final = f"""({no_text_index("a.phase")} = 'canceled' AND a.
 SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE_CHILD} THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
-     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE {in_list("j.seq")} AND d.{markers.IS_PREDECESSOR}
        AND {no_text_index("a.phase")} IN ('failed', 'canceled')
 """)
@@ -74,7 +74,7 @@ SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
      WHERE {in_list("j.seq")} AND j.awaited > 0 AND j.keep_arguments = ?
        AND ({no_index("j.forget_at")} = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
        AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
-       AND (SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.job_id
+       AND (SELECT a.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.job_id")}
              WHERE d.after_id = j.job_id AND d.{markers.without_index(markers.IS_CHILD)}
                AND ({no_text_index("a.phase")} NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
 """)
@@ -85,7 +85,7 @@ DELETE_KEPT_MESSAGES: Final = Sql.write(
 SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j
      WHERE {in_list("job_id")} AND ({_is_kept_sql("j")} OR (
-        SELECT n.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS n ON n.job_id = d.job_id
+        SELECT n.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS n", "n.job_id = d.job_id")}
          WHERE d.after_id = j.job_id AND {_is_kept_sql("n")} LIMIT 1) IS NOT NULL)
 """)
 """Selects each given job `j` whose message is kept, or that has a dependent `n` whose message is

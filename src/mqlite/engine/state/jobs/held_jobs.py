@@ -16,6 +16,7 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.state import control_sql
 from mqlite.engine.state.control_sql import PAUSE_TABLES, PauseKind, PauseRef
 from mqlite.engine.state.jobs import job_phases
@@ -34,7 +35,7 @@ CHUNK_ROWS: Final = 500
 LOCK_MESSAGES: Final = Sql.skip_locked(f"SELECT seq FROM mqlite_messages WHERE {in_list('seq')}")
 SELECT_STATES: Final = Sql.no_lock(f"""
     SELECT j.seq, j.limit_key, j.phase, m.state
-      FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq WHERE {in_list("j.seq")}
+      FROM mqlite_jobs AS j {lookups.join("mqlite_messages AS m", "m.seq = j.seq")} WHERE {in_list("j.seq")}
 """)
 SELECT_NEXT_FOR_SLOTS: Final = Sql.no_lock(f"""
     SELECT seq, {control_sql.pause_of("j")} FROM mqlite_jobs AS j

@@ -19,6 +19,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
@@ -31,7 +32,7 @@ FAILURE_HANDLERS: Final[DependentKinds] = (1, 1)
 ALL_DEPENDENTS: Final[DependentKinds] = (0, 1)
 
 SELECT_DEPENDENTS: Final = Sql.no_lock(f"""
-    SELECT j.seq, d.after_id FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+    SELECT j.seq, d.after_id FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
      WHERE {in_list("d.after_id")} AND j.waiting_for > 0
        AND j.if_failed BETWEEN ? AND ?
 """)
@@ -39,7 +40,7 @@ SELECT_DEPENDENTS: Final = Sql.no_lock(f"""
 the id of the given job that it depends on."""
 SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_jobs WHERE {in_list("seq")} AND (
-        SELECT a.seq FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+        SELECT a.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
          WHERE d.job_id = mqlite_jobs.job_id AND {no_text_index("a.phase")} = 'failed' LIMIT 1) IS NULL
 """)
 """Selects those of the given failure handlers that have no failed predecessor."""
@@ -54,7 +55,7 @@ The index on `workflow` contains only such jobs. A query must include this condi
 """
 SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_dependencies AS d ON d.job_id = j.job_id
+     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
      WHERE {in_list("j.workflow")}
        AND {_IS_IN_WORKFLOW} AND j.waiting_for > 0 AND j.if_failed = 0
 """)
@@ -63,8 +64,8 @@ given workflows. Dependents that are failure handlers are left out."""
 LOCK_MESSAGES: Final = Sql.skip_locked(
     f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {in_list('seq')} ORDER BY seq"
 )
-_FROM_PREDECESSORS: Final = """
-      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+_FROM_PREDECESSORS: Final = f"""
+      FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE d.job_id = mqlite_jobs.job_id
 """
 """Joins the predecessors `a` of the outer query's job."""

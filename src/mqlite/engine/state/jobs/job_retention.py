@@ -9,7 +9,7 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
-from mqlite.engine import content, markers
+from mqlite.engine import content, lookups, markers
 from mqlite.engine.state import chunks, failure_history
 from mqlite.engine.state.job_transitions import HAS_CANCEL_CALL_SQL
 from mqlite.engine.state.jobs import (
@@ -38,10 +38,10 @@ _HAS_MESSAGE: Final = (
     "(SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq) IS NOT NULL"
 )
 """True for a failed job whose dead letter still exists."""
-_HAS_DEPENDENT_WITH_MESSAGE: Final = """(
+_HAS_DEPENDENT_WITH_MESSAGE: Final = f"""(
         SELECT m.seq FROM mqlite_dependencies AS d
-         CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
-         CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
+         {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
+         {lookups.join("mqlite_messages AS m", "m.seq = j.seq")}
          WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
 """True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
 _RUNS_UNTIL: Final = (

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.state.jobs import job_notes, waits
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, bind, fetch
@@ -25,7 +25,7 @@ REPLACE_BODY: Final = Sql.write("""
 """)
 SELECT_PARENTS: Final = Sql.no_lock(f"""
     SELECT d.after_id, j.job_id, j.awaited, CASE WHEN {job_notes.exists_sql("workflow", "j")} THEN j.forget_at END
-      FROM mqlite_dependencies AS d CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
+      FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
      WHERE {in_list("d.after_id")} AND d.{markers.without_index(markers.IS_CHILD)}
 """)
 LOCK_CHILDREN: Final = Sql.skip_locked(f"""

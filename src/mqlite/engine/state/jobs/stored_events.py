@@ -10,6 +10,7 @@ import json
 from collections.abc import Sequence
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps
 
@@ -19,7 +20,7 @@ STEP_IS_ORPHANED_SQL: Final = (
 """True once version 0.6, which knows no steps, has deleted the event."""
 DELETE_STEPS: Final = Sql.write(f"""
     DELETE FROM mqlite_event_steps WHERE id IN (
-        SELECT e.id FROM mqlite_jobs AS j CROSS JOIN mqlite_task_events AS e ON e.seq = j.seq
+        SELECT e.id FROM mqlite_jobs AS j {lookups.join("mqlite_task_events AS e", "e.seq = j.seq")}
          WHERE {in_list("j.job_id")})
 """)
 DELETE: Final = Sql.write(f"""

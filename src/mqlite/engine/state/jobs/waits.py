@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
@@ -41,7 +41,7 @@ IS_LINK_OF_WAIT_SQL: Final = (
     f"link.place >= {_FIRST_CHILD_PLACE} AND link.place < {_FIRST_CHILD_PLACE} + c.children"
 )
 _CHILDREN_OF_WAIT: Final = f"""
-    mqlite_dependencies AS link CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+    mqlite_dependencies AS link {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
     WHERE link.job_id = c.job_id
       AND {IS_LINK_OF_WAIT_SQL}"""
 """The FROM and WHERE parts of a query for the children of the wait `c`. The column `c.children`
@@ -80,8 +80,8 @@ LOCK_MESSAGES: Final = Sql.skip_locked(
 )
 SELECT_WITH_ENDED_WAIT: Final = Sql.no_lock(f"""
     SELECT job.seq FROM mqlite_jobs AS job
-     CROSS JOIN mqlite_messages AS message ON message.seq = job.seq
-     CROSS JOIN mqlite_checkpoints AS c ON c.id = job.parked_in
+     {lookups.join("mqlite_messages AS message", "message.seq = job.seq")}
+     {lookups.join("mqlite_checkpoints AS c", "c.id = job.parked_in")}
      WHERE {in_list("job.seq")}
        AND (job.phase = 'blocked' OR ({no_text_index("message.state")} = 'scheduled' AND message.visible_at = c.due_at))
        AND {WAIT_IS_OVER_SQL}
@@ -119,15 +119,15 @@ SELECT_PARENTS: Final = Sql.no_lock(f"""
 """)
 _OTHER_UNFINISHED_PARENT: Final = f"""(
         SELECT other_parent.seq FROM mqlite_dependencies AS other_link
-         CROSS JOIN mqlite_jobs AS other_parent ON other_parent.job_id = other_link.job_id
+         {lookups.join("mqlite_jobs AS other_parent", "other_parent.job_id = other_link.job_id")}
          WHERE other_link.after_id = child.job_id
            AND other_link.{markers.without_index(markers.IS_CHILD)}
            AND other_parent.{_IS_UNFINISHED} LIMIT 1)"""
 """SQL that selects an unfinished parent of the job `child`, or NULL if there is none."""
 SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
     SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent
-     CROSS JOIN mqlite_dependencies AS link ON link.job_id = parent.job_id
-     CROSS JOIN mqlite_jobs AS child ON child.job_id = link.after_id
+     {lookups.join("mqlite_dependencies AS link", "link.job_id = parent.job_id")}
+     {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
      WHERE {in_list("parent.job_id")} AND {no_text_index("parent.phase")} = 'canceled'
        AND link.{markers.IS_CHILD}
        AND child.{_IS_UNFINISHED} AND child.parent_id <> '' AND {_OTHER_UNFINISHED_PARENT} IS NULL

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final, NamedTuple
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.jobs import job_propagation
 from mqlite.engine.statements import Sql, in_list
@@ -27,8 +27,8 @@ only connected jobs, and the database uses that index only if the query repeats 
 
 SELECT_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.job_id, j.seq, a.seq FROM mqlite_dependencies AS d
-     CROSS JOIN mqlite_jobs AS j ON j.job_id = d.job_id
-     CROSS JOIN mqlite_jobs AS a ON a.job_id = d.after_id
+     {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
+     {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE {in_list("d.job_id")} AND d.{markers.IS_PREDECESSOR}
 """)
 """Selects one row for each predecessor of the given jobs."""

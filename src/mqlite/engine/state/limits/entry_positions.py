@@ -25,6 +25,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.state.limits.slot_queries import LOCK_DEFERRED_OR_ACTIVE, select_each
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
@@ -50,10 +51,10 @@ the job's limit, if the job has a limit.
 
 `sort_at > 0` excludes messages that are ordered by `seq` alone, whose `sort_at` is always 0.
 """
-SELECT_AT_POSITION: Final = Sql.no_lock("""
+SELECT_AT_POSITION: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages
-     WHERE queue_id = ? AND state = 'active' AND head = 1 AND priority = ? AND sort_at = ?
-     ORDER BY seq LIMIT 10000
+     WHERE {lookups.in_queue("?")} AND state = 'active' AND head = 1 AND priority = ? AND sort_at = ?
+     {lookups.by_seq()} LIMIT 10000
 """)
 MOVE_AHEAD: Final = Sql.write(
     f"UPDATE mqlite_messages SET sort_at = sort_at - 1 WHERE {in_list('seq')}"

@@ -25,6 +25,7 @@ import json
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.state import follow_ups, receipts
@@ -82,8 +83,8 @@ SELECT_ON_HOLD: Final = Sql.no_lock(
 SELECT_NEXT_TO_EXPIRE: Final = Sql.no_lock("""
     SELECT limit_key, free_at FROM mqlite_slots WHERE free_at IS NOT NULL ORDER BY free_at LIMIT ?
 """)
-SELECT_ANY_LIMITED: Final = Sql.no_lock("""
-    SELECT j.job_id FROM mqlite_jobs AS j CROSS JOIN mqlite_messages AS m ON m.seq = j.seq
+SELECT_ANY_LIMITED: Final = Sql.no_lock(f"""
+    SELECT j.job_id FROM mqlite_jobs AS j {lookups.join("mqlite_messages AS m", "m.seq = j.seq")}
      WHERE j.queue_name = ? AND m.queue_id = ? AND j.limit_key <> '' LIMIT 1
 """)
 """Selects the id of any one job in the queue that has a limit key."""

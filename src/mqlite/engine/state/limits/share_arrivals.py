@@ -16,6 +16,7 @@ from collections.abc import Collection, Sequence
 from itertools import starmap
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.state.limits import shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob
 from mqlite.engine.statements import Sql, no_text_index
@@ -24,8 +25,8 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 _NEARLY_ALL: Final = 0.95
 _SHARE_OF_SLOT: Final = "coalesce(o.share, '')"
 _FROM_UNSTARTED: Final = f"""
-      FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
-      LEFT JOIN mqlite_job_limits AS o ON o.seq = s.seq
+      FROM mqlite_slots AS s {lookups.join("mqlite_messages AS m", "m.seq = s.seq")}
+      {lookups.join("mqlite_job_limits AS o", "o.seq = s.seq", left=True)}
      WHERE s.limit_key = ? AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active'
        AND s.attempts = m.delivery_count"""
 SELECT_UNSTARTED: Final = Sql.no_lock(

@@ -16,6 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from itertools import count, starmap
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.state import control_sql
 from mqlite.engine.state.limits import slot_queries
 from mqlite.engine.state.limits.slot_queries import WaitingJob, select_each
@@ -84,7 +85,7 @@ SELECT_JOBS: Final = Sql.no_lock(
 )
 SELECT_NEWEST_HOLDERS: Final = Sql.no_lock(f"""
     SELECT m.seq, m.queue_id, m.priority, m.sort_at
-      FROM mqlite_slots AS s CROSS JOIN mqlite_messages AS m ON m.seq = s.seq
+      FROM mqlite_slots AS s {lookups.join("mqlite_messages AS m", "m.seq = s.seq")}
      WHERE s.limit_key = ? AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active' ORDER BY {no_index("s.id")} DESC LIMIT ?
 """)
 SELECT_ENTRIES_OF_HOLDERS: Final = Sql.no_lock(f"""

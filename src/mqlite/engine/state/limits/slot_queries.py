@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
-from mqlite.engine import markers
+from mqlite.engine import lookups, markers
 from mqlite.engine.state import control_sql
 from mqlite.engine.statements import LockKeySpec, Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, bind
@@ -79,7 +79,8 @@ SELECT_USAGE: Final = Sql.no_lock(_USAGE)
 _NEXT_WAITING_JOB: Final = f"""
     SELECT {WAITING_COLUMNS}, (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id LIMIT 1),
            (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id DESC LIMIT 1),
-           (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key = :key AND o.counts_starts = 1 LIMIT 1),
+           (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key BETWEEN :key AND :key AND o.counts_starts = 1
+             ORDER BY o.limit_key LIMIT 1),
            {control_sql.has_shares(":key")}
       FROM (SELECT 1 AS one) AS always LEFT JOIN mqlite_jobs AS next_job
         ON next_job.seq = (SELECT seq {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1)
@@ -132,7 +133,7 @@ job of the next queue, and the caller repeats the query.
 SELECT_UNSTARTED: Final = Sql.no_lock(f"""
     SELECT job.priority, -job.seq, job.queue_id, job.queue_name, {markers.reserved_until_sql("slot.")},
            (SELECT message.standby FROM mqlite_messages AS message WHERE message.seq = slot.seq)
-      FROM mqlite_slots AS slot CROSS JOIN mqlite_jobs AS job ON job.seq = slot.seq
+      FROM mqlite_slots AS slot {lookups.join("mqlite_jobs AS job", "job.seq = slot.seq")}
      WHERE slot.limit_key = ? AND slot.free_at IS NULL AND {no_index("job.forget_at")} = 0 AND slot.attempts = (
         SELECT message.delivery_count FROM mqlite_messages AS message
          WHERE message.seq = slot.seq AND {no_text_index("message.state")} = 'active')

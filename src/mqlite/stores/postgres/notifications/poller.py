@@ -26,17 +26,18 @@ from psycopg.errors import UndefinedTable
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.maintenance import due_times
 from mqlite.engine.state import fifo
+from mqlite.engine.statements import Sql
 from mqlite.stores.due_times import MaintenanceDueTimes
+from mqlite.stores.postgres import jit
 from mqlite.stores.postgres.clock import SYNC_EVERY_S, DatabaseClock
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.name_cache import SharedNameCache
 from mqlite.stores.postgres.notifications.channels import FOLLOW_UP_DUE
 from mqlite.stores.postgres.silent_clients import StalledSessionCheck
-from mqlite.stores.postgres.statements import qualify_tables
-from mqlite.stores.postgres.translation import translate_statement
+from mqlite.stores.postgres.statements import qualify_tables, translate_with_locks
 from mqlite.stores.waiters import Waiters
 
-_IS_CLAIMABLE: Final = translate_statement(fifo.is_claimable_sql("m"))
+_IS_CLAIMABLE: Final = translate_with_locks(Sql.no_lock(fifo.is_claimable_sql("m")))
 _QUICK_POLL: Final = f"""
     SELECT ARRAY(SELECT awaited FROM unnest($1::bigint[]) AS awaited WHERE (
                 SELECT true FROM mqlite_messages AS m WHERE queue_id = awaited AND {_IS_CLAIMABLE}
@@ -123,7 +124,7 @@ class Poller:
         if not (channels or is_full_poll):
             return []
         sql = qualify_tables(self._schema, _FULL_POLL if is_full_poll else _QUICK_POLL)
-        [row] = connection.execute(sql, (channels,)).fetchall()
+        [row] = jit.query(connection, sql, (channels,))
         ready_queue_ids, has_due_follow_ups, *full_poll_columns = row
         for queue_id in ready_queue_ids:
             self._waiters.wake_one_receiver(queue_id, all_processes_know=True)
@@ -187,7 +188,7 @@ class Poller:
         sql = "UNION".join(rows_by_sql).format(*range(1, len(columns) + 1))
         try:
             # The best plan depends on the number of watchers, so the statement is not prepared.
-            found = connection.execute(qualify_tables(self._schema, sql), columns, prepare=False)
+            found = jit.query(connection, qualify_tables(self._schema, sql), columns, prepare=False)
         except UndefinedTable:  # A command that only reads has left the schema as it was.
             return {each for each, _ in expectations if each >= WakeWaiters.FIRST_CHANNEL}
-        return channels | {channel for (channel,) in found.fetchall()}
+        return channels | {channel for (channel,) in found}

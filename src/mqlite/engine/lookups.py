@@ -1,0 +1,97 @@
+"""Parts of statements that keep PostgreSQL on the intended index, however the rows are distributed.
+
+Its planner assumes that values are spread evenly. But one queue, group or kind of job often has
+nearly all rows, and a plan that expects an early match then reads the whole table.
+`tests/plans/test_unrelated_rows.py` finds such statements.
+
+Every argument is SQL. `table` is an alias with its dot, or is empty.
+"""
+
+from __future__ import annotations
+
+from mqlite.engine.statements import dialects, in_list
+
+
+def join(source: str, condition: str, *, left: bool = False) -> str:
+    """Returns a join that looks up `source`, such as "mqlite_jobs AS j", for each preceding row.
+
+    On PostgreSQL only `condition` can use an index. `OFFSET 0` keeps the planner from turning the
+    lookup into a merge or hash join, which would read the whole table.
+    """
+    kind, alias = "LEFT" if left else "CROSS", source.rpartition(" ")[2]
+    lookup = f"LATERAL (SELECT * FROM {source} WHERE {condition} OFFSET 0) AS {alias}"
+    return dialects(
+        f"{kind} JOIN {source} ON {condition}",
+        postgres=f"{kind} JOIN {lookup}{' ON true' if left else ''}",
+    )
+
+
+def in_queue(queue_id: str, table: str = "") -> str:
+    """Returns the condition that a row belongs to a queue, for a query that sorts `by_seq`."""
+    return dialects(
+        f"{table}queue_id = {queue_id}",
+        postgres=f"{table}queue_id = ANY (ARRAY[{queue_id}::bigint])",
+    )
+
+
+def by_seq(table: str = "", order: str = "ASC") -> str:
+    """Returns the ORDER BY clause for the rows of `in_queue` or `in_group`.
+
+    For a plain `ORDER BY seq`, PostgreSQL may walk the primary key past all other queues. The array
+    in `in_queue` hides that there is only one queue, so only the queue's index provides this order.
+    """
+    direction = "" if order == "ASC" else f" {order}"
+    return f"ORDER BY {dialects('', postgres=f'{table}queue_id{direction}, ')}{table}seq{direction}"
+
+
+def _rarely_equal(expression: str, value: str) -> str:
+    """PostgreSQL ignores the statistics of a partial index on an expression, and expects a match in
+    every 200th row. Each redundant condition divides that estimate by 200."""
+    return f"{expression} = {value} AND {expression} BETWEEN {value} AND {value}"
+
+
+def _group_hash(name: str, seed: int = 0) -> str:
+    """PostgreSQL indexes hashes of a group's name, which can be too long for an index entry."""
+    return f"hashtextextended({name}, {seed})"
+
+
+def in_group(queue_id: str, group: str, table: str = "") -> str:
+    """Returns the condition that a message is in a FIFO group."""
+    same_name = f"{table}line = {group}"
+    same_hash = _rarely_equal(_group_hash(f"{table}line"), _group_hash(group))
+    # The planner would expect few rows of the hash to have the name, and so sort the whole group to
+    # find its first message. It expects nearly all rows to pass the CASE.
+    postgres = f"{same_hash} AND CASE WHEN {same_name} THEN 1 END IS NOT NULL"
+    return f"{in_queue(queue_id, table)} AND {dialects(same_name, postgres=postgres)}"
+
+
+def is_head_of(queue_id: str, group: str, table: str = "") -> str:
+    """Returns the condition that a message is the head of a FIFO group."""
+    hashes = (f"{_group_hash(f'{table}line', n)} = {_group_hash(group, n)} AND " for n in (0, 1))
+    same_name = f"{dialects('', postgres=''.join(hashes))}{table}line = {group}"
+    return f"{table}queue_id = {queue_id} AND {same_name} AND {table}head = 1"
+
+
+def _same_id_prefix(message_id: str, table: str) -> str:
+    """PostgreSQL indexes the first 100 characters of a message id."""
+    stored, wanted = f"left({table}message_id, 100)", f"left({message_id}, 100)"
+    return f"{_rarely_equal(stored, wanted)} AND {stored} = ANY (ARRAY[{wanted}])"
+
+
+def has_message_id(message_id: str, table: str = "") -> str:
+    """Returns the condition that a queued or finished message has this id. The indexes leave out
+    empty ids, so the condition must exclude them too."""
+    prefix = dialects("", postgres=f"{_same_id_prefix(message_id, table)} AND ")
+    return f"{prefix}{table}message_id = {message_id} AND {table}message_id <> ''"
+
+
+def has_listed_message_id(source: str, message_ids: str, queue_id: str) -> str:
+    """Returns the condition that a row of `source` is in a queue, and has an id in a JSON list."""
+    rest = f"message_id <> '' AND queue_id = {queue_id}"
+    return dialects(
+        f"{in_list('message_id', message_ids)} AND {rest}",
+        postgres=f"""seq = ANY (ARRAY(
+        SELECT seq FROM unnest(ARRAY(SELECT jsonb_array_elements_text({message_ids}::text::jsonb))) AS wanted, LATERAL (
+            SELECT seq FROM {source}
+             WHERE {_same_id_prefix("wanted", "")} AND message_id = wanted AND {rest} OFFSET 0) AS found))""",
+    )
