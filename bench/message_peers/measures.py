@@ -230,15 +230,16 @@ def _with_client(server: Server, work: Callable[[object], Awaitable]):
     return uvloop.run(main())
 
 
-def run(kind: str, server: Server, scale: float) -> list[float]:
-    """The figures of a measurement. A run with a tenth of the messages warms the side up first."""
+def run(kind: str, server: Server, scale: float, suffix: str = "") -> list[float]:
+    """The figures of a measurement. A run with a tenth of the messages warms the side up first.
+    A `suffix` gives the queues new names."""
 
     async def twice(client):
         for name, share in ((f"warm{kind}", 0.1), (kind, 1)):
             gc.collect()
             gc.freeze()  # No side should pay for scanning the libraries of the others.
             count = max(int(MEASURES[kind].count * scale * share), 2)
-            figures = await getattr(Trial(server, client, name, count), kind)()
+            figures = await getattr(Trial(server, client, name + suffix, count), kind)()
         return figures
 
     return _with_client(server, twice)
