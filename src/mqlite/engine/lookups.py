@@ -10,6 +10,7 @@ Every argument is SQL. `table` is an alias with its dot, or is empty.
 from __future__ import annotations
 
 from mqlite.engine.statements import dialects, in_list
+from mqlite.types.integers import MAX_INT64
 
 
 def join(source: str, condition: str, *, left: bool = False) -> str:
@@ -26,28 +27,50 @@ def join(source: str, condition: str, *, left: bool = False) -> str:
     )
 
 
+def join_many(source: str, column: str, value: str) -> str:
+    """Like `join`, for a column that is not unique."""
+    return join(source, rarely_equal(column, value))
+
+
+def leads_order(column: str, value: str, sql_type: str) -> str:
+    """Returns the condition that an index's first column has a value, for a query that sorts `by_seq`."""
+    return dialects(f"{column} = {value}", postgres=f"{column} = ANY (ARRAY[{value}::{sql_type}])")
+
+
 def in_queue(queue_id: str, table: str = "") -> str:
-    """Returns the condition that a row belongs to a queue, for a query that sorts `by_seq`."""
-    return dialects(
-        f"{table}queue_id = {queue_id}",
-        postgres=f"{table}queue_id = ANY (ARRAY[{queue_id}::bigint])",
+    return leads_order(f"{table}queue_id", queue_id, "bigint")
+
+
+def by_seq(
+    table: str = "", order: str = "ASC", *, first: str = "queue_id", seq: str = "seq"
+) -> str:
+    """Returns the ORDER BY clause for the rows of `leads_order`, `in_queue` or `in_group`.
+
+    For a plain `ORDER BY seq`, PostgreSQL may walk the primary key past all other queues. The array
+    in `leads_order` hides that the `first` column is constant, so only its index provides this order.
+    """
+    direction = "" if order == "ASC" else f" {order}"
+    return (
+        f"ORDER BY {dialects('', postgres=f'{table}{first}{direction}, ')}{table}{seq}{direction}"
     )
 
 
-def by_seq(table: str = "", order: str = "ASC") -> str:
-    """Returns the ORDER BY clause for the rows of `in_queue` or `in_group`.
+def expect_few(column: str) -> str:
+    """Returns an always true addition to a condition, which divides PostgreSQL's estimate by 200.
+    `column` is a later, numeric column of the intended index."""
+    return dialects(
+        "", postgres=f" AND {column} BETWEEN (SELECT -{MAX_INT64}) AND (SELECT {MAX_INT64})"
+    )
 
-    For a plain `ORDER BY seq`, PostgreSQL may walk the primary key past all other queues. The array
-    in `in_queue` hides that there is only one queue, so only the queue's index provides this order.
+
+def rarely_equal(expression: str, value: str) -> str:
+    """Returns an equality whose estimate a redundant range divides by 200.
+
+    Use it if one value may have nearly all rows. PostgreSQL also ignores the statistics of a partial
+    index on an expression, and expects a match in every 200th row.
     """
-    direction = "" if order == "ASC" else f" {order}"
-    return f"ORDER BY {dialects('', postgres=f'{table}queue_id{direction}, ')}{table}seq{direction}"
-
-
-def _rarely_equal(expression: str, value: str) -> str:
-    """PostgreSQL ignores the statistics of a partial index on an expression, and expects a match in
-    every 200th row. Each redundant condition divides that estimate by 200."""
-    return f"{expression} = {value} AND {expression} BETWEEN {value} AND {value}"
+    in_range = dialects("", postgres=f" AND {expression} BETWEEN {value} AND {value}")
+    return f"{expression} = {value}{in_range}"
 
 
 def _group_hash(name: str, seed: int = 0) -> str:
@@ -58,7 +81,7 @@ def _group_hash(name: str, seed: int = 0) -> str:
 def in_group(queue_id: str, group: str, table: str = "") -> str:
     """Returns the condition that a message is in a FIFO group."""
     same_name = f"{table}line = {group}"
-    same_hash = _rarely_equal(_group_hash(f"{table}line"), _group_hash(group))
+    same_hash = rarely_equal(_group_hash(f"{table}line"), _group_hash(group))
     # The planner would expect few rows of the hash to have the name, and so sort the whole group to
     # find its first message. It expects nearly all rows to pass the CASE.
     postgres = f"{same_hash} AND CASE WHEN {same_name} THEN 1 END IS NOT NULL"
@@ -75,7 +98,7 @@ def is_head_of(queue_id: str, group: str, table: str = "") -> str:
 def _same_id_prefix(message_id: str, table: str) -> str:
     """PostgreSQL indexes the first 100 characters of a message id."""
     stored, wanted = f"left({table}message_id, 100)", f"left({message_id}, 100)"
-    return f"{_rarely_equal(stored, wanted)} AND {stored} = ANY (ARRAY[{wanted}])"
+    return f"{rarely_equal(stored, wanted)} AND {stored} = ANY (ARRAY[{wanted}])"
 
 
 def has_message_id(message_id: str, table: str = "") -> str:

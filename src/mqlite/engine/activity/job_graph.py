@@ -17,14 +17,14 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, operation
 
 SELECT_AWAITED: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.{markers.IS_CHILD} FROM mqlite_jobs AS j
-     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE {in_list("j.seq")}
 """)
 """Selects a job, a job that it waits for, and whether that is its child."""
 SELECT_WAITING: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.{markers.IS_CHILD} FROM mqlite_jobs AS a
-     {lookups.join("mqlite_dependencies AS d", "d.after_id = a.job_id")}
+     {lookups.join_many("mqlite_dependencies AS d", "d.after_id", "a.job_id")}
      {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
      WHERE {in_list("a.seq")}
 """)

@@ -112,10 +112,10 @@ COUNT_OVERRIDES: Final = Sql.no_lock("""
     SELECT count(CASE WHEN concurrency + rate > 0 THEN 1 END), count(CASE WHEN paused_until > ? THEN 1 END)
       FROM mqlite_limit_overrides WHERE limit_key > ''
 """)
-COUNT_JOBS_OF_PAUSED_KEYS: Final = Sql.no_lock("""
+COUNT_JOBS_OF_PAUSED_KEYS: Final = Sql.no_lock(f"""
     SELECT j.queue_name, count(*) FROM mqlite_limit_overrides AS o
-     CROSS JOIN mqlite_jobs AS j ON j.limit_key = o.limit_key
-     WHERE o.paused_until > ? AND j.phase = 'limited' GROUP BY j.queue_name
+     {lookups.join("mqlite_jobs AS j", lookups.rarely_equal("j.limit_key", "o.limit_key") + " AND j.phase = 'limited'")}
+     WHERE o.paused_until > ? GROUP BY j.queue_name
 """)
 
 

@@ -33,7 +33,7 @@ SELECT_FAILED_PARENTS: Final = Sql.no_lock(f"""
 """)
 SELECT_FATAL_CHILDREN: Final = Sql.no_lock(f"""
     SELECT j.seq, child.seq FROM mqlite_jobs AS j
-     {lookups.join("mqlite_checkpoints AS c", "c.job_id = j.job_id")}
+     {lookups.join_many("mqlite_checkpoints AS c", "c.job_id", "j.job_id")}
      {lookups.join("mqlite_dependencies AS link", f"link.job_id = j.job_id AND {waits.IS_LINK_OF_WAIT_SQL}")}
      {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
      WHERE {in_list("j.seq")} AND c.fatal = 1

@@ -43,7 +43,7 @@ candidate message, and `_counts_from_row` takes the earliest time.
 SELECT_QUEUE_COUNTS_PAGE: Final = Sql.no_lock(f"""
     SELECT q.id, q.name, q.kind, q.deleted_at, q.paused,
            (SELECT count(*) FROM mqlite_messages
-             WHERE queue_id = q.id AND failure_count > 0 AND state <> 'dead_lettered'),
+             WHERE {lookups.rarely_equal("queue_id", "q.id")} AND failure_count > 0 AND state <> 'dead_lettered'),
            {count_in_state_sql("active", "q.id")}, {count_in_state_sql("deferred", "q.id")},
            {count_in_state_sql("scheduled", "q.id")}, {count_in_state_sql("dead_lettered", "q.id")},
            {_OLDEST_ACTIVE_COLUMNS}

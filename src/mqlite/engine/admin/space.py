@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Final, NamedTuple
 
+from mqlite.engine import lookups
 from mqlite.engine.admin import retaining
 from mqlite.engine.catalog import all_queues
 from mqlite.engine.sizes import byte_length_sql
@@ -48,6 +49,7 @@ class _RowKind(NamedTuple):
     size: str
     condition: str = "1 = 1"
     queue: str = "queue_id"
+    queue_type: str = "bigint"
     order: str = "seq"
 
 
@@ -58,11 +60,12 @@ _KINDS: Final = {
             "mqlite_messages",
             _MESSAGE,
             condition,
+            order="+seq" if name == "locked" else "seq",
         )
         for name, condition in INDEX_RANGE_CONDITIONS.items()
     },
     "retained": _RowKind("retained_bytes", "mqlite_finished", _CONTENT, order="finished_at"),
-    "jobs": _RowKind("job_bytes", "mqlite_jobs", _JOB, queue="queue_name"),
+    "jobs": _RowKind("job_bytes", "mqlite_jobs", _JOB, queue="queue_name", queue_type="text"),
 }
 COUNT_ROWS: Final = {
     name: Sql.no_lock(
@@ -73,8 +76,8 @@ COUNT_ROWS: Final = {
 SELECT_SIZES: Final = {
     f"{name} {direction}": Sql.no_lock(f"""
         SELECT CAST({kind.size} AS BIGINT) FROM {kind.table} AS r
-         WHERE {kind.queue} = ? AND {kind.condition}
-         ORDER BY {kind.order} {direction} LIMIT ?
+         WHERE {lookups.leads_order(kind.queue, "?", kind.queue_type)} AND {kind.condition}
+         {lookups.by_seq(order=direction, first=kind.queue, seq=kind.order)} LIMIT ?
     """)
     for name, kind in _KINDS.items()
     for direction in ("ASC", "DESC")

@@ -53,7 +53,7 @@ LOCK_CYCLE_SEARCH: Final = Sql.with_advisory_lock(
 _SELECT_AWAITED_TEMPLATE: Final = f"""
     SELECT j.job_id, a.job_id, a.subject, m.queue_id, CASE WHEN m.head = 0 THEN m.line END, m.seq
       FROM mqlite_jobs AS j
-     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      {lookups.join("mqlite_messages AS m", "m.seq = a.seq")}
      WHERE {in_list("j.job_id")} AND {no_index("a.forget_at")} = 0 AND {{}}

@@ -30,9 +30,9 @@ LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
     SELECT job_id, seq, queue_id,
            (SELECT f.queue_id FROM mqlite_finished AS f WHERE f.seq = j.seq),
            (SELECT d.after_id FROM mqlite_dependencies AS d
-             WHERE d.job_id = j.job_id AND {_LINKED_PHASE} IS NULL LIMIT 1),
+             WHERE {lookups.rarely_equal("d.job_id", "j.job_id")} AND {_LINKED_PHASE} IS NULL LIMIT 1),
            (SELECT d.after_id FROM mqlite_dependencies AS d
-             WHERE d.job_id = j.job_id AND d.{markers.IS_PREDECESSOR}
+             WHERE {lookups.rarely_equal("d.job_id", "j.job_id")} AND d.{markers.IS_PREDECESSOR}
                AND (j.if_failed = 1 OR {_LINKED_PHASE} <> 'completed') LIMIT 1),
            (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL)
       FROM mqlite_jobs AS j
@@ -40,13 +40,13 @@ LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
         SELECT m.seq FROM mqlite_dependencies AS d
          {lookups.join("mqlite_jobs AS parent", "parent.job_id = d.job_id")}
          {lookups.join("mqlite_messages AS m", "m.seq = parent.seq")}
-         WHERE d.after_id = j.job_id AND d.{markers.without_index(markers.IS_CHILD)} LIMIT 1) IS NOT NULL
+         WHERE {lookups.rarely_equal("d.after_id", "j.job_id")} AND d.{markers.without_index(markers.IS_CHILD)} LIMIT 1) IS NOT NULL
 """)
 """Selects a `_CanceledChild` for each given job that has a parent which can still run."""
 SELECT_CANCELED_WITH_PARENT: Final = Sql.no_lock(f"""
     SELECT child.job_id FROM mqlite_dependencies AS d
      {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
-     WHERE {in_list("d.job_id")} AND d.{markers.IS_CHILD}
+     WHERE {in_list("d.job_id")}{lookups.expect_few("d.place")} AND d.{markers.IS_CHILD}
        AND child.error = '{canceled_dependents.PARENT_CANCELED_ERROR}'
 """)
 KEEP_AS_DEPENDENTS: Final = Sql.write(

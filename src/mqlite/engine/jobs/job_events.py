@@ -45,7 +45,7 @@ from mqlite.types.job_events import (
     count_on_page,
 )
 
-_IS_GATHERED: Final = f"""(SELECT d.place FROM mqlite_dependencies AS d WHERE d.after_id = child.job_id
+_IS_GATHERED: Final = f"""(SELECT d.place FROM mqlite_dependencies AS d WHERE {lookups.rarely_equal("d.after_id", "child.job_id")}
     AND {no_text_index("d.job_id")} = child.parent_id
     AND d.{markers.without_index(markers.IS_CHILD)} LIMIT 1) IS NOT NULL"""
 """False once the job's parent is deleted, even if another job has the parent's id by now."""
@@ -57,7 +57,7 @@ SELECT_PARENT: Final = Sql.no_lock(f"""
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.seq, child.job_id FROM mqlite_dependencies AS d
      {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
-     WHERE {in_list("d.job_id")} AND d.{markers.IS_CHILD} AND child.parent_id = d.job_id
+     WHERE {in_list("d.job_id")}{lookups.expect_few("d.place")} AND d.{markers.IS_CHILD} AND child.parent_id = d.job_id
 """)
 LOCK_ROOT_AND_SELECT_LAST: Final = Sql.with_advisory_lock(
     """
@@ -88,28 +88,28 @@ _SELECT_SIZES: Final = f"""
      ORDER BY {{}} LIMIT {MAX_EVENTS_PER_PAGE + 1}
 """
 """Version 0.5 erases a running job by emptying its row, which leaves its events for a while."""
+_IS_OF_ROOT: Final = lookups.leads_order("e.root_seq", ":root", "bigint")
 SELECT_SIZES_OF_ROOT: Final = Sql.no_lock(
-    _SELECT_SIZES.format(
-        "e.root_seq = :root AND e.id > :after AND e.id <= :newest", "e.root_seq, e.id"
-    )
+    _SELECT_SIZES.format(f"{_IS_OF_ROOT} AND e.id > :after AND e.id <= :newest", "e.root_seq, e.id")
 )
 SELECT_SIZES_OF_JOBS: Final = Sql.no_lock(
     _SELECT_SIZES.format(
-        f"{in_list('e.seq', ':seqs')} AND {no_index('e.id')} > :after AND {no_index('e.id')} <= :newest",
+        f"{in_list('e.seq', ':seqs')}{lookups.expect_few('e.ordinal')} AND {no_index('e.id')} > :after AND {no_index('e.id')} <= :newest",
         no_index("e.id"),
     )
 )
 SELECT_LATEST_OF_ROOT: Final = Sql.no_lock(f"""
     SELECT e.id, length(e.data) FROM mqlite_task_events AS e
-     WHERE e.root_seq = :root AND e.id > :after AND e.id <= :newest
+     WHERE {_IS_OF_ROOT} AND e.id > :after AND e.id <= :newest
        AND (SELECT j.{markers.IS_NOT_ERASED} FROM mqlite_jobs AS j WHERE j.seq = e.seq)
      ORDER BY e.root_seq DESC, e.id DESC LIMIT :latest
 """)
+_IS_AMONG_LATEST: Final = f"""{lookups.rarely_equal("e.seq", "j.seq")} AND e.ordinal > (
+         SELECT l.ordinal FROM mqlite_task_events AS l WHERE l.seq = j.seq
+          ORDER BY l.ordinal DESC LIMIT 1) - :latest"""
 SELECT_LATEST_OF_JOBS: Final = Sql.no_lock(f"""
     SELECT e.id, length(e.data) FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_task_events AS e ON e.seq = j.seq AND e.ordinal > (
-         SELECT l.ordinal FROM mqlite_task_events AS l WHERE l.seq = j.seq
-          ORDER BY l.ordinal DESC LIMIT 1) - :latest
+     {lookups.join("mqlite_task_events AS e", _IS_AMONG_LATEST)}
      WHERE {in_list("j.seq", ":seqs")} AND j.{markers.IS_NOT_ERASED}
        AND {no_index("e.id")} > :after AND {no_index("e.id")} <= :newest
      ORDER BY {no_index("e.id")} DESC LIMIT :latest

@@ -60,7 +60,7 @@ SELECT_WORKFLOW: Final = Sql.no_lock(
 )
 SELECT_CREATED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT child.seq, child.parked_in FROM mqlite_jobs AS j
-     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
      WHERE {in_list("j.seq")} AND d.{markers.IS_CHILD} AND child.parent_id = j.job_id
 """)

@@ -80,7 +80,7 @@ SELECT_PREDECESSORS: Final = Sql.no_lock(
 """Selects the ids of a job's predecessors, in order."""
 COUNT_UNFINISHED_CHILDREN: Final = Sql.no_lock(f"""
     SELECT count(*) FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
-     WHERE d.job_id = ? AND d.{markers.IS_CHILD} AND {no_index("a.forget_at")} = 0
+     WHERE d.job_id = ?{lookups.expect_few("d.place")} AND d.{markers.IS_CHILD} AND {no_index("a.forget_at")} = 0
 """)
 LOCK_UNFINISHED_MESSAGE: Final = Sql.for_update(f"""
     SELECT {message_refs.MESSAGE_REF_COLUMNS}, queue_id FROM mqlite_messages

@@ -56,7 +56,7 @@ _IS_UNNEEDED_CHILD: Final = f"""job.parent_id <> ''
           WHERE parent.job_id = job.parent_id AND {no_text_index("parent.phase")} = 'canceled') IS NOT NULL
     AND (SELECT other.seq FROM mqlite_dependencies AS link
           {lookups.join("mqlite_jobs AS other", "other.job_id = link.job_id")}
-          WHERE link.after_id = job.job_id AND link.{markers.without_index(markers.IS_CHILD)}
+          WHERE {lookups.rarely_equal("link.after_id", "job.job_id")} AND link.{markers.without_index(markers.IS_CHILD)}
             AND {no_text_index("other.phase")} <> 'canceled' LIMIT 1) IS NULL"""
 """The SQL condition that the parent of `job` was canceled, and that no other job gathers it."""
 
@@ -64,7 +64,7 @@ SELECT_WORKFLOWS: Final = Sql.no_lock(f"""
     SELECT workflow FROM mqlite_jobs AS job WHERE {in_list("job_id")} AND (
         phase = 'canceled' OR (
             SELECT link.job_id FROM mqlite_dependencies AS link
-             WHERE link.after_id = job.job_id LIMIT 1) IS NOT NULL)
+             WHERE {lookups.rarely_equal("link.after_id", "job.job_id")} LIMIT 1) IS NOT NULL)
 """)
 """Selects the workflow of each given job that is canceled or has a dependent."""
 SELECT_CANCELED_DEPENDENTS: Final = Sql.no_lock(f"""
@@ -83,7 +83,7 @@ so the query also accepts a job that never ran and whose error names a predecess
 """
 SELECT_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT job.job_id, link.after_id FROM mqlite_jobs AS job
-     {lookups.join("mqlite_dependencies AS link", "link.job_id = job.job_id")}
+     {lookups.join_many("mqlite_dependencies AS link", "link.job_id", "job.job_id")}
      WHERE {_IS_CANCELED_IN_WORKFLOWS}
 """)
 """Selects a pair (job's id, predecessor's id) for each dependency of a canceled job in the given
@@ -92,9 +92,9 @@ SELECT_REPLACED: Final = Sql.no_lock(f"""
     SELECT job.job_id FROM mqlite_jobs AS job
      WHERE {in_list("job.seq")} AND (
         SELECT new_job.seq FROM mqlite_dependencies AS link
-         {lookups.join("mqlite_dependencies AS new_link", "new_link.after_id = link.after_id")}
+         {lookups.join_many("mqlite_dependencies AS new_link", "new_link.after_id", "link.after_id")}
          {lookups.join("mqlite_jobs AS new_job", "new_job.job_id = new_link.job_id")}
-         WHERE link.job_id = job.job_id
+         WHERE {lookups.rarely_equal("link.job_id", "job.job_id")}
            AND {no_index("new_job.seq")} > {_kept_message_sql("redriven_after")}
            AND {no_index("new_job.queue_id")} = job.queue_id
            AND new_job.subject = job.subject

@@ -26,23 +26,23 @@ are recorded failures, dependencies between jobs, and checkpoints."""
 _SHRINK_FACTOR: Final = 4
 
 _JOBS_WITH_PREDECESSORS: Final = (
-    f"mqlite_jobs AS j {lookups.join('mqlite_dependencies AS d', 'd.job_id = j.job_id')}"
+    f"mqlite_jobs AS j {lookups.join_many('mqlite_dependencies AS d', 'd.job_id', 'j.job_id')}"
 )
 _JOBS_WITH_DEPENDENTS: Final = (
-    f"mqlite_jobs AS j {lookups.join('mqlite_dependencies AS d', 'd.after_id = j.job_id')}"
+    f"mqlite_jobs AS j {lookups.join_many('mqlite_dependencies AS d', 'd.after_id', 'j.job_id')}"
 )
 _JOBS_WITH_CHECKPOINTS: Final = (
-    f"mqlite_jobs AS j {lookups.join('mqlite_checkpoints AS c', 'c.job_id = j.job_id')}"
+    f"mqlite_jobs AS j {lookups.join_many('mqlite_checkpoints AS c', 'c.job_id', 'j.job_id')}"
 )
 
 
-def _too_many_bytes_sql(size: str, tables: str) -> str:
-    return f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {in_list('seq', ':seqs')}) > {MAX_CHUNK_BYTES}"
+def _too_many_bytes_sql(size: str, tables: str, hint: str = "") -> str:
+    return f"(SELECT coalesce(sum({size}), 0) FROM {tables} WHERE {in_list('seq', ':seqs')}{hint}) > {MAX_CHUNK_BYTES}"
 
 
-def _too_many_rows_sql(tables: str) -> str:
+def _too_many_rows_sql(tables: str, hint: str = "") -> str:
     return (
-        f"(SELECT 1 FROM {tables} WHERE {in_list('seq', ':seqs')} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
+        f"(SELECT 1 FROM {tables} WHERE {in_list('seq', ':seqs')}{hint} LIMIT 1 OFFSET {MAX_RELATED_ROWS})"
         " IS NOT NULL"
     )
 
@@ -55,8 +55,8 @@ _LIMIT_CHECKS: Final = [
     _too_many_rows_sql(_JOBS_WITH_DEPENDENTS),
     _too_many_rows_sql(_JOBS_WITH_CHECKPOINTS),
     _too_many_bytes_sql("length(c.value)", _JOBS_WITH_CHECKPOINTS),
-    _too_many_rows_sql("mqlite_task_events"),
-    _too_many_bytes_sql("length(data)", "mqlite_task_events"),
+    _too_many_rows_sql("mqlite_task_events", lookups.expect_few("ordinal")),
+    _too_many_bytes_sql("length(data)", "mqlite_task_events", lookups.expect_few("ordinal")),
     _too_many_bytes_sql("length(data)", "mqlite_job_notes"),
 ]
 """Each condition has one parameter: the chunk's sequence numbers as a JSON list."""

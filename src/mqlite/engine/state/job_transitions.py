@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.engine import content, markers
+from mqlite.engine import content, lookups, markers
 from mqlite.engine.state import control_sql
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.types.jobs import MAX_ARGUMENT_BYTES
@@ -156,7 +156,7 @@ RESTORE_JOBS: Final = Sql.write(f"""
        SET phase = (SELECT CASE WHEN m.state = 'scheduled' THEN 'open' ELSE 'blocked' END
                       FROM mqlite_messages AS m WHERE m.seq = mqlite_jobs.seq),
            waiting_for = (
-                SELECT count(*) FROM mqlite_dependencies AS d WHERE d.job_id = mqlite_jobs.job_id),
+                SELECT count(*) FROM mqlite_dependencies AS d WHERE {lookups.rarely_equal("d.job_id", "mqlite_jobs.job_id")}),
            finished_at = 0, forget_at = 0, error = '', arguments = NULL
      WHERE {in_list("seq")}
 """)

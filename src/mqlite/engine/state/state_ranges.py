@@ -53,6 +53,6 @@ def count_in_state_sql(state: str, queue: str = ":queue_id") -> str:
     queue's id."""
     conditions = (INDEX_RANGE_CONDITIONS[name] for name in index_ranges((state,)))
     return " + ".join(
-        f"(SELECT count(*) FROM mqlite_messages WHERE queue_id = {queue} AND {condition})"
+        f"(SELECT count(*) FROM mqlite_messages WHERE {lookups.rarely_equal('queue_id', queue)} AND {condition})"
         for condition in conditions
     )

@@ -23,7 +23,7 @@ from mqlite.engine.sizes import (
     split_into_read_batches,
 )
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
-from mqlite.engine.statements import Sql, SqlValue, in_list
+from mqlite.engine.statements import Sql, SqlValue, dialects, in_list
 from mqlite.engine.steps import (
     OperationSteps,
     Row,
@@ -53,8 +53,10 @@ def _select_by_source(comparison: str, order: str) -> dict[str, str]:
         "line": f"{start} AND {lookups.in_group(':queue_id', ':line')} {by_seq}",
         "id": f"+{start} AND queue_id = :queue_id AND {lookups.has_message_id(':id')} ORDER BY +seq {order}",
     }
+    # If ANALYZE has found all messages in one queue, SQLite would walk the table for the others.
+    hints = {"active": dialects(" INDEXED BY mqlite_messages_ready", postgres="")}
     return {
-        name: f"SELECT seq FROM mqlite_messages WHERE {clause} LIMIT :{name}_limit\n"
+        name: f"SELECT seq FROM mqlite_messages{hints.get(name, '')} WHERE {clause} LIMIT :{name}_limit\n"
         for name, clause in clauses.items()
     }
 

@@ -47,7 +47,7 @@ _IS_REVIVABLE_CHILD: Final = f"""({no_text_index("a.phase")} = 'canceled' AND a.
 SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE_CHILD} THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
-     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
      WHERE {in_list("j.seq")} AND d.{markers.IS_PREDECESSOR}
        AND {no_text_index("a.phase")} IN ('failed', 'canceled')
@@ -75,7 +75,7 @@ SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
        AND ({no_index("j.forget_at")} = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
        AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
        AND (SELECT a.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.job_id")}
-             WHERE d.after_id = j.job_id AND d.{markers.without_index(markers.IS_CHILD)}
+             WHERE {lookups.rarely_equal("d.after_id", "j.job_id")} AND d.{markers.without_index(markers.IS_CHILD)}
                AND ({no_text_index("a.phase")} NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
 """)
 DELETE_KEPT_MESSAGES: Final = Sql.write(
@@ -86,7 +86,7 @@ SELECT_KEPT_OR_PREDECESSOR: Final = Sql.no_lock(f"""
     SELECT job_id, workflow FROM mqlite_jobs AS j
      WHERE {in_list("job_id")} AND ({_is_kept_sql("j")} OR (
         SELECT n.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS n", "n.job_id = d.job_id")}
-         WHERE d.after_id = j.job_id AND {_is_kept_sql("n")} LIMIT 1) IS NOT NULL)
+         WHERE {lookups.rarely_equal("d.after_id", "j.job_id")} AND {_is_kept_sql("n")} LIMIT 1) IS NOT NULL)
 """)
 """Selects each given job `j` whose message is kept, or that has a dependent `n` whose message is
 kept."""

@@ -41,7 +41,7 @@ the id of the given job that it depends on."""
 SELECT_UNNEEDED_HANDLERS: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_jobs WHERE {in_list("seq")} AND (
         SELECT a.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
-         WHERE d.job_id = mqlite_jobs.job_id AND {no_text_index("a.phase")} = 'failed' LIMIT 1) IS NULL
+         WHERE {lookups.rarely_equal("d.job_id", "mqlite_jobs.job_id")} AND {no_text_index("a.phase")} = 'failed' LIMIT 1) IS NULL
 """)
 """Selects those of the given failure handlers that have no failed predecessor."""
 SELECT_WORKFLOWS: Final = Sql.no_lock(
@@ -55,7 +55,7 @@ The index on `workflow` contains only such jobs. A query must include this condi
 """
 SELECT_PENDING_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.after_id, d.job_id FROM mqlite_jobs AS j
-     {lookups.join("mqlite_dependencies AS d", "d.job_id = j.job_id")}
+     {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      WHERE {in_list("j.workflow")}
        AND {_IS_IN_WORKFLOW} AND j.waiting_for > 0 AND j.if_failed = 0
 """)
@@ -66,7 +66,7 @@ LOCK_MESSAGES: Final = Sql.skip_locked(
 )
 _FROM_PREDECESSORS: Final = f"""
       FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
-     WHERE d.job_id = mqlite_jobs.job_id
+     WHERE {lookups.rarely_equal("d.job_id", "mqlite_jobs.job_id")}
 """
 """Joins the predecessors `a` of the outer query's job."""
 _UNFINISHED_PREDECESSOR_COUNT: Final = (

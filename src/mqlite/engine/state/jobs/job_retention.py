@@ -42,7 +42,7 @@ _HAS_DEPENDENT_WITH_MESSAGE: Final = f"""(
         SELECT m.seq FROM mqlite_dependencies AS d
          {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
          {lookups.join("mqlite_messages AS m", "m.seq = j.seq")}
-         WHERE d.after_id = mqlite_jobs.job_id LIMIT 1) IS NOT NULL"""
+         WHERE {lookups.rarely_equal("d.after_id", "mqlite_jobs.job_id")} LIMIT 1) IS NOT NULL"""
 """True for a job with a dependent that can still run: it is unfinished, or has a dead letter."""
 _RUNS_UNTIL: Final = (
     "(SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = mqlite_jobs.seq)"
@@ -80,7 +80,9 @@ DELETE_JOB_ROWS: Final = (
     Sql.write(
         f"DELETE FROM mqlite_jobs WHERE {in_list('job_id')} RETURNING seq, step + awaited, limit_key"
     ),
-    Sql.write(f"DELETE FROM mqlite_dependencies WHERE {in_list('job_id')}"),
+    Sql.write(
+        f"DELETE FROM mqlite_dependencies WHERE {in_list('job_id')}{lookups.expect_few('place')}"
+    ),
     DELETE_CHECKPOINTS,
 )
 """Deletes jobs, their dependencies and their checkpoints (saved progress). The second returned

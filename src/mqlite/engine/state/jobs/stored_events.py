@@ -11,21 +11,19 @@ from collections.abc import Sequence
 from typing import Final
 
 from mqlite.engine import lookups
-from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.statements import Sql, dialects, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps
 
 STEP_IS_ORPHANED_SQL: Final = (
     "NOT EXISTS (SELECT 1 FROM mqlite_task_events AS e WHERE e.id = mqlite_event_steps.id)"
 )
 """True once version 0.6, which knows no steps, has deleted the event."""
-DELETE_STEPS: Final = Sql.write(f"""
-    DELETE FROM mqlite_event_steps WHERE id IN (
-        SELECT e.id FROM mqlite_jobs AS j {lookups.join("mqlite_task_events AS e", "e.seq = j.seq")}
-         WHERE {in_list("j.job_id")})
-""")
-DELETE: Final = Sql.write(f"""
-    DELETE FROM mqlite_task_events WHERE seq IN (SELECT j.seq FROM mqlite_jobs AS j WHERE {in_list("j.job_id")})
-""")
+_SELECT_IDS: Final = f"""
+    SELECT e.id FROM mqlite_jobs AS j {lookups.join_many("mqlite_task_events AS e", "e.seq", "j.seq")}
+     WHERE {in_list("j.job_id")}"""
+_IS_OF_JOBS: Final = dialects(f"id IN ({_SELECT_IDS})", postgres=f"id = ANY (ARRAY({_SELECT_IDS}))")
+DELETE_STEPS: Final = Sql.write(f"DELETE FROM mqlite_event_steps WHERE {_IS_OF_JOBS}")
+DELETE: Final = Sql.write(f"DELETE FROM mqlite_task_events WHERE {_IS_OF_JOBS}")
 MOVE: Final = {
     column: Sql.write(f"UPDATE mqlite_task_events SET {column} = ? WHERE {column} = ?")
     for column in ("seq", "root_seq")

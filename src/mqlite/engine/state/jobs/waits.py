@@ -42,7 +42,7 @@ IS_LINK_OF_WAIT_SQL: Final = (
 )
 _CHILDREN_OF_WAIT: Final = f"""
     mqlite_dependencies AS link {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
-    WHERE link.job_id = c.job_id
+    WHERE {lookups.rarely_equal("link.job_id", "c.job_id")}
       AND {IS_LINK_OF_WAIT_SQL}"""
 """The FROM and WHERE parts of a query for the children of the wait `c`. The column `c.children`
 is the number of children."""
@@ -111,7 +111,7 @@ CLEAR_TTL: Final = Sql.write(f"""
 """Clears the time to live of jobs that have stored a checkpoint, so that they do not expire when
 their work is partly done."""
 SELECT_CHILDREN: Final = Sql.no_lock(
-    f"SELECT after_id FROM mqlite_dependencies WHERE {in_list('job_id')} AND {markers.IS_CHILD}"
+    f"SELECT after_id FROM mqlite_dependencies WHERE {in_list('job_id')}{lookups.expect_few('place')} AND {markers.IS_CHILD}"
 )
 SELECT_PARENTS: Final = Sql.no_lock(f"""
     SELECT job_id FROM mqlite_dependencies
@@ -120,13 +120,13 @@ SELECT_PARENTS: Final = Sql.no_lock(f"""
 _OTHER_UNFINISHED_PARENT: Final = f"""(
         SELECT other_parent.seq FROM mqlite_dependencies AS other_link
          {lookups.join("mqlite_jobs AS other_parent", "other_parent.job_id = other_link.job_id")}
-         WHERE other_link.after_id = child.job_id
+         WHERE {lookups.rarely_equal("other_link.after_id", "child.job_id")}
            AND other_link.{markers.without_index(markers.IS_CHILD)}
            AND other_parent.{_IS_UNFINISHED} LIMIT 1)"""
 """SQL that selects an unfinished parent of the job `child`, or NULL if there is none."""
 SELECT_CHILDREN_OF_CANCELED: Final = Sql.no_lock(f"""
     SELECT child.seq, parent.job_id FROM mqlite_jobs AS parent
-     {lookups.join("mqlite_dependencies AS link", "link.job_id = parent.job_id")}
+     {lookups.join_many("mqlite_dependencies AS link", "link.job_id", "parent.job_id")}
      {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
      WHERE {in_list("parent.job_id")} AND {no_text_index("parent.phase")} = 'canceled'
        AND link.{markers.IS_CHILD}

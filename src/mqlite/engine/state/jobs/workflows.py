@@ -29,7 +29,7 @@ SELECT_DEPENDENCIES: Final = Sql.no_lock(f"""
     SELECT d.job_id, j.seq, a.seq FROM mqlite_dependencies AS d
      {lookups.join("mqlite_jobs AS j", "j.job_id = d.job_id")}
      {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
-     WHERE {in_list("d.job_id")} AND d.{markers.IS_PREDECESSOR}
+     WHERE {in_list("d.job_id")}{lookups.expect_few("d.place")} AND d.{markers.IS_PREDECESSOR}
 """)
 """Selects one row for each predecessor of the given jobs."""
 LOCK_JOBS: Final = Sql.skip_locked_no_delete(

@@ -32,7 +32,15 @@ from mqlite.engine.state import follow_ups, receipts
 from mqlite.engine.state.limits import admission, used_rates
 from mqlite.engine.state.worker_leases import held_by_worker_sql
 from mqlite.engine.statements import Sql, in_list, no_index
-from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, operation
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    OperationSteps,
+    Row,
+    Statement,
+    bind,
+    operation,
+)
 from mqlite.errors import InvalidArgument
 
 CHUNK_ROWS: Final = 100
@@ -85,9 +93,11 @@ SELECT_NEXT_TO_EXPIRE: Final = Sql.no_lock("""
 """)
 SELECT_ANY_LIMITED: Final = Sql.no_lock(f"""
     SELECT j.job_id FROM mqlite_jobs AS j {lookups.join("mqlite_messages AS m", "m.seq = j.seq")}
-     WHERE j.queue_name = ? AND m.queue_id = ? AND j.limit_key <> '' LIMIT 1
+     WHERE j.queue_name BETWEEN :name AND :name AND m.queue_id = :queue_id AND j.limit_key <> ''
+     ORDER BY j.queue_name LIMIT 1
 """)
-"""Selects the id of any one job in the queue that has a limit key."""
+"""Selects the id of any one job in the queue that has a limit key. The range and its order keep the
+planner on the index even if another queue has all jobs."""
 
 
 def vacate_slots(limit_key_by_seq: Mapping[int, str]) -> OperationSteps[None]:
@@ -186,7 +196,7 @@ def check_no_limited_jobs(queue: Queue) -> OperationSteps[None]:
     Limits could deadlock such a queue: job 2 might take the only slot and wait for job 1, while
     job 1 waits for the slot.
     """
-    if rows := (yield Statement(SELECT_ANY_LIMITED, (queue.name, queue.id))):
+    if rows := (yield bind(SELECT_ANY_LIMITED, name=queue.name, queue_id=queue.id)):
         [(job_id,)] = rows
         raise InvalidArgument(
             f"job {job_id!r} has a limit, and cannot be in a strict_fifo queue ({queue.name!r})"

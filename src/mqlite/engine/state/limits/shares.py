@@ -37,9 +37,10 @@ _IN_ROTATION: Final = "limit_key = :limit_key AND queue_id = :queue_id AND prior
 _SHARE_OF_JOB: Final = (
     "coalesce((SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), '')"
 )
+_OF_KEY: Final = lookups.leads_order("e.limit_key", ":limit_key", "text")
 _IN_SHARE: Final = {
-    "all queues": "e.limit_key = :limit_key AND :queue_id = 0 AND e.priority = :priority AND e.share = :share",
-    "one queue": "e.limit_key = :limit_key AND e.queue_id = :queue_id AND e.priority = :priority"
+    "all queues": f"{_OF_KEY} AND :queue_id = 0 AND e.priority = :priority AND e.share = :share",
+    "one queue": f"{_OF_KEY} AND e.queue_id = :queue_id AND e.priority = :priority"
     " AND e.share = :share",
 }
 
@@ -76,7 +77,7 @@ SELECT_NEXT_SHARES: Final = Sql.no_lock("""
 """)
 SELECT_OF_SHARE: Final = {
     scope: Sql.no_lock(
-        f"SELECT e.seq FROM mqlite_share_jobs AS e WHERE {condition} ORDER BY e.seq LIMIT :limit"
+        f"SELECT e.seq FROM mqlite_share_jobs AS e WHERE {condition} {lookups.by_seq('e.', first='limit_key')} LIMIT :limit"
     )
     for scope, condition in _IN_SHARE.items()
 }
