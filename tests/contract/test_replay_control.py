@@ -7,6 +7,7 @@ from contract.test_replay import HOUR, drain, texts
 from mqlite import InvalidArgument, NotFound
 from mqlite.requests.replays import CancelReplay, ContinueReplay, Replay
 from mqlite.requests.topics import DeclareSubscription
+from support.patience import eventually
 
 ADVICE = "mqlite replay billing --cancel"
 
@@ -209,6 +210,28 @@ def test_calls_say_that_a_late_subscription_is_not_attached_yet(mq, caplog):
     mq.subscribe("orders", "late", since="1h")
     mq.subscribe("orders", "late")
     assert caplog.text.count("mqlite replay late --cancel") == 2
+
+
+@pytest.mark.parametrize("wait", [True, False])
+def test_a_topics_only_subscription_gets_what_is_published_before_its_replay_begins(mq, wait):
+    mq.unsubscribe("orders", "billing")
+    with pytest.raises(mqlite.NoSubscription):
+        mq.publish("orders", "too early", wait=wait)
+    mq.do(DeclareSubscription(topic="orders", name="late", since_ago_ms=0, only_record=True))
+    for _ in range(2):
+        mq.publish("orders", "first", idempotency_key="once", wait=wait)
+    eventually(lambda: mq.peek("orders"))
+    mq.subscribe("orders", "late", since="1h")
+    assert texts(drain(mq, "late")) == ["first"]
+
+
+def test_a_late_subscription_that_was_deleted_no_longer_counts(mq):
+    mq.unsubscribe("orders", "billing")
+    mq.do(DeclareSubscription(topic="orders", name="late", since_ms=0, only_record=True))
+    mq.publish("orders", "accepted")
+    mq.unsubscribe("orders", "late")
+    with pytest.raises(mqlite.NoSubscription):
+        mq.publish("orders", "refused")
 
 
 def test_a_new_replay_names_an_unfinished_cancel(mq):

@@ -73,6 +73,9 @@ SELECT_TOPIC: Final = Sql.no_lock(f"""
      WHERE mqlite_topics.name = ? ORDER BY s.name
 """)
 """Selects a topic, with a row for each subscription and its queue."""
+SELECT_LATE_SUBSCRIPTION: Final = Sql.no_lock(
+    "SELECT 1 FROM mqlite_replays WHERE topic_id = ? AND state = 'waiting' AND subscribes = 1 LIMIT 1"
+)
 SELECT_TOPIC_OF_QUEUE: Final = Sql.no_lock(
     "SELECT topic FROM mqlite_subscriptions WHERE queue_id = ?"
 )
@@ -147,6 +150,9 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
     subscriptions: tuple[Subscription, ...]
     retain_ms: int = 0
     """How long its history keeps a message; 0 if it has none."""
+    awaits_first_subscription: bool = False
+    """Whether it has only late subscriptions that are not attached yet. Their replays will deliver
+    what is published meanwhile."""
 
     @cached_property
     def has_filters(self) -> bool:
@@ -198,7 +204,13 @@ def _load_topic(name: str) -> OperationSteps[list[Queue | Topic]]:
             subscriptions.append(
                 Subscription(subscription, queue_id, expr, queue.config.ordering_mode)
             )
-    return [*queues, Topic(id_, uuid, name, bool(paused), created_at, (*subscriptions,), retain_ms)]
+    awaits_first = bool(
+        retain_ms and not subscriptions and (yield Statement(SELECT_LATE_SUBSCRIPTION, (id_,)))
+    )
+    topic = Topic(
+        id_, uuid, name, bool(paused), created_at, (*subscriptions,), retain_ms, awaits_first
+    )
+    return [*queues, topic]
 
 
 def load_queue_by_id(id_: int) -> OperationSteps[Queue | None]:

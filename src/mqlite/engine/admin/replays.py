@@ -253,9 +253,9 @@ def _subscribe(
     # The subscription has passed every check. It is attached again when the replay begins.
     queue = yield from require_queue(name)
     yield Statement(topics.DELETE_SUBSCRIPTION, (queue.id,))
-    yield CatalogChanged(topic_name)
     topic = yield from require_topic(topic_name)
     new = yield from _record(queue, topic, period, "", subscribes=True, expr=expr)
+    yield CatalogChanged(topic_name)
     return new.replay_id, warning
 
 
@@ -283,6 +283,8 @@ def _withdraw(replay_id: str) -> OperationSteps[bool]:
         return False
     if current.subscribes and (queue := (yield GetQueueById(current.queue_id))):
         yield from queues.mark_deleted(queue, sql=queues.MARK_UNATTACHED_DELETED)
+        for topic in (yield from fetch(str, records.SELECT_TOPIC_NAME, current.scan.topic_id)):
+            yield CatalogChanged(topic)
     yield from _delete(replay_id).create_steps()
     return True
 

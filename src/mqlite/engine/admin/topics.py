@@ -263,6 +263,7 @@ def unsubscribe(
         yield from queues.check_and_mark_deleted(
             queue, expected_generation, discard_messages, queues.MARK_UNATTACHED_DELETED
         )
+        yield CatalogChanged(topic)
         return
     if queue is None or (yield from find_topic_of_queue(queue)) != topic:
         raise NotFound(f"topic {quote_name(topic)} has no subscription {quote_name(queue_name)}")
