@@ -29,7 +29,12 @@ from mqlite.requests.queues import log_warning, option_name_of
 from mqlite.requests.replays import ContinueReplay, finish_replay, log_period, past_time_fields
 from mqlite.requests.settings import ConfigFields, to_stored_settings
 from mqlite.requests.topics import CheckSubscription, DeclareSubscription, SubscriptionCheck
-from mqlite.types.queues import QueueSettings, replay_cancel_advice
+from mqlite.types.queues import (
+    QueueSettings,
+    describe_v1_subscriber,
+    qualified_name,
+    replay_cancel_advice,
+)
 from mqlite.types.times import Duration, When
 
 _REPLAY_RETRY_S: Final = 1.0
@@ -118,10 +123,7 @@ class DeclaredSubscription(NamedTuple):
                 yield from finish_replay(self.name)
         except PermissionDenied:
             if not stored.exists:
-                raise NotFound(
-                    f"the subscription {self.name!r} of topic {self.topic!r} does not exist, and"
-                    f" this key may not create it; {self._remedy(is_new=True)}"
-                ) from None
+                raise NotFound((yield from self._describe_missing())) from None
             log.warning(
                 "the subscription %r differs from its declaration, and this key may not update it:"
                 " %s; %s",
@@ -165,6 +167,17 @@ class DeclaredSubscription(NamedTuple):
                     has_warned = True
                     log.warning("the subscriber %r gets no messages yet: %s", self.name, delay)
                 stopped.wait(_REPLAY_RETRY_S)
+
+    def _describe_missing(self) -> RequestGenerator[str]:
+        """Says what to do about a subscription that this key may not create."""
+        with suppress(MqliteError):
+            name = qualified_name(self.topic, self.name)
+            if (yield ForHint(CheckSubscription(topic=self.topic, name=name))).exists:
+                return describe_v1_subscriber(self.topic, self.name)
+        return (
+            f"the subscription {self.name!r} of topic {self.topic!r} does not exist, and"
+            f" this key may not create it; {self._remedy(is_new=True)}"
+        )
 
     def _describe(self, stored_values: Mapping[str, Any]) -> str:
         declared = {"expr": self.expr, **self.settings}

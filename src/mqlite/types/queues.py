@@ -166,6 +166,18 @@ class TopicInfo(msgspec.Struct, kw_only=True, frozen=True, omit_defaults=True):
     retain_ms: int = 0
 
 
+def qualified_name(topic: str, subscriber: str) -> str:
+    """Returns the name of the backing queue that `/v1` creates for a subscriber."""
+    return f"{topic}/{subscriber}"
+
+
+def describe_v1_subscriber(topic: str, subscriber: str) -> str:
+    return (
+        f"topic {topic!r} already has a subscription {subscriber!r}, as /v1 calls it; to use it"
+        f" here, name it {qualified_name(topic, subscriber)!r}"
+    )
+
+
 def replay_cancel_advice(name: str) -> str:
     words = ["--cancel", "--", name] if name.startswith("-") else [name, "--cancel"]
     return f"to end the replay, call cancel_replay({name!r}), or run: mqlite replay {shlex.join(words)}"

@@ -50,7 +50,13 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NameConflict, NotFound
 from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
-from mqlite.types.queues import QueueConfig, SubscriptionInfo, TopicInfo
+from mqlite.types.queues import (
+    QueueConfig,
+    SubscriptionInfo,
+    TopicInfo,
+    describe_v1_subscriber,
+    qualified_name,
+)
 
 INSERT_TOPIC: Final = Sql.insert("""
     INSERT INTO mqlite_topics (uuid, name, lasting, created_at) VALUES (:uuid, :name, :lasting, :created_at)
@@ -201,7 +207,8 @@ def subscribe(
         queue = yield from _create_backing_queue(queue_name, QueueConfig())
     elif queue.kind != "subscription":
         raise NameConflict(
-            f"{queue_name!r} is a queue; a subscription needs an unused name for its own queue"
+            f"{queue_name!r} is a queue; a subscription needs an unused name for its own queue,"
+            f" such as {qualified_name(topic, queue_name)!r}"
         )
     yield from _subscribe_or_update_filter(queue, topic, expr)
     yield CatalogChanged(topic)
@@ -222,7 +229,10 @@ def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> Operatio
     if current_topic is None:
         yield from attach(queue, topic, expr)
     elif current_topic != topic:
-        raise NameConflict(f"{queue.name!r} is a subscription of topic {current_topic!r}")
+        raise NameConflict(
+            f"{queue.name!r} is a subscription of topic {current_topic!r}; all topics share these"
+            f" names, so use one such as {qualified_name(topic, queue.name)!r}"
+        )
     else:
         yield Statement(UPDATE_FILTER, (expr, now, queue.id))
 
@@ -231,7 +241,7 @@ def attach(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
     """Subscribes a backing queue that has no topic. Raises InvalidArgument, NameConflict."""
     stored_topic = yield from require_topic(topic)
     if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
-        raise NameConflict(f"topic {topic!r} already has a subscription {queue.name!r}")
+        raise NameConflict(describe_v1_subscriber(topic, queue.name))
     _check_subscription_limit(stored_topic, additional=1)
     now: int = yield GET_TIME
     yield bind(
@@ -320,7 +330,9 @@ def _create_subscriptions(
     stored_topic = yield from require_topic(topic)
     _check_subscription_limit(stored_topic, additional=len(config_by_subscription))
     now: int = yield GET_TIME
-    configs = {f"{topic}/{name}": config for name, config in config_by_subscription.items()}
+    configs = {
+        qualified_name(topic, name): config for name, config in config_by_subscription.items()
+    }
     for sql in SELECT_QUEUE, SELECT_TOPIC:
         found = yield tuple(Statement(sql, (name,)) for name in configs)
         if taken := [*compress(configs, found)]:
