@@ -69,7 +69,7 @@ class Counts(msgspec.Struct, frozen=True):
     - `released`: they were returned to the queue unhandled, without counting the delivery.
     - `lost`: their lease ended before they were settled, that is, before their outcome was stored.
     - `unsettled`: settling failed, so they are redelivered when their lease ends.
-    - `canceled`: their job was canceled while the receiver held them.
+    - `canceled`: their handler canceled them, or their job was canceled while the receiver held them.
     """
 
     completed: int = 0
@@ -167,9 +167,19 @@ class Reporter:
             self.write_log(logging.INFO, "%s", line, message=message)
 
     def report_canceled(self, message: BaseMessage) -> None:
-        """Counts and logs a message whose job was canceled."""
+        """Counts and logs a message that was canceled."""
         self.increment_count("canceled")
         self.write_log(logging.INFO, "%s was canceled", self._describe(message), message=message)
+
+    def report_ended_lease(
+        self, message: BaseMessage, error: BaseException, *, expects_cancel: bool
+    ) -> None:
+        """Counts and reports a lost lease, which is no error after the handler's own cancel."""
+        if expects_cancel:
+            self.report_canceled(message)
+        else:
+            self.increment_count("lost")
+            self.report_message_error("lease lost", error, message)
 
     def report_dead_letter(
         self, message: BaseMessage, reason: str, error: BaseException | None = None

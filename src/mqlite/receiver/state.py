@@ -84,6 +84,8 @@ class Claim:
     taken_from_handler = False
     """Whether the handler is forbidden to settle the message, for example after it timed out."""
     canceled = False
+    expects_cancel = False
+    """Whether the handler has itself asked to cancel the message."""
     renewal_refused = False
     """Whether the database has refused to renew the lease."""
     on_lost: Callable[[Claim], object] | None = None
@@ -293,6 +295,9 @@ class Claim:
         """Records that the job was canceled. Returns whether this changed the state to `LOST`."""
         self.canceled = True
         return self.mark_lost()
+
+    def set_expects_cancel(self, *, expected: bool) -> None:
+        self.expects_cancel = expected
 
     def take_from_handler(self, outcome: Outcome) -> bool:
         """Lets the dispatcher settle the message with `outcome`, even if the handler still runs.

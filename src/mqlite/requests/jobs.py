@@ -14,6 +14,7 @@ from mqlite.durations import MAX_MS, to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator, WatchRequest
+from mqlite.requests.current_messages import noting_own_cancel
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
@@ -461,11 +462,14 @@ def find_jobs(
     )
 
 
-def cancel_job(job: JobRef, reason: str = "") -> Request[Job]:
+def cancel_job(job: JobRef, reason: str = "") -> RequestGenerator[Job]:
     """Cancel a job and its dependents, and return the job. A finished job is unchanged. A running
     handler loses its lease: an async one is canceled, and a sync one sees `message.canceled`.
     Raises NotFound."""
-    return CancelJob(id=resolve_job_id(job, "job"), reason=checks.validate_text(reason, "reason"))
+    request = CancelJob(
+        id=resolve_job_id(job, "job"), reason=checks.validate_text(reason, "reason")
+    )
+    return (yield from noting_own_cancel(request, lambda message: message.job_id == request.id))
 
 
 def retry_job(job: JobRef) -> Request[Job]:

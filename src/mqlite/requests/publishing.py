@@ -12,6 +12,7 @@ from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
+from mqlite.requests.current_messages import noting_own_cancel
 from mqlite.types.limits import MAX_SEND_MESSAGES
 from mqlite.types.messages import (
     Body,
@@ -134,11 +135,12 @@ def get_message(topic: str, message_id: str) -> Request[MessageStatus]:
 
 def cancel_message(
     topic: str, message_id: str, *, reason: str = ""
-) -> Request[list[DeliveryStatus]]:
+) -> RequestGenerator[list[DeliveryStatus]]:
     """Cancel every unfinished delivery of a published message, even locked ones; returns all its
     deliveries. Raises NotFound."""
-    return CancelMessage(
+    request = CancelMessage(
         topic=topic,
         message_id=checks.validate_text(message_id, "message_id"),
         reason=checks.validate_text(reason, "reason"),
     )
+    return (yield from noting_own_cancel(request, lambda each: each.message_id == message_id))

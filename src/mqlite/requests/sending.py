@@ -9,6 +9,7 @@ from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.base import READ_CLOCK, Request, RequestGenerator
+from mqlite.requests.current_messages import noting_own_cancel
 from mqlite.types.integers import Int64
 from mqlite.types.messages import Body, OutMessage, SendFields
 from mqlite.types.times import Duration, When
@@ -143,17 +144,23 @@ def _as_scheduled(request: Send, at: When, now_ms: int) -> ScheduleMessage:
     )
 
 
-def cancel(queue: str, seq_number: int, *, force: bool = False, reason: str = "") -> Request[None]:
+def cancel(
+    queue: str, seq_number: int, *, force: bool = False, reason: str = ""
+) -> RequestGenerator[None]:
     """Delete a scheduled message that was never delivered. With `force`, cancel a message in any
     unfinished state, and revoke its lease. The `reason` is stored if the queue retains finished
     messages. Raises NotFound, and Finished for a dead letter."""
     seq_number = checks.validate_seq_number(seq_number)
     reason = checks.validate_text(reason, "reason")
     if checks.validate_bool(force, "force"):
-        return ForceCancel(queue=queue, seq_number=seq_number, reason=reason)
-    if reason:
+        yield from noting_own_cancel(
+            ForceCancel(queue=queue, seq_number=seq_number, reason=reason),
+            lambda message: (message.queue, message.seq_number) == (queue, seq_number),
+        )
+    elif reason:
         raise InvalidArgument("reason requires force=True")
-    return Cancel(queue=queue, seq_number=seq_number)
+    else:
+        yield Cancel(queue=queue, seq_number=seq_number)
 
 
 def deliver_now(queue: str, seq_numbers: Iterable[int]) -> Request[int]:

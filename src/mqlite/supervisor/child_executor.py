@@ -82,6 +82,11 @@ class ChildClaim(Claim):
             self.deadline = self.shared_slots.lease_deadline(self.slot_index)
         return super().is_lost_at(now)
 
+    def set_expects_cancel(self, *, expected: bool) -> None:
+        super().set_expects_cancel(expected=expected)
+        _, lock_token = self.lease
+        self.link.send(protocol.CancelExpected(self.slot_index, lock_token, expected))
+
     def try_begin_settlement(self) -> bool:
         may_settle = super().try_begin_settlement()
         if may_settle:

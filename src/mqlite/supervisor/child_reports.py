@@ -128,6 +128,11 @@ class ChildReportReader:
                         claim.record_handler_settlement(
                             decode_outcome(outcome), is_dead_lettered=is_dead_lettered
                         )
+            case protocol.CancelExpected(slot_index, lock_token, expected):
+                if assignment := child.assignments.get(slot_index):
+                    for claim in assignment.batch.claims:
+                        if claim.lease[1] == lock_token:
+                            claim.set_expects_cancel(expected=expected)
             case protocol.WarnOnce(keys, text) if process_warnings.is_first(*keys):
                 log.warning("%s", text)
             case protocol.Undecodable(key, deadline, now):

@@ -363,6 +363,14 @@ class SettlementEnded(_Frame, tag="SettledFrame"):
     """Whether the message became a dead letter."""
 
 
+class CancelExpected(_Frame):
+    """A handler is about to cancel its own message, or has failed to."""
+
+    slot_index: SlotIndex
+    token: LockToken
+    expected: bool
+
+
 class Retire(_Frame):
     """The child asks to be replaced."""
 
@@ -401,6 +409,7 @@ ToSupervisor = (
     | Skipped
     | SettlementStarted
     | SettlementEnded
+    | CancelExpected
     | WarnOnce
     | Undecodable
     | Retire

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 
 from mqlite.engine.state.jobs import job_properties
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.current_messages import current_messages
 from mqlite.requests import checks
+from mqlite.requests.current_messages import current_messages
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.tasks.context import current_task
 from mqlite.types.jobs import OutJob

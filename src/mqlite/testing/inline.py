@@ -160,8 +160,9 @@ class InlineRunner:
                 self._mq, claim.queue, claim.lease, outcome, claim.result, report
             )
         except LockLost as error:
-            self._reporter.increment_count("lost")
-            self._reporter.report_message_error("lease lost", error, claim.message)
+            self._reporter.report_ended_lease(
+                claim.message, error, expects_cancel=claim.expects_cancel
+            )
         else:
             claim.confirm_settlement()
             self._report_settled(claim, outcome, is_dead_letter=is_dead_letter)

@@ -21,7 +21,6 @@ from typing import Any
 
 from mqlite.api.messages import BaseMessage
 from mqlite.errors import InvalidArgument
-from mqlite.receiver.current_messages import current_messages
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery, make_deliveries
 from mqlite.receiver.execution import log_capture
 from mqlite.receiver.execution.outcome_resolver import OutcomeResolver
@@ -46,6 +45,7 @@ from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import Batch, Claim, QueueLane
 from mqlite.requests import hooks
 from mqlite.requests.base import run_requests, run_requests_async
+from mqlite.requests.current_messages import current_messages
 
 AroundJob = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContextManager[object]]
 """A hook that wraps a handler call. It receives the message, or the list for a batch handler."""
@@ -297,6 +297,8 @@ class QueueHandler:
                     continue
                 elif claim.settled:  # for example, the handler has completed the message itself
                     label = claim.outcome.counted_as
+                elif claim.expects_cancel and (claim.lost or isinstance(outcome, Complete)):
+                    label = "canceled"
                 elif claim.lost:  # the lease has ended, or the handler no longer has the message
                     label = "lost"
                 elif isinstance(outcome, Reject) and claim.message.job_id:
