@@ -239,6 +239,32 @@ def test_a_result_that_no_caller_could_read_completes_with_a_warning(
     assert (status.state, status.attempts) == ("completed", 1)
     assert status.result == msgspec.json.decode(msgspec.json.encode(value))
     assert re.search(text, status.warning)
+    assert status.result_mismatch
+    assert re.match(f"InvalidResult: .*{text}", raised.value.job.error)
+
+
+@pytest.mark.parametrize("value", [NAN, float("inf"), None])
+@pytest.mark.parametrize("raises", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_gather_distinguishes_nan_from_none(app, value, raises, is_async):
+    def function() -> float:
+        if raises:
+            raise mqlite.Complete(value)
+        return value
+
+    async def async_function() -> float:
+        return function()
+
+    mean = app.task(async_function if is_async else function, name="mean")
+
+    @app.task(name="report")
+    def report():
+        try:
+            return mqlite.current_task().gather("means", [mean.job()])
+        except mqlite.JobFailed as error:
+            return error.job.error.partition(":")[0]
+
+    assert report.enqueue().result() == ([None] if value is None else "InvalidResult")
 
 
 def test_a_result_is_checked_and_stored_as_the_hooks_leave_it():

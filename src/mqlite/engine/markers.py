@@ -11,7 +11,7 @@ The other such facts are defined next to the only code that writes them:
 - a job of a paused task: `held_jobs`, and the number of snoozes: `task_history.ADD_SNOOZES`;
 - a secret argument: `serialization.secret_values.mark_secret`;
 - an unknown task: `types.activity.UNKNOWN_TASK_REASON_PREFIX`;
-- an invalid result: `types.jobs.INVALID_RESULT_REASON`, and `NULL_RESULT_NOTE` for a NaN.
+- an invalid result: `types.jobs.INVALID_RESULT_REASON`, and `NULL_RESULT_NOTE` for a NaN of 0.7.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from mqlite.requests.base import RequestGenerator
 from mqlite.serialization.encoders import to_json
 from mqlite.tasks.arguments import ArgumentCodec
 from mqlite.tasks.steps.resumable import JobRun
+from mqlite.types.jobs import WRONG_RESULT_CAUSE
 
 
 def check_result(codec: ArgumentCodec, message: Any, returned: Any) -> RequestGenerator[Any]:
@@ -35,5 +36,5 @@ def check_result(codec: ArgumentCodec, message: Any, returned: Any) -> RequestGe
             mismatch = codec.find_result_mismatch(encoded)
     if mismatch:
         with suppress(MqliteError):  # A full disk, for example, must not repeat the task.
-            yield from JobRun(message).store_warning("wrong result", mismatch)
+            yield from JobRun(message).store_warning(WRONG_RESULT_CAUSE, mismatch)
     return returned

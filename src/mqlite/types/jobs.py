@@ -37,8 +37,10 @@ JOB_STATE_BY_MESSAGE_STATE: Final = {
 """Maps a message's state to its job's state, for the states whose names differ."""
 
 NULL_RESULT_NOTE: Final = " (JSON has only null for NaN and infinity)"
-"""Part of a job's warning if its result has a null that may not fit. The released protocol cannot
-otherwise distinguish a result of NaN from none."""
+"""Part of a job's warning if its result has a null that may not fit. Version 0.7 has no
+`Job.result_mismatch`, and distinguishes a result of NaN from none by these words."""
+WRONG_RESULT_CAUSE: Final = "wrong result"
+"""The key under which a worker sends the warning that a result does not fit its return type."""
 INVALID_RESULT_REASON: Final = "InvalidResult"
 """Why a job fails whose result cannot be stored or read. The job's error begins with it."""
 
@@ -235,6 +237,9 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     awaited_signal: str = ""
     """The name of the signal that it waits for. It is then `blocked`, or `scheduled` until the
     wait's timeout."""
+    result_mismatch: bool = False
+    """Whether a worker has found that the result does not fit its task's return type, as with a NaN
+    that JSON has turned into None. It is returned wherever `result` is."""
 
     @property
     def finished(self) -> bool:
@@ -251,7 +256,7 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
             if not name.startswith(
                 ("arguments", "properties", "paused", "canceled_by", "updated_by", "kept_")
             )
-            and name not in ("warning", "rerun_of", "reruns")
+            and name not in ("warning", "rerun_of", "reruns", "result_mismatch")
         )
         return all(getattr(self, name) == getattr(other, name) for name in compared)
 

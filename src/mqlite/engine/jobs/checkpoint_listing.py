@@ -26,7 +26,7 @@ from mqlite.engine import lookups
 from mqlite.engine.jobs import job_arguments, job_tracking
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import control_sql, job_states
-from mqlite.engine.state.jobs import waits
+from mqlite.engine.state.jobs import job_notes, waits
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
@@ -112,7 +112,8 @@ SELECT_CHILD_STATES: Final = Sql.no_lock(f"""
      WHERE d.job_id = :job_id AND d.place >= :first_place AND d.place < :end_place ORDER BY d.place
 """)
 SELECT_CHILDREN: Final = Sql.no_lock(f"""
-    SELECT j.seq, j.result, {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
+    SELECT j.seq, j.result, {job_notes.exists_sql("warning", "j")}, {job_tracking.JOB_COLUMNS}
+      FROM {job_tracking.JOBS_WITH_MESSAGES}
      WHERE {in_list("j.seq")}
 """)
 
@@ -265,10 +266,15 @@ def list_children(
 def load_children(seqs: Sequence[int]) -> OperationSteps[dict[int, Job]]:
     """Returns jobs with their results, by sequence number."""
     child_by_seq = {}
-    for seq, result, *job_columns in (yield Statement(SELECT_CHILDREN, (json.dumps(seqs),))):
+    with_warnings = []
+    rows = yield Statement(SELECT_CHILDREN, (json.dumps(seqs),))
+    for seq, result, has_warnings, *job_columns in rows:
         child = job_tracking.job_from_row(tuple(job_columns))
         child.result = None if result is None else msgspec.json.decode(result)
         child_by_seq[seq] = child
+        if has_warnings:
+            with_warnings.append(child)
+    yield from job_notes.load_result_mismatches(with_warnings)
     return child_by_seq
 
 

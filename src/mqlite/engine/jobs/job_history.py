@@ -101,6 +101,8 @@ def save_errors(
     token: str,
     error_by_index: Mapping[int, bytes | None],
     warnings: Sequence[str],
+    *,
+    result_mismatch: bool = False,
 ) -> OperationSteps[None]:
     """Stores errors of a leased job's steps; None deletes one. The job also gets the `warnings`.
     Raises InvalidArgument, LockLost."""
@@ -117,3 +119,5 @@ def save_errors(
     yield from job_notes.add_warnings(
         [seq], [text[:_MAX_WARNING_CHARS] for text in warnings[:_MAX_WARNINGS]]
     )
+    if result_mismatch:
+        yield from job_notes.insert([(seq, "result_mismatch", b"true")])

@@ -184,6 +184,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     if has_warnings:
         notes = yield from job_notes.read(job.seq_number, "warning")
         job.warning = ". ".join(map(msgspec.json.decode, notes))
+        yield from job_notes.load_result_mismatches([job])
     job.rerun_of = msgspec.json.decode(rerun_of) if rerun_of else ""
     if has_reruns:
         notes = yield from job_notes.read(job.seq_number, "rerun")

@@ -155,6 +155,8 @@ class QueueHandler:
                         returned = handler(*args) if args else None
             except Parked as parked:  # a hook cannot return a `ParkOutcome`, so it raises one
                 returned = parked.outcome
+            except Complete as complete:  # Its answer needs the same check as a returned one.
+                returned = complete
             finally:
                 if after_hooks := batch.claims[0].after_hooks:
                     after_hooks()
@@ -207,6 +209,8 @@ class QueueHandler:
                         returned = (await handler(*args)) if args else None
             except Parked as parked:
                 returned = parked.outcome
+            except Complete as complete:  # Its answer needs the same check as a returned one.
+                returned = complete
             finally:
                 if after_hooks := batch.claims[0].after_hooks:
                     await after_hooks()

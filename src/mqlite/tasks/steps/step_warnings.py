@@ -6,6 +6,7 @@ from typing import Any, Final
 
 from mqlite.receiver.outcomes import Reject
 from mqlite.receiver.reports import log, warn_once_in_worker
+from mqlite.types.jobs import WRONG_RESULT_CAUSE
 
 _TEXT_BY_CAUSE: Final = {
     "cleared error": (
@@ -24,7 +25,7 @@ _TEXT_BY_CAUSE: Final = {
         "the job keeps snoozing, but step %r does not run again, because the task is strict and step"
         " %r has completed since its error; to poll, catch the error inside the step, and use sleep"
     ),
-    "wrong result": "%s",
+    WRONG_RESULT_CAUSE: "%s",
     "unawaited call": "%s was called without await, so it had no effect",
     "unstored error": (
         "step %r runs again, because the task needs a part of its error that cannot be stored (%s);"

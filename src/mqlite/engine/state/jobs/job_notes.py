@@ -19,7 +19,7 @@ from mqlite.engine.steps import (
     Statement,
     fetch,
 )
-from mqlite.types.jobs import Job
+from mqlite.types.jobs import NULL_RESULT_NOTE, Job
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
 LinkKind = Literal["rerun", "rerun_of"]
@@ -32,6 +32,7 @@ NoteKind = Literal[
     "cleanup",
     "workflow",
     "deleted_errors",
+    "result_mismatch",
     OperatorNoteKind,
     LinkKind,
 ]
@@ -105,6 +106,20 @@ def add_warnings(seqs: Sequence[int], texts: Sequence[str]) -> OperationSteps[No
 def read(seq: int, kind: NoteKind) -> OperationSteps[list[bytes]]:
     """Returns a job's encoded notes of this kind, oldest first."""
     return (yield from fetch(bytes, SELECT_OF_KIND, seq, kind))
+
+
+def load_result_mismatches(jobs: Iterable[Job]) -> OperationSteps[None]:
+    """Sets `result_mismatch`. It comes with a warning, so callers leave out the jobs without one."""
+    if job_by_seq := {job.seq_number: job for job in jobs if job.state == "completed"}:
+        seqs = json.dumps([*job_by_seq])
+        notes, warnings = yield (
+            Statement(SELECT_OF_JOBS, ("result_mismatch", seqs)),
+            Statement(SELECT_OF_JOBS, ("warning", seqs)),
+        )
+        # Version 0.7 has stored only the warning.
+        older = [(seq, text) for seq, text in warnings if NULL_RESULT_NOTE.encode() in text]
+        for seq, _ in (*notes, *older):
+            job_by_seq[seq].result_mismatch = True
 
 
 def link_rerun(original: Job, rerun: Job) -> OperationSteps[None]:
