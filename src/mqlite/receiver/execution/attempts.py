@@ -39,7 +39,7 @@ from mqlite.receiver.outcomes import (
     ParkOutcome,
     Reject,
 )
-from mqlite.receiver.reports import log
+from mqlite.receiver.reports import log, warn_once_in_worker
 from mqlite.receiver.routes import Route, Router
 from mqlite.receiver.signatures import is_async
 from mqlite.receiver.state import Batch, Claim, QueueLane
@@ -259,26 +259,49 @@ class QueueHandler:
     def _enter_hooks(self, batch: Batch, messages: list[BaseMessage]) -> ExitStack:
         """Returns the stack that exits the hooks."""
         route = batch.claims[0].route
+        plain_hooks = []
         with ExitStack() as stack:
             for hook, manager in self._call_hooks(batch, messages):
                 if not is_async_manager(type(manager)):
                     stack.enter_context(manager)
+                    plain_hooks.append(hook)
                 elif not (route and route.is_placeholder):
                     # The worker's start cannot know what a plain hook will return.
                     raise plain_handler_error(
                         hook, messages[0].subject if route else name_of(self._handler)
                     )
+            stack.push(partial(self._warn_of_raised_complete, batch.claims[0], plain_hooks))
             return stack.pop_all()
 
     async def _enter_async_hooks(self, batch: Batch, messages: list[BaseMessage]) -> AsyncExitStack:
+        plain_hooks = []
         async with AsyncExitStack() as stack:
-            for _, manager in self._call_hooks(batch, messages):
+            for hook, manager in self._call_hooks(batch, messages):
                 if is_async_manager(type(manager)):
                     await manager.__aenter__()
                     stack.push_async_exit(partial(_exit_async_hook, manager))
                 else:
                     stack.enter_context(manager)
+                    plain_hooks.append(hook)
+            stack.push(partial(self._warn_of_raised_complete, batch.claims[0], plain_hooks))
             return stack.pop_all()
+
+    def _warn_of_raised_complete(
+        self, claim: Claim, plain_hooks: list[AroundJob], _type: Any, error: Any, _traceback: Any
+    ) -> None:
+        """A plain hook sees every exception, so its transaction rolls back a completed message's work."""
+        if isinstance(error, Complete) and (seen_by := [*filter(_is_users_hook, plain_hooks)]):
+            handler = (
+                f"task {claim.message.subject!r}"
+                if claim.route
+                else f"the handler {name_of(self._handler)!r} of {claim.queue!r}"
+            )
+            text = (
+                f"{handler} raised Complete, which a plain around_job hook"
+                f" ({', '.join(map(name_of, seen_by))}) sees as an exception. A transaction there"
+                " rolls back, although the message is completed; use `return` instead of `raise`"
+            )
+            warn_once_in_worker(claim, [text], text)
 
     def resolve_outcomes(
         self, batch: Batch, results: Sequence[HandlerResult]
@@ -316,6 +339,11 @@ class QueueHandler:
 def _should_log_attempt(batch: Batch) -> bool:
     route = batch.claims[0].route
     return log.isEnabledFor(logging.INFO) and not (route and route.omit_attempt_logs)
+
+
+def _is_users_hook(hook: AroundJob) -> bool:
+    """Tasks and `mqlite.testing` add hooks of their own, which hold no transaction."""
+    return not str(getattr(hook, "__module__", "")).startswith("mqlite.")
 
 
 async def _exit_async_hook(manager: Any, error_type: Any, error: Any, traceback: Any) -> bool:
