@@ -410,3 +410,18 @@ def test_steps_and_signals_commit_with_the_applications_own_rows(tmp_path):
         db.isolation_level = None
         assert "autocommit" in failure(flow.enqueue())
         assert db.execute("SELECT count(*) FROM paid").fetchall() == [(2,)]
+
+
+@pytest.mark.parametrize(("delay", "state"), [("1h", "abandoned"), (0, "completed")])
+def test_a_canceled_jobs_gather_is_completed_only_if_its_children_were(app, delay, state):
+    child = app.task(lambda: 1, name="child")
+
+    @app.task(name="parent")
+    def parent():
+        mqlite.current_task().gather("parts", [child.job(), child.using(delay=delay).job()])
+        raise mqlite.Snooze("1h")
+
+    job = parent.enqueue()
+    testing.work(app)
+    assert job.cancel().state == "canceled"
+    assert [step.state for step in app.mq.list_steps(job)] == [state]

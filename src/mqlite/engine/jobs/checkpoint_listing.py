@@ -70,7 +70,8 @@ SELECT_LATEST_SIZES: Final = Sql.no_lock(f"""
 """)
 SELECT_STEPS: Final = Sql.no_lock(f"""
     SELECT c.id, c.kind, c.name,
-           CASE WHEN c.state = 'waiting' AND {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE c.state END,
+           CASE WHEN c.state <> 'waiting' OR {waits.WAS_CUT_SHORT_SQL} THEN c.state
+                WHEN {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE c.state END,
            c.saved_at, c.due_at, c.children, c.fatal, c.value
       FROM mqlite_checkpoints AS c WHERE {in_list("c.id")}
 """)

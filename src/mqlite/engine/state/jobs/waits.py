@@ -26,7 +26,7 @@ from mqlite.engine.state import follow_ups
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
-from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR, MAX_JOBS_PER_ENQUEUE
 
 # The alias `c` is a row of `mqlite_checkpoints`.
 _IS_UNFINISHED: Final = f"{no_index('forget_at')} = 0"
@@ -60,6 +60,15 @@ WAIT_IS_OVER_SQL: Final = f"""CASE c.kind
   unfinished child, and starts with the last child, which usually finishes last.
 - 'sleep' gives false. Its job resumes when the scheduled message becomes due, without this check.
 """
+WAS_CUT_SHORT_SQL: Final = f"""CASE WHEN c.kind = 'gather' THEN (
+    SELECT job.seq FROM mqlite_jobs AS job
+     WHERE job.job_id = c.job_id AND job.parked_in = c.id AND {no_text_index("job.phase")} IN ('canceled', 'failed')
+       AND (SELECT child.seq FROM {_CHILDREN_OF_WAIT}
+               AND (child.finished_at > job.finished_at
+                    OR (child.phase <> 'completed' AND child.error <> '{HANDLER_NOT_NEEDED_ERROR}'))
+             LIMIT 1) IS NOT NULL) END IS NOT NULL"""
+"""The SQL condition that the job ended in the gather `c`, before all children had completed. A cancel
+ends the children too, which makes `WAIT_IS_OVER_SQL` true."""
 AWAITED_SIGNAL_SQL: Final = """CASE WHEN j.parked_in > 0 AND j.forget_at = 0 AND j.waiting_for = 0 THEN (
     SELECT c.name FROM mqlite_checkpoints AS c
      WHERE c.id = j.parked_in AND c.kind = 'wait' AND c.state = 'waiting'
