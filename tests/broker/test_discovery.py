@@ -177,7 +177,7 @@ def test_the_discovery_card_has_the_documented_fields(shared_url: str) -> None:
         "version": mqlite.__version__,
         "status": "ok",
         "auth": "bearer",
-        "docs": "docs/http.md",
+        "docs": "/mqlite.v1/openapi.json",
         "ui": "/ui",
         "endpoints": ENDPOINTS,
         "health": "/healthz",

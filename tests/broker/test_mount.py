@@ -87,6 +87,7 @@ def test_only_public_paths_under_the_prefix_need_no_token(host: str) -> None:
 def test_the_cards_paths_resolve_against_the_origin(host: str) -> None:
     card = Api(host, None).request("GET", "/mq/").json
     assert (card["health"], card["ui"]) == ("/mq/healthz", "/mq/ui")
+    assert Api(host, None).request("GET", card["docs"]).status == 200
     assert card["endpoints"][0] == "/mq/mqlite.v1.QueueService/Send"
 
 

@@ -23,9 +23,10 @@ from mqlite.wire.responses import NO_SUCH_PATH, DiscoveryCard
 HEALTH_PATH: Final = "/healthz"
 LIVE_PATH: Final = "/livez"
 READY_PATH: Final = "/readyz"
+_RPC_OPENAPI_PATH: Final = "/mqlite.v1/openapi.json"
 _OPENAPI_BY_PATH: Final = {
     "/openapi.json": openapi.openapi_json,
-    "/mqlite.v1/openapi.json": rpc_openapi.openapi_json,
+    _RPC_OPENAPI_PATH: rpc_openapi.openapi_json,
 }
 OPENAPI_CONTENT_TYPE: Final[Header] = (
     b"content-type",
@@ -82,7 +83,7 @@ def _discovery_card(prefix: str, *, auth: bool, ui: bool, metrics: bool, read_on
             version=__version__,
             status="ok",
             auth="bearer" if auth else "none",
-            docs="docs/http.md",
+            docs=prefix + _RPC_OPENAPI_PATH,
             endpoints=[prefix + path for path in RPC_BY_PATH],
             health=prefix + HEALTH_PATH,
             ui=prefix + console.CONSOLE_PATH if ui else None,
