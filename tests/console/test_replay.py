@@ -8,7 +8,7 @@ def test_a_history_is_kept_searched_and_replayed(tab, mq):
     mq.subscribe("orders", "billing", expr='subject != "other"')
     tab.go("#/topics/orders")
     tab.click("Retain")
-    tab.page.get_by_label("Keep events for").fill("7d")
+    tab.page.get_by_label("Keep messages for").fill("7d")
     tab.click("Save")
     tab.see("Saved")
     for subject in ("placed", HOSTILE, "other"):
@@ -22,12 +22,12 @@ def test_a_history_is_kept_searched_and_replayed(tab, mq):
     tab.go("#/queues/billing")
     tab.click("Replay")
     tab.click("Preview")
-    tab.see("2 events will be delivered to billing again")
+    tab.see("2 messages will be delivered to billing again")
     tab.see("reaches back only to")
     tab.check_looks()
     assert mq.stats("billing").total == 0
     tab.page.get_by_role("dialog").get_by_role("button", name="Replay").click()
-    tab.see("2 events replayed")
+    tab.see("2 messages replayed")
     assert [each.replayed for each in mq.peek("billing")] == [True, True]
 
 
@@ -40,4 +40,4 @@ def test_a_replay_is_canceled_with_a_button(tab, mq, monkeypatch):
     tab.click("Cancel replay")
     tab.check_looks()
     tab.click("Remove copies")
-    tab.see("misses the events published from")
+    tab.see("misses the messages published from")

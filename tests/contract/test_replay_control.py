@@ -73,7 +73,7 @@ def test_a_late_subscription_hears_what_it_misses(world, mq, caplog, is_waiting)
     mq.do(DeclareSubscription(topic="orders", name="late", since_ms=0, only_record=is_waiting))
     result = mq.cancel_replay("late")
     assert (result.since_ms, result.until_ms) == (0, now)
-    assert "'late' misses the events published from 1970-01-01T00:00:00Z to 20" in caplog.text
+    assert "'late' misses the messages published from 1970-01-01T00:00:00Z to 20" in caplog.text
     mq.publish("orders", "live")
     assert texts(drain(mq, "late")) == ["live"]
 
@@ -150,7 +150,7 @@ def test_what_a_lower_retain_has_deleted_never_returns(world, mq, caplog, monkey
     mq.publish_batch("orders", ["old"] * 105)
     world.clock.advance(8000)
     mq.create_topic("orders", retain=7)
-    assert "was 7d, and is now 7s; events deleted: 105" in caplog.text
+    assert "was 7d, and is now 7s; messages deleted: 105" in caplog.text
     mq.publish("orders", "expired, but not deleted yet")
     world.clock.advance(8000)
     mq.create_topic("orders", retain="7d")

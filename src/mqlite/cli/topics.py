@@ -69,7 +69,7 @@ def _topic_line(topic: TopicInfo) -> str:
 @session_command(
     "replay",
     help="Deliver a period of a topic's history to one of its subscriptions again. The"
-    " period is one of publishing: after a backlog, begin it when the first affected event was"
+    " period is one of publishing: after a backlog, begin it when the first affected message was"
     " published, not when it was handled.",
 )
 @positional("subscription", "<subscription>")

@@ -50,7 +50,7 @@ def erase_next_page(
     warning = ""
     if count and not erases:
         count, number = 0, 0
-        warning = f"the history of topic {name!r} keeps matching events; erase removes them"
+        warning = f"the history of topic {name!r} keeps matching messages; erase removes them"
     cursor = f"history:{id_}:{number}" if number else f"history:{others[0][0]}:0" if others else ""
     progress = BulkProgress(examined=examined, count=count, cursor=cursor, warning=warning)
     return progress, not (cursor or request.queue)

@@ -131,7 +131,7 @@ def replay(
 def log_period(subscription: str, result: ReplayResult) -> None:
     if result.since_ms is not None:
         until = "now" if result.until_ms is None else format_rfc3339(result.until_ms)
-        text = "the replay of %r covers the events published from %s to %s"
+        text = "the replay of %r covers the messages published from %s to %s"
         get_logger("mqlite").info(text, subscription, format_rfc3339(result.since_ms), until)
 
 

@@ -188,7 +188,7 @@ class ReplayResult(msgspec.Struct, kw_only=True, frozen=True):
 
     - `count` is the number of deliveries. Of the `total` events in the period, the replay has
       `examined` these and the ones that the filter has refused or failed on (`filter_errors`).
-    - `complete` is false if the history does not reach back to `since`. It has every event since
+    - `complete` is false if the history does not reach back to `since`. It has every message since
       `history_from_ms`.
     - `since_ms` and `until_ms` are the period of publishing that was understood. `until_ms` is None
       if the period has no end, and both are None from a broker of 0.6.

@@ -83,7 +83,7 @@ def _describe_replaced_filter(topic: str, name: str, expr: str) -> OperationStep
     return (
         f"the filter {stored!r} of subscription {name!r} was replaced by {expr!r} while in use by"
         f" {_name_workers(ids)}. That is expected in a deploy. If an old release has done it, call"
-        " prepare with the new one, or it will miss events"
+        " prepare with the new one, or it will miss messages"
     )
 
 

@@ -305,7 +305,7 @@ def describe_if_unattached(queue: Queue) -> OperationSteps[str | None]:
     if queue.kind != "subscription" or not (yield Statement(SELECT_UNATTACHED, (queue.id,))):
         return None
     return (
-        f"{queue.name!r} is a late subscription, and gets no events until its replay has begun;"
+        f"{queue.name!r} is a late subscription, and gets no messages until its replay has begun;"
         f" {replay_cancel_advice(queue.name)}"
     )
 

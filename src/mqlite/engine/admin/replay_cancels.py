@@ -140,12 +140,12 @@ def _describe(name: str, replay: ReplayRecord) -> OperationSteps[ReplayResult]:
     if replay.state == "done" and scan.matched and scan.is_at_end:
         raise InvalidArgument(
             f"a process of mqlite 0.6 has finished the replay of {name!r} despite the cancel,"
-            f" so its events are delivered"
+            f" so its messages are delivered"
         )
     until = min(scan.until, replay.started_at)
     if replay.subscribes:
         warnings.append(
-            f"{name!r} misses the events published from {format_rfc3339(scan.since)} to"
+            f"{name!r} misses the messages published from {format_rfc3339(scan.since)} to"
             f" {format_rfc3339(until)}, and gets all later ones"
         )
     removed = (yield from records.read_stop(replay)).removed

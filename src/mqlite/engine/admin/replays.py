@@ -171,7 +171,7 @@ def _require_subscription(name: str) -> OperationSteps[tuple[Queue, Topic]]:
 
 def _no_history_error(topic: str) -> InvalidArgument:
     return InvalidArgument(
-        f"topic {topic!r} keeps no history; to keep its events from now on, call"
+        f"topic {topic!r} keeps no history; to keep its messages from now on, call"
         f' create_topic({topic!r}, retain="7d"), or run: mqlite topics create {shlex.quote(topic)}'
         " --retain 7d"
     )
@@ -399,7 +399,7 @@ def _check_space(current: ReplayRecord, queue: Queue) -> TransactionPlan[None]:
         scan = yield from _count(queue, scan, expr, _CHUNKS_PER_COUNT)
         if scan.matched * _MIN_COPY_BYTES > capacity:
             raise Unavailable(
-                f"the disk is too full for {scan.matched:,} events,"
+                f"the disk is too full for {scan.matched:,} messages,"
                 f" with {capacity:,} bytes left for new messages",
                 reason="disk_full",
             )
@@ -483,10 +483,12 @@ def _result(
     if not scan.is_complete:
         warnings.append(
             f"the topic's history reaches back only to {format_rfc3339(scan.history_from)}, so any"
-            " earlier events are missing"
+            " earlier messages are missing"
         )
     if scan.filter_errors:
-        warnings.append(f"the filter failed for {scan.filter_errors:,} events, which are left out")
+        warnings.append(
+            f"the filter failed for {scan.filter_errors:,} messages, which are left out"
+        )
     return ReplayResult(
         count=scan.matched,
         complete=scan.is_complete,
@@ -633,7 +635,7 @@ def describe_running() -> OperationSteps[list[str]]:
         if each.state == "copying":
             text = (
                 f"a replay of {queue.name!r} has examined {each.scan.examined:,} of"
-                f" {max(each.scan.total, 0):,} events, and pauses the subscription until it is done;"
+                f" {max(each.scan.total, 0):,} messages, and pauses the subscription until it is done;"
                 " if its caller has stopped, a worker or broker finishes it"
             )
         if stop.stalled_by:

@@ -64,7 +64,7 @@ def create_topic(name: str, retain_ms: int | None) -> TransactionPlan[str | None
         warnings.insert(
             0,
             f"retain of topic {name!r} was {format_duration(old_ms)}, and is now"
-            f" {format_duration(retain_ms)}; events deleted: {count:,}",
+            f" {format_duration(retain_ms)}; messages deleted: {count:,}",
         )
     return "; ".join(warnings) or None
 
@@ -105,7 +105,7 @@ def _create_with_retain(name: str, retain_ms: int) -> OperationSteps[tuple[int, 
                     f"topic {name!r} is being replayed; turn retain off afterwards, or {advice}"
                 )
             warnings.append(
-                f"older events stay until the replay of {subscription!r} ends; {advice}"
+                f"older messages stay until the replay of {subscription!r} ends; {advice}"
             )
     if retain_ms != topic.retain_ms:
         now: int = yield GET_TIME

@@ -22,7 +22,7 @@ function edit(title, { topic, name, expr, retain_ms }) {
     form(part("form"), {
       fields: [
         !name && { name: "name", label: "Name", hint: "Names the subscription and its queue" },
-        retain_ms > 0 && { name: "since_ago_ms", label: "Begin with the history of", kind: "duration", value: 0, hint: "0: only new events" },
+        retain_ms > 0 && { name: "since_ago_ms", label: "Begin with the history of", kind: "duration", value: 0, hint: "0: only new messages" },
         {
           name: "expr",
           label: "Filter",

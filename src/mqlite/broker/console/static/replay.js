@@ -1,4 +1,4 @@
-// A topic's history: how long it is kept, its newest events, and their replay to a subscription.
+// A topic's history: how long it is kept, its newest messages, and their replay to a subscription.
 
 import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
@@ -15,7 +15,7 @@ export const SHOWN_EVENTS = 20;
 export const editRetain = ({ name, retain_ms = 0 }) =>
   dialog(`History of ${name}`, ({ part, close }) =>
     form(part("form"), {
-      fields: [{ name: "retain_ms", label: "Keep events for", kind: "duration", value: retain_ms, hint: "Lowering it deletes older events. 0: keep none" }],
+      fields: [{ name: "retain_ms", label: "Keep messages for", kind: "duration", value: retain_ms, hint: "Lowering it deletes older messages. 0: keep none" }],
       request: (values) => request("AdminService/CreateTopic", { name, ...values }),
       submit: "Save",
       done: (response) => (close(), withWarning(response, "Saved")),
@@ -36,7 +36,7 @@ export function history(page, { messages = [], problem }) {
       h("input", { type: "search", name: "expr", placeholder: 'Filter, such as subject == "order.placed"', "aria-label": "Search the history", autocomplete: "off" }),
       h("button", "Search"),
     ),
-    problem ? notice("bad", problem) : messages.length ? h("ul.lines", messages.map(line)) : h("p.none", "No recent event matches."),
+    problem ? notice("bad", problem) : messages.length ? h("ul.lines", messages.map(line)) : h("p.none", "No recent message matches."),
   );
 }
 
@@ -60,7 +60,7 @@ export async function cancelReplay(queue) {
       state.running = true;
       redraw();
       const result = await follow(state, await call(next()), next);
-      notify(result.cursor ? "The cancel continues in the background" : withWarning(result, `Replay canceled, ${counted(result.count, "event")} removed`));
+      notify(result.cursor ? "The cancel continues in the background" : withWarning(result, `Replay canceled, ${counted(result.count, "message")} removed`));
       close();
       refresh();
     };
@@ -79,7 +79,7 @@ export async function cancelReplay(queue) {
   state.open = false;
 }
 
-/** Asks for a period, counts its events, and replays them once the user has confirmed the count. */
+/** Asks for a period, counts its messages, and replays them once the user has confirmed the count. */
 export async function replay(queue) {
   const state = { open: true };
   const start = (more) => request("AdminService/Replay", { queue, ...state.period, ...more });
@@ -90,7 +90,7 @@ export async function replay(queue) {
       redraw();
       const next = (cursor) => request("AdminService/ContinueReplay", { queue, cursor });
       const result = await follow(state, await call(start()), next);
-      notify(result.cursor ? "The replay continues in the background" : withWarning(result, `${counted(result.count, "event")} replayed`));
+      notify(result.cursor ? "The replay continues in the background" : withWarning(result, `${counted(result.count, "message")} replayed`));
       close();
       refresh();
     };
@@ -112,8 +112,8 @@ export async function replay(queue) {
     }
     const { count: matches, examined, total, cursor, warning, waits_for, since_ms, until_ms } = state.result;
     const text = cursor || state.running
-      ? `${count(examined)} of ${counted(total, "event")} examined${waits_for ? `; waiting for ${waits_for}` : ""}`
-      : `${counted(matches, "event")} will be delivered to ${queue} again.`;
+      ? `${count(examined)} of ${counted(total, "message")} examined${waits_for ? `; waiting for ${waits_for}` : ""}`
+      : `${counted(matches, "message")} will be delivered to ${queue} again.`;
     return [
       h("p", { role: "status" }, text),
       h("p", `Published from ${new Date(since_ms).toISOString()} to ${until_ms ? new Date(until_ms).toISOString() : "now"}.`),
