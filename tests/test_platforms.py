@@ -159,17 +159,26 @@ def run_shell_block(block, folder):
 @pytest.mark.skipif(not WINDOWS, reason="tests/docs/test_readme.py runs them in a shell")
 def test_the_programs_of_the_readme_run(tmp_path):
     text = (Path(__file__).parents[1] / "README.md").read_text("utf-8")
-    text = text.replace("6754", str(free_port()))
+    port = free_port()
+    text = text.replace("6754", str(port))
     printed = []
-    _make, _install, *blocks = re.findall(r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.M | re.S)
-    for language, block in blocks:
+    queue, _make, _install, (_, curl), *blocks = re.findall(
+        r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.M | re.S
+    )
+    # The calls of curl need a shell, so the command line uses that block's broker instead.
+    broker = f"""{curl.splitlines()[0]}
+        export MQLITE_ENDPOINT=http://127.0.0.1:{port} MQLITE_TOKEN=mqk_demo
+        until mqlite status
+        mqlite jobs list"""
+    for language, block in [queue, *blocks, ("bash", broker)]:
         if name := re.match(r"# (\w+\.py)\n", block):
             (tmp_path / name[1]).write_text(block)
         elif language == "python":
             printed.append(python(tmp_path, "-c", block, check=True).stdout)
         else:
             printed.append(run_shell_block(block, tmp_path))
-    message, result, resumed, listed = printed
+    received, message, result, resumed, listed = printed
+    assert received == "hello\n"
     assert re.sub(r" (history_from|since)=\S+", "", message).splitlines() == [
         "{'total': 500}",
         "review: completed=1",

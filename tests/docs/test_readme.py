@@ -55,19 +55,21 @@ def test_every_block_runs(python, tmp_path):
     folder = tmp_path / "empty"
     folder.mkdir()
     text = pages.text("README.md").replace("6754", str(free_port()))
-    make, setup, *blocks = re.findall(
+    queue, make, setup, *blocks = re.findall(
         r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
     )
     assert make[1].startswith("make serve")
     assert "pip install '.[broker]'" in setup[1]
     printed = []
-    for language, block in blocks:
+    for language, block in [queue, *blocks]:
         if name := re.match(r"# (\w+\.py)\n", block):
             (folder / name[1]).write_text(block)
         else:
             program = {"python": [python, "-c"], "bash": ["bash", "-euc"]}[language]
             printed.append(run([*program, block], folder, python))
-    message, result, resumed, listed = printed
+    received, over_http, message, result, resumed = printed
+    assert received == "hello\n"
+    assert over_http.split()[-2:] == ['{"seq_numbers":[2]}', '{"ok":true}']
     assert "payment 7, approved by Ada" in resumed
     assert re.sub(r" (history_from|since)=\S+", "", message).splitlines() == [
         "{'total': 500}",
@@ -75,4 +77,3 @@ def test_every_block_runs(python, tmp_path):
         "ok: action=replay subscription=review replayed=1 until=now",
     ]
     assert result.startswith("5\n")
-    assert re.search(r'^completed .* arguments=.*"x":2,"y":3', listed, re.MULTILINE)
