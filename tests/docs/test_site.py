@@ -24,3 +24,15 @@ def test_every_example_is_described() -> None:
     described = re.findall(r"\]\(\.\./examples/([\w.]+)\)", pages.text("docs/examples.md"))
     found = [file.name for file in (pages.ROOT / "examples").iterdir() if file.is_file()]
     assert sorted(described) == sorted(found)
+
+
+def test_the_go_names_map_to_names_that_exist() -> None:
+    _, tables = pages.text("docs/compatibility.md").split("## Go names in Python")
+    owners = {
+        "mqlite": mqlite,
+        "mq": mqlite.Embedded,
+        "tx": mqlite.Transaction,
+        "message": mqlite.Message,
+    }
+    named = re.findall(rf"\b({'|'.join(owners)})\.(\w+)", tables)
+    assert [name for owner, name in named if not hasattr(owners[owner], name)] == []
