@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol, TypeVar
 
-from mqlite.embedded import settlements
+from mqlite.embedded import plans, settlements
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.embedded.operator_log import LOGGED_FIELDS, log_request
@@ -270,6 +270,9 @@ def operation_for_transaction(
             raise InvalidArgument("wait must be 0 inside a transaction")
         read: Operation[Any] = stored_values.get_values(request.keys, request.known)
         return read
+    if isinstance(request, receiving.Peek):
+        peek: Operation[Any] = plans.peek_in_transaction(request)
+        return peek
     merges_operations = False  # Work in this transaction cannot be batched with that of others.
     builders = operation_builders(merges_operations, sender.max_result_bytes)
     return builders[type(request)](request)

@@ -18,7 +18,7 @@ from mqlite.engine.admin import (
 from mqlite.engine.messages import deadletters as engine_deadletters, send
 from mqlite.engine.messages.views import browse
 from mqlite.engine.schedules import schedules as engine_schedules
-from mqlite.engine.steps import BlockingCall, TransactionPlan
+from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
 from mqlite.errors import InvalidArgument
 from mqlite.requests import (
     deadletters,
@@ -99,6 +99,26 @@ def peek(
 ) -> TransactionPlan[PeekedMessages]:
     """Lists matching messages without leasing them. `reserve_memory` charges their size to the
     broker's memory budget, and `request.body_bytes` truncates their bodies."""
+    criteria, limit = _peek_criteria_and_limit(request)
+    messages = yield from browse.peek(
+        request.queue, criteria, max(request.from_seq, 0), limit, reserve_memory
+    )
+    if request.body_bytes > 0:
+        for message in messages:
+            message.body_size = len(message.body)
+            message.body = message.body[: request.body_bytes]
+    return messages
+
+
+def peek_in_transaction(request: receiving.Peek) -> Operation[PeekedMessages]:
+    """Lists messages in a single operation. A search would need several."""
+    criteria, limit = _peek_criteria_and_limit(request)
+    if criteria.is_search or request.body_bytes:
+        raise InvalidArgument("inside a transaction, a peek can only list whole messages by state")
+    return browse.read_candidates(request.queue, criteria, max(request.from_seq, 0), limit)
+
+
+def _peek_criteria_and_limit(request: receiving.Peek) -> tuple[browse.PeekCriteria, int]:
     wanted_states = request.states or ([request.state] if request.state else MESSAGE_STATES)
     criteria = browse.PeekCriteria(
         states=wanted_states,
@@ -114,14 +134,7 @@ def peek(
         may_read_history=type(request) is not receiving.PeekAtQueue,
     )
     limit = min(request.max, MAX_PEEK_MESSAGES) if request.max > 0 else DEFAULT_PEEK_MESSAGES
-    messages = yield from browse.peek(
-        request.queue, criteria, max(request.from_seq, 0), limit, reserve_memory
-    )
-    if request.body_bytes > 0:
-        for message in messages:
-            message.body_size = len(message.body)
-            message.body = message.body[: request.body_bytes]
-    return messages
+    return criteria, limit
 
 
 def test_filter(database: OpenDatabase, request: topics.TestFilter) -> TransactionPlan[FilterTest]:

@@ -154,8 +154,8 @@ def test_the_backlog_can_be_read_as_on_redis(url):
         for options in {}, {"priority": 3}, {"countdown": 3600}:
             app.send_task("send", queue="mail", **options)
         assert [*map(client.llen, ["mail", b"mail", "mail\x06\x163", ""])] == [2, 2, 0, 0]
-        with pytest.raises(AttributeError, match=r"mqlite, not Redis.*'lrange'.*peek"):
-            client.lrange("mail", 0, 1)
+        with pytest.raises(AttributeError, match=r"mqlite, not Redis.*'ltrim'.*peek"):
+            client.ltrim("mail", 0, 1)
 
 
 def test_only_a_requested_deletion_of_a_queue_is_an_operators_act(url, caplog):

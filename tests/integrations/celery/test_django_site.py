@@ -78,11 +78,12 @@ def test_a_block_that_holds_the_lock_can_read_the_backlog(tmp_path):
 with transaction.atomic():
     sql("CREATE TABLE t (n)")
     app.send_task("t")
-    print(app.connection_for_read().channel().client.llen("celery"))
+    client = app.connection_for_read().channel().client
+    print(client.ping(), client.llen("celery"), len(client.lrange("celery", 0, -1)))
 """
     site = SITE.format(queue="site.db")
     python(tmp_path, "-c", site + "app.send_task('t')")
-    assert python(tmp_path, "-c", site + program) == "2\n"
+    assert python(tmp_path, "-c", site + program) == "True 2 2\n"
 
 
 REPLACE_SQLITE = """

@@ -227,3 +227,14 @@ def test_a_producer_sends_chords_to_a_worker(keyed, prefix):
     assert nested.get(timeout=PATIENCE_S) == [[2, 3], [4, 5]]
     flat.forget()
     assert producer.AsyncResult(flat.id).state == "PENDING"
+
+
+def test_a_producer_pings_but_reads_no_tasks(keyed):
+    broker = keyed()
+    broker.site.task("add").delay(1, 2)
+    with broker.app("send").connection_for_read() as connection:
+        assert connection.default_channel.client.ping() is True
+        with pytest.raises(PermissionDenied, match="listen"):
+            connection.default_channel.client.lindex("celery", -1)
+    with broker.app("listen").connection_for_read() as connection:
+        assert connection.default_channel.client.lindex("celery", -1)

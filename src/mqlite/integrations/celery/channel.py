@@ -27,6 +27,7 @@ from mqlite.integrations.celery.consumers import ChannelConsumers, ConsumerConne
 from mqlite.integrations.celery.database import logger
 from mqlite.integrations.celery.declarations import QueueDeclaration
 from mqlite.integrations.celery.queues import QueueAdmin
+from mqlite.integrations.celery.redis_client import RedisStandIn
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.requests.base import run_requests
 from mqlite.requests.receiving import stats
@@ -51,29 +52,6 @@ class ChannelOwner(ConsumerConnection, Protocol):
     def has_event_loop(self) -> bool: ...
 
 
-class RedisStandIn:
-    """What programs that were written for Redis find as a channel's `client`."""
-
-    def __init__(self, channel: KombuChannel) -> None:
-        self._channel = channel
-
-    def llen(self, name: str | bytes) -> int:
-        """Returns how many tasks are ready. As in Redis, a missing queue has none. That includes
-        the names under which Redis keeps each priority, so a sum over those is right too."""
-        queue = name.decode(errors="replace") if isinstance(name, bytes) else name
-        try:
-            return self._channel._read_stats(queue).active if queue else 0
-        except ChannelError:
-            return 0
-
-    def __getattr__(self, name: str) -> Any:
-        raise AttributeError(
-            f"the broker is mqlite, not Redis, and its client has only llen, not {name!r}; use"
-            " channel.queue_purge(queue) to empty a queue, mqlite's peek or console to see its"
-            " tasks, and a Redis connection of your own for other data"
-        )
-
-
 class KombuChannel(StdChannel):  # type: ignore[misc]
     """Implements the methods that kombu calls on an AMQP channel.
 
@@ -96,7 +74,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
 
     @property
     def client(self) -> RedisStandIn:
-        return RedisStandIn(self)
+        return RedisStandIn(
+            lambda: self._transport.database, lambda queue: self._declaration_of(queue).name
+        )
 
     @property
     def _admin(self) -> QueueAdmin:
@@ -188,10 +168,7 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     def _read_stats(self, queue: str) -> QueueStats:
         database, name = self._transport.database, self._declaration_of(queue).name
         try:
-            # Opening the file would wait for the write lock that this thread's transaction holds.
-            if database.django_connection_holding_lock() is not None:
-                return run_requests(database.outbox_or_handle(), stats(name))
-            return database.mq.stats(name)
+            return run_requests(database.reader(), stats(name))
         except NotFound:
             text = f"NOT_FOUND - no queue {queue!r}"
             # (50, 10) is AMQP's code for the method queue.declare.

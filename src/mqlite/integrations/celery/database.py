@@ -135,6 +135,11 @@ class SharedDatabase:
         outbox = mqlite.outbox(connection, schema=self.address.schema, max_message_bytes=limit)
         return cast("Outbox", outbox)
 
+    def reader(self) -> MQ | Outbox:
+        """Returns the handle, or an `Outbox` if this thread's Django connection holds the write
+        lock, for which opening the file would wait."""
+        return self.mq if self.django_connection_holding_lock() is None else self.outbox_or_handle()
+
     def get_or_create_service(self, service_class: Callable[[SharedDatabase], S]) -> S:
         """Returns this database's single instance of a service class. `close` closes the
         instance before the handle."""

@@ -7,6 +7,7 @@ whose name is `ENVELOPE_PROPERTY`.
 from __future__ import annotations
 
 import math
+from base64 import b64encode
 from datetime import UTC, datetime
 from typing import Any
 
@@ -52,15 +53,40 @@ def _ms_until(eta: Any) -> int:
         return 0
 
 
-def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
-    """Converts a stored message for kombu. If kombu did not send it, its properties become the
-    headers."""
+def unpack(stored: MessageData) -> tuple[str, dict[str, Any], dict[str, Any]]:
+    """Returns kombu's content encoding, headers and properties. If kombu did not send the message,
+    its properties become the headers."""
     try:
         encoding, headers, properties, *_ = json.loads(stored.properties[ENVELOPE_PROPERTY])
-        delivery_info = properties["delivery_info"]
-        delivery_info["redelivered"] = stored.delivery_count > 1
+        if isinstance(properties["delivery_info"], dict):
+            return encoding, headers, properties
     except (KeyError, TypeError, ValueError):
-        encoding, headers, properties, delivery_info = "utf-8", dict(stored.properties), {}, {}
+        pass
+    return "utf-8", dict(stored.properties), {}
+
+
+def to_redis_json(stored: MessageData) -> bytes:
+    """Returns a stored message in the form that kombu keeps in a Redis list."""
+    encoding, headers, properties = unpack(stored)
+    added = {"body_encoding": "base64", "delivery_tag": str(stored.seq_number)}
+    text: str = json.dumps(
+        {
+            "body": b64encode(stored.body).decode(),
+            "content-encoding": encoding,
+            "content-type": stored.content_type or None,
+            "headers": headers,
+            "properties": {"delivery_info": {}} | properties | added,
+        }
+    )
+    return text.encode()
+
+
+def to_kombu(stored: MessageData, channel: Any, delivery_tag: int) -> Any:
+    """Converts a stored message for kombu."""
+    encoding, headers, properties = unpack(stored)
+    delivery_info = properties.get("delivery_info", {})
+    if properties:
+        delivery_info["redelivered"] = stored.delivery_count > 1
     return KombuMessage(
         body=stored.body,
         channel=channel,
