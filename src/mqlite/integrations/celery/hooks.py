@@ -80,10 +80,14 @@ def _preload_for_urls(candidates: Iterable[object]) -> None:
                 import_lazy_modules()
 
 
-def patch_celery_worker(**_: Any) -> None:
+def patch_celery_worker(sender: Any = None, **_: Any) -> None:
     """Patches Celery's worker, once per process. Celery calls this when a worker starts."""
     from celery.worker.consumer import Gossip, Mingle
 
+    from mqlite.integrations.celery import revocations
+
+    if app := getattr(sender, "app", None):  # A process can run the workers of several apps.
+        app.steps["consumer"].add(revocations.RevokedTaskCanceler)
     is_patched = "mqlite" in Mingle.compatible_transports
     if is_patched:
         return
@@ -93,6 +97,7 @@ def patch_celery_worker(**_: Any) -> None:
     Gossip.compatible_transports.add("mqlite")
     # Make `celery inspect scheduled` also list the tasks that wait in the database.
     inspect_scheduled.include_tasks_in_database()
+    revocations.search_after_commands()
 
 
 def running_checks_by_delivery_tag(channel: Any) -> dict[int, Callable[[], bool]]:

@@ -81,7 +81,7 @@ class QueueAdmin:
                 if not batch:
                     break
                 deleted_count += len(batch)
-            for message in self._peek_all(name, state="scheduled"):
+            for message in self.peek_all(name, state="scheduled"):
                 with suppress(NotFound):  # the message is no longer scheduled
                     mq.cancel(name, message.seq_number)
                     deleted_count += 1
@@ -121,10 +121,10 @@ class QueueAdmin:
                 return False
         with suppress(NotFound):
             # Only a task has a subject: its name.
-            return any(message.subject for message in self._peek_all(name))
+            return any(message.subject for message in self.peek_all(name))
         return False
 
-    def _peek_all(self, name: str, **criteria: Any) -> Iterator[MessageData]:
+    def peek_all(self, name: str, **criteria: Any) -> Iterator[MessageData]:
         """Yields the queue's messages that match the `criteria` of `mq.peek`, page by page."""
         from_seq = 0
         while True:

@@ -1,0 +1,113 @@
+"""A worker cancels the scheduled message of a revoked task, and reports it as Celery does."""
+
+import pytest
+from celery import chord
+from celery.exceptions import ChordError
+
+import mqlite
+from support.patience import PATIENCE_S
+
+from .conftest import until
+
+pytestmark = pytest.mark.slow
+CONFIRMED = {"reply": True, "destination": ["one@test"], "timeout": PATIENCE_S}
+FAULTS = """
+import itertools, threading, mqlite
+from celery import signals
+from celery.worker import state
+
+def cancel(*arguments, original=mqlite.Embedded.cancel, calls=itertools.count()):
+    if next(calls) == 0:
+        state.revoked.clear()
+        raise mqlite.Unavailable("an outage")
+    original(*arguments)
+    raise mqlite.OutcomeUnknown("a lost response")
+
+mqlite.Embedded.cancel = cancel
+
+@signals.task_revoked.connect
+def revoked(request, **_):
+    print(f"signal for {request.id} {request.args} on {threading.current_thread().name}")
+"""
+
+
+def tomorrow(site, name, **stamps):
+    signature = site.task("add").s(1, 2).set(countdown=86400, task_id=name)
+    if stamps:
+        signature.stamp(**stamps)
+    return signature
+
+
+def waiting(site):
+    return [message.correlation_id for message in site.mq.peek("celery")]
+
+
+@pytest.mark.parametrize(
+    ("kind", "pool"),
+    [("file", "prefork"), ("postgres", "solo"), ("http", "threads"), ("file", "gevent")],
+)
+def test_each_kind_of_revocation_cancels_and_is_reported_once(make_site, kind, pool):
+    site = make_site(kind)
+    for name in "one", "two":
+        site.worker("-P", pool, name=name)
+    tomorrow(site, "kept", order="77").delay()
+    tomorrow(site, "plain").delay().revoke()
+    site.app.control.broadcast(
+        "terminate", {"signal": "TERM", "task_id": [tomorrow(site, "ended").delay().id]}
+    )
+    stamped = [
+        tomorrow(site, "stamp", order="7").delay(),
+        tomorrow(site, "stamps", order=["6", "7"]).delay(),
+        site.app.send_task("unknown", countdown=86400, stamped_headers=["order"], order="7"),
+    ]
+    site.app.control.revoke_by_stamped_headers({"order": "7"})
+    joined = chord([tomorrow(site, "part")], site.task("total").s()).delay()
+    site.app.control.revoke("part")
+    assert isinstance(joined.get(PATIENCE_S, propagate=False), ChordError)
+    until(lambda: {each.state for each in stamped} == {"REVOKED"} and waiting(site) == ["kept"])
+    for name in "plain", "ended", "stamp", "stamps", "part":
+        line = f"Discarding revoked task: add[{name}]"
+        assert until(lambda line=line: site.log().count(line)) == 1
+
+
+def test_a_shutdown_finishes_the_search_of_a_long_queue(make_site):
+    site = make_site()
+    worker = site.worker("-P", "solo", "-E")
+    site.mq.create_queue("events")
+    with site.app.connection() as connection:
+        connection.default_channel.exchange_declare("celeryev", "topic")
+        connection.default_channel.queue_bind("events", "celeryev", "task.#")
+    for _ in range(120):
+        site.mq.send_batch("celery", [mqlite.message("other")] * 100, delay="24h")
+    for name in "abc":
+        tomorrow(site, name).delay().revoke()
+    site.app.control.broadcast("ping", **CONFIRMED)
+    worker.terminate()
+    worker.wait(PATIENCE_S)
+    assert site.mq.stats("celery").total == 12_000
+    assert sum(each.body.count(b"task-revoked") for each in site.mq.peek("events")) == 3
+
+
+def test_a_task_that_is_scheduled_after_its_revocation_is_canceled(make_site):
+    site = make_site()
+    worker = site.worker("-P", "solo", "--statedb", "state")
+    tomorrow(site, "first").delay()
+    site.app.control.revoke(["first", "retried", "during the deploy"])
+    until(lambda: not waiting(site))
+    tomorrow(site, "retried").delay()
+    until(lambda: not waiting(site))
+    worker.terminate()
+    worker.wait(PATIENCE_S)
+    tomorrow(site, "during the deploy").delay()
+    site.worker("-P", "solo", "--statedb", "state")
+    until(lambda: not waiting(site))
+
+
+def test_a_revocation_outlasts_an_outage_and_a_lost_response(make_site):
+    site = make_site()
+    (site.folder / "faults.py").write_text(FAULTS)
+    site.worker("-P", "solo", "--include", "faults")
+    tomorrow(site, "a").delay().revoke()
+    until(lambda: "signal for a [1, 2] on MainThread" in site.log())
+    assert waiting(site) == []
+    assert site.log().count("cannot cancel revoked tasks") == 1
