@@ -1,6 +1,7 @@
 """Schedules follow the worker that started last, whatever children others replace."""
 
 import os
+import shutil
 import signal
 
 import pytest
@@ -58,3 +59,42 @@ def test_an_old_worker_leaves_new_schedules_alone_and_a_rollback_restores_its_ow
     start("old")
     site.until("start", "old", 3)
     assert schedules() == {"changed": "0 0 1 1 *"}
+
+
+def write_release(folder, name):
+    folder.mkdir()
+    (folder / "shop.py").write_text(
+        f"import mqlite\nworkers = mqlite.Workers()\nworkers.worker('q')(lambda _: {name!r})"
+    )
+
+
+def next_release(site):
+    return site.finished(site.mq.enqueue("q").id).result
+
+
+@pytest.mark.parametrize("deploy", ["delete", "move aside", "switch a link", "rename"])
+def test_children_start_in_the_folder_that_a_deploy_has_left(site, deploy):
+    folder, other, link = (site.folder / name for name in ("app", "other", "current"))
+    write_release(folder, "old")
+    link.symlink_to(folder)
+    site.mq.create_queue("q")
+    site.environment["PYTHONDONTWRITEBYTECODE"] = "1"  # A child must not write during `rmtree`.
+    shell = ["sh", "-c", 'cd current && export PWD && exec "$@"', "sh"]
+    worker = site.start("--max-jobs-per-child=1", app="shop", within=shell)
+    assert next_release(site) == "old"
+    if deploy in ("rename", "move aside"):
+        folder.rename(other)
+    else:
+        shutil.rmtree(folder.rename(site.folder / "trash"))
+        for _ in range(2):  # These use up a child that has started already.
+            site.mq.enqueue("q")
+        eventually(lambda: f"{str(folder)!r} no longer exists" in site.log)
+    if deploy == "switch a link":
+        write_release(other, "new")
+        link.unlink()
+        link.symlink_to(other)
+    elif deploy != "rename":
+        write_release(folder, "new")
+    next_release(site)
+    assert next_release(site) == ("old" if deploy == "rename" else "new")
+    assert site.stop(worker) == 0

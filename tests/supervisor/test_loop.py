@@ -1,11 +1,14 @@
 """One loop serves all children, and the watchdog does not wait for it."""
 
+import socket
 import sqlite3
 from contextlib import closing
+from unittest.mock import Mock
 
 import psutil
 import pytest
 
+from mqlite.supervisor.child_selector import ChildSelector
 from supervisor.conftest import alive
 from support.patience import eventually
 
@@ -45,3 +48,16 @@ def test_children_are_killed_and_replaced_while_a_database_call_blocks(site, fau
         other.rollback()
     assert ("TimeoutError" if fault == "timeout" else "WorkerCrashed") in site.finished("a").error
     assert site.finished("neighbor").state == "completed"
+
+
+def test_the_loop_sleeps_again_after_it_has_seen_another_threads_send():
+    ours, theirs = socket.socketpair()
+    with ours, theirs, closing(ChildSelector()) as selector:
+        child, wakeups = Mock(process=Mock(socket=ours), unsent_bytes=b"being sent"), []
+        selector.read_callbacks[child] = wakeups.append
+        selector.request_update()
+        selector.sleep(0)
+        child.unsent_bytes = b""
+        for _ in range(5):
+            selector.sleep(0)
+        assert wakeups == [child]

@@ -73,7 +73,11 @@ class ChildSelector(ThreadWakeupEvent):
             timeout = 0
         self._sleeping = True
         with suppress(OSError):  # another thread may have just closed a socket
-            for key, _ in self._selector.select(0 if self._is_set else timeout):
+            for key, events in self._selector.select(0 if self._is_set else timeout):
+                if events & selectors.EVENT_WRITE:
+                    # The socket may have been registered during another thread's send, which left
+                    # nothing unsent. It would then end every later wait immediately.
+                    self._needs_update = True
                 if key.data is None:  # the wake-up socket
                     self._wakeup_read_socket.recv(4096)
                 elif key.data not in children_to_read:

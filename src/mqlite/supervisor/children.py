@@ -17,7 +17,7 @@ from mqlite.receiver.undecodable import UndecodableMessages
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child_state import ChildLifecycle
 from mqlite.supervisor.encoding import READ_BYTES, FrameDecoder, encode_frame
-from mqlite.supervisor.processes import Process
+from mqlite.supervisor.processes import Process, WorkingDirectory
 from mqlite.supervisor.protocol import ToChild, ToSupervisor
 from mqlite.supervisor.slots import SharedBatchSlots
 
@@ -36,6 +36,7 @@ class ChildOptions(NamedTuple):
     """The environment variables that the worker command was started with. They are copied before
     the application is imported, so a child does not inherit the application's changes to them.
     Each child therefore reads the application's settings afresh."""
+    directory: WorkingDirectory
     undecodable: UndecodableMessages
     """What the earlier children have refused."""
     max_jobs: int = 0
@@ -140,7 +141,10 @@ class ChildHandle(ChildLifecycle):
         self.shared_slots = SharedBatchSlots()
         try:
             self.process = Process(
-                options.entry_module, self.shared_slots.memory_handle, options.environment
+                options.entry_module,
+                self.shared_slots.memory_handle,
+                options.environment,
+                options.directory.find(),
             )
         finally:
             self.shared_slots.close_descriptor()

@@ -29,6 +29,7 @@ from mqlite.receiver.options import MAX_CONCURRENCY, MAX_WEIGHT
 from mqlite.receiver.undecodable import UndecodableMessages
 from mqlite.stores.urls import is_server_url
 from mqlite.supervisor.children import ChildOptions
+from mqlite.supervisor.processes import WorkingDirectory
 
 _SIZE_PATTERN: Final = re.compile(
     r"(?P<number>\d+(?:\.\d+)?) ?(?:(?P<unit>[kmg])i?b?)?", re.IGNORECASE
@@ -97,6 +98,7 @@ def worker(
         entry_module="mqlite.cli.worker_child",
         arguments=arguments,
         environment=os.environ.copy(),
+        directory=WorkingDirectory(),
         undecodable=UndecodableMessages(),
         max_jobs=option_values["max_jobs_per_child"] or 0,
         max_memory_bytes=_parse_size(option_values["max_memory_per_child"]),

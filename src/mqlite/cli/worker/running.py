@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -95,6 +96,8 @@ def run_supervised(
         # application's logging configuration. So the relay is not needed.
         if not address.location:
             logging.root.removeHandler(relay)
+            if directory := options.directory.find():  # The import must find what the child found.
+                os.chdir(directory)
         try:
             return _run_supervisor(supervisor, child, address, options.arguments)
         except ChildConfigurationChanged as change:
