@@ -47,6 +47,8 @@ def waiting(site):
     [("file", "prefork"), ("postgres", "solo"), ("http", "threads"), ("file", "gevent")],
 )
 def test_each_kind_of_revocation_cancels_and_is_reported_once(make_site, kind, pool):
+    if pool == "gevent":
+        pytest.importorskip("gevent")
     site = make_site(kind)
     for name in "one", "two":
         site.worker("-P", pool, name=name)
