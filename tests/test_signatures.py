@@ -5,17 +5,18 @@ from __future__ import annotations
 import inspect
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from pathlib import Path
 from pkgutil import iter_modules
-from typing import Any
+from typing import Any, get_overloads
 
 import pytest
 
 import mqlite
-from mqlite import requests
+from mqlite import embedded, requests
 from mqlite.requests import maintenance
+from released.surface import DOCUMENTED
 
 ROOT = Path(__file__).parents[1]
 OPERATIONS = {
@@ -67,6 +68,7 @@ def test_a_message_knows_its_lease(kind: type, name: str) -> None:
 
 
 PROGRAM = """
+# pyright: reportUnusedCoroutine=error
 import mqlite
 
 workers = mqlite.Workers()
@@ -107,30 +109,81 @@ MISTAKES = {
     "declared.send(mq, 5, dela=5)": "dela",
     "number = declared.call(mq, 5)": "str",
     "number = await declared_async.call(queue, 5)": "str",
+    "declared.send(queue, 5)": "await",
+    "workers.prepare(queue)": "await",
+}
+CALL_WITHOUT_ARGUMENTS = """\
+# mypy: allow-any-generics
+# pyright: standard
+import asyncio, typing
+T = typing.TypeVar("T")
+def call(function: typing.Callable[..., T]) -> T: return function()
+"""
+CHECKERS = {
+    "mypy": ["--strict", "--no-incremental"],
+    "basedpyright": ["--level", "error", "--pythonpath", sys.executable],
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "checker",
-    [
-        ["mypy", "--strict", "--no-incremental"],
-        ["basedpyright", "--level", "error", "--pythonpath", sys.executable],
-    ],
-)
-def test_type_checkers_see_every_signature(checker: list[str], tmp_path: Path) -> None:
-    file = tmp_path / "program.py"
-    lines = (PROGRAM + "".join(f"    {mistake}\n" for mistake in MISTAKES)).splitlines()
-    file.write_text("\n".join(lines) + "\n")
-    told = subprocess.run(
-        [Path(sys.executable).with_name(checker[0]), *checker[1:], file],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-    ).stdout
-    wrong = {
+def public_functions() -> Iterator[tuple[str, str, str, Any]]:
+    """Yields the module, class (or ""), name and value of each public function and method."""
+    exported = DOCUMENTED | {
+        "mqlite.embedded": " ".join(embedded.__all__),
+        "mqlite.tasks.async_handle": "AppAsyncHandle",
+    }
+    for module, names in exported.items():
+        for name in names.split():
+            value = getattr(import_module(module), name)
+            if inspect.isclass(value):
+                for method, function in inspect.getmembers(value, inspect.isfunction):
+                    if not method.startswith("_"):
+                        yield module, name, method, function
+            elif inspect.isfunction(value):
+                yield module, "", name, value
+
+
+def test_nothing_is_declared_as_a_mere_awaitable() -> None:
+    """This covers the methods that are async only with an async handle."""
+    assert not [
+        (owner, name)
+        for _, owner, name, function in public_functions()
+        for variant in (function, *get_overloads(function))
+        if "Awaitable" in str(inspect.signature(variant).return_annotation)
+    ]
+
+
+def refused_lines(checker: str, program: str, folder: Path) -> dict[str, str]:
+    """Returns the checker's error for each line of the program that has one."""
+    file = folder / "program.py"
+    file.write_text(program)
+    command = [Path(sys.executable).with_name(checker), *CHECKERS[checker], file]
+    output = subprocess.run(command, cwd=folder, capture_output=True, text=True).stdout
+    lines = program.splitlines()
+    return {
         lines[int(line.split(":")[1]) - 1].strip(): line
-        for line in told.splitlines()
+        for line in output.splitlines()
         if ": error" in line or " - error" in line
     }
-    assert wrong.keys() == MISTAKES.keys(), told
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("checker", CHECKERS)
+def test_type_checkers_see_every_signature(checker: str, tmp_path: Path) -> None:
+    program = PROGRAM + "".join(f"    {mistake}\n" for mistake in MISTAKES)
+    refused = refused_lines(checker, program, tmp_path)
+    assert refused.keys() == MISTAKES.keys(), refused
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("checker", CHECKERS)
+def test_every_async_method_can_be_a_task_and_must_be_awaited(checker: str, tmp_path: Path) -> None:
+    program, unawaited = CALL_WITHOUT_ARGUMENTS, set()
+    for number, (module, owner, name, function) in enumerate(public_functions()):
+        if inspect.iscoroutinefunction(function):
+            call = f"call({owner or module}.{name})"
+            parameter = f"{owner}: {module}.{owner}" if owner else ""
+            program += f"import {module}\nasync def use{number}({parameter}) -> None:\n"
+            program += f"    await asyncio.create_task({call})\n    {call}\n"
+            unawaited.add(call)
+    assert {"call(AsyncMQ.send)", "call(AsyncMessage.renew)", "call(Task.aenqueue)"} <= unawaited
+    assert refused_lines(checker, program, tmp_path).keys() == unawaited

@@ -6,7 +6,7 @@ methods send their requests through that handle.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import msgspec
@@ -72,7 +72,7 @@ def _sync_method(
 
 def _async_method(
     function: Callable[Concatenate[str, int, str, P], RequestOrGenerator[T]],
-) -> Callable[Concatenate[AsyncMessage, P], Awaitable[T]]:
+) -> Callable[Concatenate[AsyncMessage, P], Coroutine[Any, Any, T]]:
     """Like `_sync_method`, for `AsyncMessage`."""
 
     async def method(message: AsyncMessage, /, *args: P.args, **kwargs: P.kwargs) -> T:

@@ -10,7 +10,7 @@ would cause a circular import, because `mqlite.receiver` imports this module.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from functools import cached_property, partial
 from types import TracebackType
 from typing import (
@@ -85,7 +85,7 @@ def _receive_method(
 
 def _async_receive_method(
     function: Callable[P, Request[Received]],
-) -> Callable[Concatenate[AsyncBaseMQ, P], Awaitable[list[AsyncMessage]]]:
+) -> Callable[Concatenate[AsyncBaseMQ, P], Coroutine[Any, Any, list[AsyncMessage]]]:
     """Like `_receive_method`, for async handles."""
 
     async def method(mq: AsyncBaseMQ, /, *args: P.args, **kwargs: P.kwargs) -> list[AsyncMessage]:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import cache
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
@@ -104,7 +104,7 @@ class AsyncRequestRunner(Protocol):
     @property
     def clock(self) -> Clock: ...
 
-    def do(self, request: Request[T], /) -> Awaitable[T]: ...
+    def do(self, request: Request[T], /) -> Coroutine[Any, Any, T]: ...
 
 
 class _TracedRunner:
@@ -158,7 +158,7 @@ def make_sync_method(
 
 def make_async_method(
     function: Callable[P, RequestOrGenerator[T]],
-) -> Callable[Concatenate[AsyncRequestRunner, P], Awaitable[T]]:
+) -> Callable[Concatenate[AsyncRequestRunner, P], Coroutine[Any, Any, T]]:
     """Turns a request function into a method of `AsyncMQ`."""
 
     async def method(mq: AsyncRequestRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:

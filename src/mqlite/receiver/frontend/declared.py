@@ -10,7 +10,7 @@ failing later in the handler.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from functools import cached_property, partial
 from typing import (
     TYPE_CHECKING,
@@ -90,7 +90,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def send(
         self, mq: AsyncOutboxOperations, value: T, /, **options: Unpack[SendOptions]
-    ) -> Awaitable[int]: ...
+    ) -> Coroutine[Any, Any, int]: ...
     def send(self, mq: Any, value: T, /, **options: Unpack[SendOptions]) -> Any:
         """Send a value to this handler's queue. Takes the options of `mq.send`."""
         return mq.send(self.queue, json=self._validate_and_encode(value, mq), **options)
@@ -102,7 +102,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def send_batch(
         self, mq: AsyncOutboxOperations, values: Iterable[T], /, **options: Unpack[SendOptions]
-    ) -> Awaitable[list[int]]: ...
+    ) -> Coroutine[Any, Any, list[int]]: ...
     def send_batch(self, mq: Any, values: Iterable[T], /, **options: Any) -> Any:
         """Send several values in one transaction. The options apply to each of them."""
         timing_options = {
@@ -129,13 +129,13 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         value: T,
         /,
         **options: Unpack[CallOptions],
-    ) -> Awaitable[AwaitedT]: ...
+    ) -> Coroutine[Any, Any, AwaitedT]: ...
     @overload
     def call(self, mq: BaseMQ, value: T, /, **options: Unpack[CallOptions]) -> R_co: ...
     @overload
     def call(
         self, mq: AsyncBaseMQ, value: T, /, **options: Unpack[CallOptions]
-    ) -> Awaitable[R_co]: ...
+    ) -> Coroutine[Any, Any, R_co]: ...
     def call(self, mq: Any, value: T, /, **options: Unpack[CallOptions]) -> Any:
         """Send a value and wait for the handler's return value, decoded to its declared return
         type. Takes the options of `mq.call`."""
@@ -148,7 +148,7 @@ class Worker(partial[Any], Generic[T, P, R_co]):
     @overload
     def enqueue(
         self, mq: AsyncOutboxOperations, value: T, /, **options: Unpack[JobOptions]
-    ) -> Awaitable[Job]: ...
+    ) -> Coroutine[Any, Any, Job]: ...
     def enqueue(self, mq: Any, value: T, /, **options: Unpack[JobOptions]) -> Any:
         """Enqueue a value as a job for this handler. Takes the options of `mq.enqueue`."""
         return mq.enqueue(self.queue, json=self._validate_and_encode(value, mq), **options)
@@ -174,13 +174,13 @@ class Worker(partial[Any], Generic[T, P, R_co]):
         /,
         *,
         timeout: Duration | None = None,
-    ) -> Awaitable[AwaitedT]: ...
+    ) -> Coroutine[Any, Any, AwaitedT]: ...
     @overload
     def wait(self, mq: BaseMQ, job: JobRef, /, *, timeout: Duration | None = None) -> R_co: ...
     @overload
     def wait(
         self, mq: AsyncBaseMQ, job: JobRef, /, *, timeout: Duration | None = None
-    ) -> Awaitable[R_co]: ...
+    ) -> Coroutine[Any, Any, R_co]: ...
     def wait(self, mq: Any, job: JobRef, /, *, timeout: Duration | None = None) -> Any:
         """Wait for a job and return its result, decoded to the handler's declared return type; see
         `mq.wait_job`."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Awaitable, Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from functools import partial, update_wrapper
 from typing import (
@@ -451,7 +451,7 @@ class Workers:
     @overload
     def prepare(self, mq: BaseMQ) -> None: ...
     @overload
-    def prepare(self, mq: AsyncBaseMQ) -> Awaitable[None]: ...
+    def prepare(self, mq: AsyncBaseMQ) -> Coroutine[Any, Any, None]: ...
     def prepare(self, mq: BaseMQ | AsyncBaseMQ | None = None) -> Any:
         """Create or update the declared subscriptions and cron schedules on `mq`, as a worker's
         start does. With an async handle, await the result. Raises InvalidArgument, NameConflict,
