@@ -302,7 +302,6 @@ def test_help_on_key_lists_its_commands(cli: Run, word: str) -> None:
     assert err.startswith("Usage: mqlite key <command> [flags]\n")
     for name in ("key create", "key list", "key revoke"):
         assert f"\n  {name} " in err
-    assert "try 'mqlite key -h'" in cli("help", "key").err
 
 
 # Monitors of a broker

@@ -41,9 +41,11 @@ def test_version_and_help_take_no_arguments(cli: Run, name: str) -> None:
     assert result.err == f"error: usage: mqlite {name}; got 'more'\n"
 
 
-def test_help_of_a_command_says_how_to_get_it(cli: Run) -> None:
-    problem = "error: usage: mqlite help; got 'receive'; try 'mqlite receive -h'\n"
-    assert cli("help", "receive") == (1, "", problem)
+@pytest.mark.parametrize("name", ["send", "key", "key create", "jobs list"])
+def test_help_shows_the_flags_of_a_command(cli: Run, name: str) -> None:
+    expected = cli(*name.split(), "-h")
+    assert expected.code == 0
+    assert cli("help", *name.split()) == cli("help", *name.split(), "q", "--", "x") == expected
 
 
 def test_without_a_command_the_commands_are_listed(cli: Run) -> None:
