@@ -81,7 +81,7 @@ def test_a_read_only_token_is_refused_without_a_retry(server: HranaServer, mq: m
     server.read_only = True
     responses: list[bytes] = []
     server.interfere = responses.append
-    with pytest.raises(mqlite.Unavailable, match="refuses the token"):
+    with pytest.raises(mqlite.Unavailable, match=r"refuses the token.*Write permission"):
         mq.send("q", "x")
     assert sum(each.startswith(b"HTTP/1.1 403") for each in responses) == 1
     with mqlite.open(server.url, visit=True) as visitor:
@@ -189,3 +189,24 @@ def test_any_text_is_an_id_and_a_group(started, path: Path):
             assert [(each.text, each.group_id) for each in got] == [(body, n) for n in names]
             mq.complete_batch("q", got)
         assert mq.stats("q").total == 0
+
+
+@pytest.mark.parametrize(
+    ("token", "reason", "shown"),
+    [
+        ("abc.def", b"The JWT has\\nexpired", "(The JWT has expired)"),
+        ("", b"Unauthorized", "(Unauthorized; the variable is not set)"),
+        ("abc.def", b"bad 'Bearer abc.def'", "(bad 'Bearer ***)"),
+        ("abcd" * 200, b"bad " + b"abcd" * 200, "(bad ***)"),
+    ],
+    ids=["expired", "missing", "quoted", "quoted in part"],
+)
+def test_a_refused_token_has_the_servers_reason(server, monkeypatch, token, reason, shown):
+    monkeypatch.setenv("MQLITE_DB_AUTH_TOKEN", token)
+    body = b'{"error": "%b"}' % reason
+    server.interfere = lambda _: (
+        b"HTTP/1.1 401 No\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+    )
+    with pytest.raises(mqlite.Unavailable) as refusal:
+        mqlite.open(server.url)
+    assert shown in str(refusal.value)

@@ -62,6 +62,8 @@ def test_a_restricted_role_works_once_the_owner_has_migrated(
     program = owner.replace("mqlite_owner", "mqlite_app")
     with pytest.raises(SchemaMismatch, match="run `mqlite migrate` as its owner"):
         mqlite.open(program)
+    with pytest.raises(SchemaMismatch, match=r"may not create them: grant it CREATE.*for database"):
+        mqlite.open(f"{program}_missing")
     monkeypatch.setenv("MQLITE_DB", owner)
     assert cli("migrate").code == 0
     with mqlite.open(program) as mq:

@@ -31,7 +31,7 @@ _SQLITE_CODES: Final = {
 }
 """Maps the server's own error codes to the closest ones of SQLite."""
 _BROKER_HINT: Final = "if it is a broker, use mqlite.connect or MQLITE_ENDPOINT"
-_DENIED_STATUSES: Final = (401, 403)
+DENIED_STATUSES: Final = (401, 403)
 _BUSY_MESSAGES: Final = ("database is locked", "database table is locked", "database is busy")
 
 
@@ -90,7 +90,7 @@ def retry_delay_s(error: Exception) -> float | None:
         return _RETRY_DELAY_S
     if isinstance(error, NoDatabase):
         return _RESTART_RETRY_DELAY_S
-    if not isinstance(error, Refused) or error.status in _DENIED_STATUSES:
+    if not isinstance(error, Refused) or error.status in DENIED_STATUSES:
         return None
     # If the server has dropped an open transaction, the operation can start again. Status 429 is a
     # rate limit.
@@ -177,9 +177,9 @@ def translate_error(error: BaseException) -> MqliteError | None:
         )
     if not isinstance(error, Refused):
         return None
-    if error.status in _DENIED_STATUSES:
+    if error.status in DENIED_STATUSES:
         return Unavailable(
-            f"the database server refuses the token of {TOKEN_ENV_VAR}; {_BROKER_HINT}",
+            f"the database server refuses the token of {TOKEN_ENV_VAR} ({error}); {_BROKER_HINT}",
             reason="storage",
         )
     if isinstance(error, NoDatabase):

@@ -22,7 +22,9 @@ from mqlite import __version__
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.backoff import backoff
 from mqlite.runtime.locks import new_lock
+from mqlite.runtime.quoting import escape_to_one_line
 from mqlite.stores.libsql.failures import (
+    DENIED_STATUSES,
     NoDatabase,
     Refused,
     ResponseLost,
@@ -63,6 +65,7 @@ _SHUTDOWN_MESSAGE: Final = "Namespace store has shutdown"
 _MAX_PARAMETER_BYTES: Final = 5_000_000
 """sqld's size limit for one parameter of a statement."""
 _INVALID_RESPONSE: Final = "invalid libSQL response; check the database URL"
+_TOKEN_PART_CHARS: Final = 10
 _REDIRECT_HINT: Final = "; it redirects to another host, to which the token is not sent"
 
 
@@ -266,6 +269,7 @@ class Stream:
         if response.status != 200:
             status_error = _error_for_status(
                 response,
+                self._client.location,
                 in_open_transaction=baton is not None,
                 hint=_REDIRECT_HINT if self._redirect_declined else "",
             )
@@ -289,7 +293,9 @@ class Stream:
         return pipeline.results
 
 
-def _error_for_status(response: Response, *, in_open_transaction: bool, hint: str) -> Exception:
+def _error_for_status(
+    response: Response, location: LibsqlLocation, *, in_open_transaction: bool, hint: str
+) -> Exception:
     """Returns the error for a status other than 200. `hint` is appended to a refusal's message."""
     if b"unknown variant `close`" in response.body:
         return InvalidArgument(
@@ -304,6 +310,9 @@ def _error_for_status(response: Response, *, in_open_transaction: bool, hint: st
         return _statement_failure(error)
     status = f"HTTP status {response.status}"
     message_text = (error.message or error.error)[:_MAX_REASON_CHARS]
+    if response.status in DENIED_STATUSES:
+        message_text = _hide_token(escape_to_one_line(message_text), location.token)
+        hint += "" if location.token else "; the variable is not set"
     if response.status == 404 or message_text == _SHUTDOWN_MESSAGE:
         return NoDatabase(
             response.status,
@@ -317,6 +326,13 @@ def _error_for_status(response: Response, *, in_open_transaction: bool, hint: st
     return Refused(
         response.status, (message_text or status) + hint, in_open_transaction=in_open_transaction
     )
+
+
+def _hide_token(text: str, token: str) -> str:
+    """Masks each word that has a part of the token, because a server may quote what it refuses."""
+    size = min(len(token), _TOKEN_PART_CHARS)
+    parts = {token[start : start + size] for start in range(len(token) - size + 1)} - {""}
+    return " ".join("***" if any(part in word for part in parts) else word for word in text.split())
 
 
 def _plain_text(body: bytes) -> str:

@@ -125,6 +125,12 @@ def migrate(
             # Only mqlite's stored function differs, probably because another release installed
             # it. mqlite can still use the schema, so do not fail.
             return ()
+        if not ledger.applied:
+            raise SchemaMismatch(
+                f"{location} has no tables of mqlite, and this role may not create them: grant it"
+                " CREATE on the schema (on the database, if the schema is missing), or run"
+                f" `mqlite migrate` as its owner ({error.diag.message_primary})"
+            ) from error
         raise SchemaMismatch(
             f"the schema of {location} is not up to date, and this role may not change it: run"
             f" `mqlite migrate` as its owner ({error.diag.message_primary})"
