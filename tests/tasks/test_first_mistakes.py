@@ -292,3 +292,38 @@ def test_a_stream_of_jobs_does_not_check_the_file_for_each(app, source, monkeypa
     monkeypatch.setattr(os, "stat", lambda path, **k: checked.append(str(path)) or stat(path, **k))
     assert testing.work(app)["default"].completed == 50
     assert 1 <= checked.count(str(source)) <= 5
+
+
+def test_erase_names_the_spelling_of_a_property():
+    with testing.open_memory() as mq:
+        with pytest.raises(TypeError, match=r"pass properties=\{'customer': \.\.\.\}"):
+            mq.erase(customer="acme")
+        with pytest.raises(TypeError, match="did you mean 'dry_run'"):
+            mq.erase(properties={"customer": "acme"}, dryrun=True)
+
+
+def rows():
+    yield 1
+
+
+async def rows_async():
+    yield 1
+
+
+@pytest.mark.parametrize("function", [rows, rows_async, lambda: map(str, [1])])
+def test_a_generator_as_a_step_names_the_fix(function):
+    app = mqlite.App(retries=0)
+    task = app.task(lambda: running().step("read", function), name="report")
+    with testing.open_app(app, raise_errors=False):
+        job = task.enqueue()
+        testing.work(app)
+        assert "collect its items in a list" in app.mq.get_job(job.id).error
+
+
+@pytest.mark.parametrize("option", ["keep_arguments", "priority", "retry_on", "limit", "unique"])
+def test_a_deeply_nested_list_is_refused_as_an_option(option):
+    nested = []
+    for _ in range(5000):
+        nested = [nested]
+    with pytest.raises(mqlite.InvalidArgument, match=f"{option} must be"):
+        mqlite.App().task(add, **{option: nested})

@@ -6,7 +6,7 @@ from typing import Final
 
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.runtime.lazy_imports import hashlib
-from mqlite.runtime.quoting import quote_name
+from mqlite.runtime.quoting import quote_name, quote_value
 from mqlite.types.limits import MAX_NAME_BYTES
 
 MAX_INDEXED_CHARS: Final = 255
@@ -65,7 +65,9 @@ def check_nonempty_text(name: str, field: str = "queue") -> None:
 
 def check_choice(field: str, value: str, choices: tuple[str, ...]) -> None:
     if value not in choices:
-        raise InvalidArgument(f"{field} must be one of {', '.join(choices)}; got {value!r}")
+        raise InvalidArgument(
+            f"{field} must be one of {', '.join(choices)}; got {quote_value(value)}"
+        )
 
 
 def check_range(field: str, value: int, low: int, high: int) -> None:

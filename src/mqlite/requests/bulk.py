@@ -7,10 +7,12 @@ of messages.
 
 from __future__ import annotations
 
+import inspect
 import shlex
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, TypedDict, Unpack
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypedDict, Unpack
 
 from msgspec.structs import replace
 
@@ -22,6 +24,7 @@ from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_n
 from mqlite.requests.schedules import list_schedules
 from mqlite.requests.topics import ListSubscriptions
 from mqlite.runtime.safe_logging import get_logger
+from mqlite.runtime.similar_names import find_misspelled
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.activity import (
     CONTENT_REMAINS_WARNING,
@@ -36,6 +39,8 @@ from mqlite.types.messages import has_values
 
 if TYPE_CHECKING:
     from uuid import UUID
+
+P = ParamSpec("P")
 
 _WITHOUT_CLEANUPS: Final = f'"{CLEANUP_PROPERTY}" not in properties'
 _MAX_NAMED_JOBS: Final = 10
@@ -154,6 +159,30 @@ def delete_matching(**options: Unpack[BulkOptions]) -> RequestGenerator[int]:
     return (yield from _run_steps("delete", options))
 
 
+def _suggests_properties(
+    function: Callable[P, RequestGenerator[BulkProgress]],
+) -> Callable[P, RequestGenerator[BulkProgress]]:
+    """Adds the fix to the TypeError for a keyword such as `tenant=`. Accepting `**keywords` instead
+    would hide that mistake from type checkers."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> RequestGenerator[BulkProgress]:
+        try:
+            requests = function(*args, **kwargs)  # This only binds the generator's arguments.
+        except TypeError as error:
+            known = inspect.signature(function).parameters
+            name = next((each for each in kwargs if each not in known), "tenant")
+            if meant := find_misspelled(name, known):
+                raise TypeError(f"{error}; did you mean {meant!r}?") from None
+            raise TypeError(
+                f"{error}; to select by a property, pass properties={{{name!r}: ...}}"
+            ) from None
+        return (yield from requests)
+
+    return call
+
+
+@_suggests_properties
 def erase(
     *,
     properties: Mapping[str, str | int | UUID] | None = None,

@@ -17,6 +17,7 @@ import msgspec
 from mqlite.durations import normalize_time, to_ms
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.runtime.lazy_regex import lazy_regex
+from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.text_input import is_unexpanded_variable, strip_quotes_and_whitespace
 from mqlite.serialization.encoders import to_json
 from mqlite.types.integers import MAX_INT64, MIN_INT64
@@ -210,18 +211,22 @@ def validate_receive_mode(mode: str) -> ReceiveMode:
     for known in RECEIVE_MODES:
         if mode == known:
             return known
-    raise InvalidArgument(f"mode must be one of {', '.join(RECEIVE_MODES)}; got {mode!r}")
+    raise InvalidArgument(
+        f"mode must be one of {', '.join(RECEIVE_MODES)}; got {quote_value(mode)}"
+    )
 
 
 def validate_state(value: str) -> str:
     if value not in MESSAGE_STATES:
-        raise InvalidArgument(f"state must be one of {', '.join(MESSAGE_STATES)}; got {value!r}")
+        raise InvalidArgument(
+            f"state must be one of {', '.join(MESSAGE_STATES)}; got {quote_value(value)}"
+        )
     return value
 
 
 def validate_bool(value: bool, field: str) -> bool:
     if not isinstance(value, bool):
-        raise InvalidArgument(f"{field} must be True or False, got {value!r}")
+        raise InvalidArgument(f"{field} must be True or False, got {quote_value(value)}")
     return value
 
 
@@ -229,7 +234,9 @@ def validate_integer(value: int, field: str, low: int, high: int) -> int:
     if value.__class__ is int and low <= value <= high:  # a fast path for the usual case
         return value
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise InvalidArgument(f"{field} must be an integer from {low} to {high}, got {value!r}")
+        raise InvalidArgument(
+            f"{field} must be an integer from {low} to {high}, got {quote_value(value)}"
+        )
     return int(value)
 
 

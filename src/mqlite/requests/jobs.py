@@ -15,6 +15,7 @@ from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.requests.current_messages import noting_own_cancel
+from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
@@ -347,7 +348,7 @@ def limit(
     declaration, `share` is a template like `key`. Raises InvalidArgument.
     """
     if count not in ("attempts", "starts"):
-        raise InvalidArgument(f"count must be 'attempts' or 'starts', got {count!r}")
+        raise InvalidArgument(f"count must be 'attempts' or 'starts', got {quote_value(count)}")
     if count == "starts" and not rate:
         raise InvalidArgument("count='starts' needs a rate")
     min_concurrency = 0 if rate else 1  # At least one of the two limits must be set.
@@ -497,7 +498,7 @@ def report_progress(
     characters. Does nothing for a message that is not a job. Raises NotFound, LockLost."""
     seq_number, lock_token = checks.validate_lease(seq_number, lock_token)
     if not isinstance(progress, int | float | Real) or not 0 <= progress <= 1:
-        raise InvalidArgument(f"progress must be a number from 0 to 1, got {progress!r}")
+        raise InvalidArgument(f"progress must be a number from 0 to 1, got {quote_value(progress)}")
     return ReportProgress(
         queue=queue,
         seq_number=seq_number,

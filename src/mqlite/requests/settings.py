@@ -16,6 +16,7 @@ from mqlite.durations import to_ms
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.base import StrictStruct
+from mqlite.runtime.quoting import quote_value
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.queues import SETTING_TYPES, QueueSettings
 
@@ -93,11 +94,11 @@ def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
     else:
         converted = checks.validate_text(value, name)
     if name in _MUST_BE_POSITIVE and converted <= 0:
-        raise InvalidArgument(f"{name} must be positive, got {value!r}")
+        raise InvalidArgument(f"{name} must be positive, got {quote_value(value)}")
     return converted
 
 
 def _validate_finite(value: float, field: str) -> float:
     if isinstance(value, bool) or not isinstance(value, int | float) or not math.isfinite(value):
-        raise InvalidArgument(f"{field} must be a finite number, got {value!r}")
+        raise InvalidArgument(f"{field} must be a finite number, got {quote_value(value)}")
     return float(value)

@@ -6,8 +6,9 @@ large, and that the handler would receive it unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import suppress
+from io import IOBase
 from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final
@@ -130,7 +131,9 @@ def _to_encodable(value: Any) -> Any:
         return msgspec.Raw(data)
     if hasattr(type(value), "unicode_string") or type(value).__module__ in _TEXT_TYPE_MODULES:
         return str(value)
-    raise TypeError(f"{type(value).__name__} cannot be converted to JSON")
+    is_lazy = isinstance(value, Iterator | AsyncIterator) and not isinstance(value, IOBase)
+    hint = "; collect its items in a list" if is_lazy else ""
+    raise TypeError(f"{type(value).__name__} cannot be converted to JSON{hint}")
 
 
 def _to_revealed(value: Any) -> Any:

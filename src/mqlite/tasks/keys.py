@@ -26,6 +26,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.requests import jobs, task_facts
 from mqlite.runtime.lazy_regex import lazy_regex
+from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.serialization.encoders import canonical_json
 from mqlite.serialization.secret_values import MASK, mask_secrets
@@ -98,7 +99,7 @@ class TaskKeys:
         elif not (isinstance(unique, bool) or callable(unique)):
             raise InvalidArgument(
                 "unique must be True, a template such as '{user_id}' or a function, got"
-                f" {unique!r}"
+                f" {quote_value(unique)}"
             )
 
     def _check_limit_option(self, limit: object) -> None:
@@ -107,7 +108,7 @@ class TaskKeys:
             self._check_template(limit.share, "share")
         elif not (limit is None or isinstance(limit, int) or callable(limit)):
             raise InvalidArgument(
-                f"limit must be a number, made by mqlite.limit, or a function, got {limit!r}"
+                f"limit must be a number, made by mqlite.limit, or a function, got {quote_value(limit)}"
             )
 
     def warn_if_key_looks_like_template(self, options: Mapping[str, Any]) -> None:

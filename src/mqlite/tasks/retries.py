@@ -23,6 +23,7 @@ from mqlite.receiver.outcomes import Abandon, Reject
 from mqlite.receiver.reports import error_type_name, log
 from mqlite.requests import checks
 from mqlite.runtime.backoff import backoff
+from mqlite.runtime.quoting import quote_value
 from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
 from mqlite.types.limits import MAX_ERROR_BYTES
@@ -159,6 +160,6 @@ def _parse_retry_on(
     if not all(isinstance(each, type) and issubclass(each, BaseException) for each in classes):
         raise InvalidArgument(
             "retry_on must be an exception class, a tuple of them, or a function of the"
-            f" exception, got {retry_on!r}"
+            f" exception, got {quote_value(retry_on)}"
         )
     return classes
