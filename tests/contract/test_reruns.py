@@ -177,7 +177,7 @@ def test_filters_find_the_rerun_of_a_job_that_kept_no_properties(mq):
     finish(mq)
     with pytest.raises(InvalidArgument, match="were not kept"):
         mq.rerun_job("old")
-    with pytest.warns(UserWarning, match="has not kept its properties"):
+    with pytest.warns(UserWarning, match=r"has not kept its properties.*an erasure misses"):
         new = mq.rerun_job("old", kwargs={"a": 1})
     assert [each.id for each in mq.list_jobs(properties={"tenant": "a"})] == [new.id, "old"]
 

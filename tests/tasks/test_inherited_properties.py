@@ -1,5 +1,8 @@
 """`inherit_properties` passes a tenant from a running job or handler to new jobs."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+
 import pytest
 
 import mqlite
@@ -46,3 +49,23 @@ def test_a_batch_passes_on_what_its_messages_share(mq):
 def test_wrong_names_are_refused(names):
     with pytest.raises(mqlite.InvalidArgument, match="inherit_properties"):
         mqlite.App(inherit_properties=names)
+
+
+def test_a_thread_without_the_context_is_told_how_to_inherit(mq, caplog):
+    app = mqlite.App(mq, inherit_properties=["tenant"])
+    mail = app.task(lambda: None, name="mail")
+
+    @app.task(name="mail_in_threads")
+    def mail_in_threads():
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(copy_context().run, mail.using(id="copied").enqueue).result()
+            pool.submit(mail.using(properties={"tenant": "beta"}).enqueue).result()
+            assert "does not inherit" not in caplog.text
+            for _ in range(2):
+                pool.submit(mail.enqueue).result()
+
+    mail_in_threads.using(properties={"tenant": "acme"}).enqueue()
+    with testing.open_app(app, mq, raise_errors=True):
+        testing.work(app)
+    assert mq.get_job("copied").properties == {"tenant": "acme"}
+    assert caplog.text.count("does not inherit the property 'tenant'") == 1

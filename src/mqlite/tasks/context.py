@@ -387,11 +387,8 @@ class TaskContext:
 
     def _warn_if_context_is_missing(self, kind: str, name: str) -> None:
         """Warns if the caller is probably a thread that a running task has started."""
-        is_main_thread = threading.current_thread() is threading.main_thread()
-        if not is_main_thread and current_task().message is None:
-            warn_once(
-                [context.message for context in [*_running_contexts]], "no context", kind, name
-            )
+        if messages := messages_hidden_from_thread():
+            warn_once(messages, "no context", kind, name)
 
     def _wait(self, name: str, requests: RequestGenerator[T]) -> T:
         if self.message is None:
@@ -550,6 +547,14 @@ class TaskScope:
     def __exit__(self, *_: object) -> None:
         _running_contexts.pop(self._context, None)
         _current_task_context.reset(self._token)
+
+
+def messages_hidden_from_thread() -> list[Any]:
+    """Returns the messages of the running tasks if the caller may be a thread that one of them has
+    started without its context."""
+    if threading.current_thread() is threading.main_thread() or current_task().message is not None:
+        return []
+    return [context.message for context in [*_running_contexts]]
 
 
 def current_task() -> TaskContext:

@@ -10,7 +10,8 @@ from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
 from mqlite.requests.current_messages import current_messages
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.tasks.context import current_task
+from mqlite.tasks.context import current_task, messages_hidden_from_thread
+from mqlite.tasks.steps.step_warnings import warn_once
 from mqlite.types.jobs import OutJob
 
 if TYPE_CHECKING:
@@ -56,10 +57,16 @@ def inherit_properties(job: OutJob, names: Sequence[str]) -> None:
         values = {message.properties.get(name) for message in current_messages.get()}
         if name in job.message.properties:
             continue
-        if len(values) > 1:
+        if not values:
+            # A pool's thread can work for any job, and a guess could erase another tenant's data.
+            if running := [
+                each for each in messages_hidden_from_thread() if name in each.properties
+            ]:
+                warn_once(running, "not inherited", name)
+        elif len(values) > 1:
             warn_at_user_code(
                 f"the messages of this batch differ in the property {name!r}, so a new job does not"
                 " inherit it; pass it with using(properties=...)"
             )
-        elif values and (value := values.pop()) is not None:
+        elif (value := values.pop()) is not None:
             job.message.properties = job.message.properties | {name: value}

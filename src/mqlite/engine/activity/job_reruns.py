@@ -211,7 +211,8 @@ def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
     if (yield from job_properties.find_unknown_digests(original.id, message.properties)):
         warnings.append(
             f"job {original.id!r} has not kept its properties, so filters and pauses find the new job and"
-            " its children by them, but the tasks cannot read them"
+            " its children by them, but the tasks cannot read them; other jobs that they enqueue inherit"
+            " none, so an erasure misses those"
         )
     plan.warnings += warnings
     return _Decision(stored, kept, rerun, plan)

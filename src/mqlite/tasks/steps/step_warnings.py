@@ -74,6 +74,10 @@ _TEXT_BY_CAUSE: Final = {
         "JSON changes the value of checkpoint %r, so a later run gets another one; pass type= to"
         " restore"
     ),
+    "not inherited": (
+        "a job that was enqueued on another thread does not inherit the property %r; if that thread"
+        " works for the task, use pool.submit(contextvars.copy_context().run, function)"
+    ),
     "no context": (
         "%s %r is not stored, because its thread lacks the job's context; call current_task() in"
         " the task, and pass that context to the thread"
