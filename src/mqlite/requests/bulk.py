@@ -172,7 +172,7 @@ def _suggests_properties(
         except TypeError as error:
             known = inspect.signature(function).parameters
             name = next((each for each in kwargs if each not in known), "tenant")
-            if meant := find_misspelled(name, known):
+            if meant := find_misspelled(name, known, min_similarity=0.75):
                 raise TypeError(f"{error}; did you mean {meant!r}?") from None
             raise TypeError(
                 f"{error}; to select by a property, pass properties={{{name!r}: ...}}"
