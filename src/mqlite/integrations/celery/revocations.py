@@ -12,6 +12,7 @@ Celery's event buffer and the application's signal handlers expect that.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -44,6 +45,8 @@ _MIN_REPEAT_S: Final = 5.0
 _REPEAT_FACTOR: Final = 100
 """The same for a search without a new revocation. It finds the tasks that were scheduled after they
 were revoked, such as the retry of a task that was running."""
+_MAX_REPORT_LAG: Final = 10
+"""While more reports are waiting, the thread pauses after each cancel for as long as that took."""
 _SHUTDOWN_TIMEOUT_S: Final = 10.0
 
 
@@ -171,6 +174,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
                 self._cancel(queue, message)
 
     def _cancel(self, queue: str, message: MessageData) -> None:
+        started = monotonic()
         try:
             self._database.mq.cancel(queue, message.seq_number)
         except OutcomeUnknown:
@@ -181,12 +185,16 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
                 return  # Another worker has canceled it, or it is due and Celery discards it.
         self._unconfirmed = None
         self._unreported.append(message)
-        self._consumer.call_soon(self._report_canceled)
+        # Celery runs all pending callbacks before it receives again. If each also reported later
+        # cancels, the worker would start no task until the search has ended.
+        self._consumer.call_soon(self._report_canceled, 1)
+        if len(self._unreported) > _MAX_REPORT_LAG:
+            self._closing.wait(min(monotonic() - started, _MIN_PAUSE_S))
 
     # The consumer's thread
 
-    def _report_canceled(self) -> None:
-        for _ in range(len(self._unreported)):
+    def _report_canceled(self, limit: int = sys.maxsize) -> None:
+        for _ in range(min(len(self._unreported), limit)):
             stored = self._unreported.popleft()
             try:
                 self._report(stored)
