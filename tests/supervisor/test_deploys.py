@@ -6,7 +6,8 @@ import signal
 
 import pytest
 
-from support.patience import eventually
+import mqlite
+from support.patience import PATIENCE_S, eventually
 
 TASKS = """
 import os, mqlite
@@ -97,4 +98,22 @@ def test_children_start_in_the_folder_that_a_deploy_has_left(site, deploy):
         write_release(folder, "new")
     next_release(site)
     assert next_release(site) == ("old" if deploy == "rename" else "new")
+    assert site.stop(worker) == 0
+
+
+def test_children_stay_with_a_database_that_was_moved_aside_with_its_folder(site):
+    folder, other = site.folder / "app", site.folder / "other"
+    write_release(folder, "old")
+    site.environment["MQLITE_DB"] = "inside.db"
+    with mqlite.open(folder / "inside.db") as mq:
+        mq.create_queue("q")
+        shell = ["sh", "-c", 'cd app && exec "$@"', "sh"]
+        worker = site.start("--max-jobs-per-child=1", app="shop", within=shell)
+        assert mq.wait_job(mq.enqueue("q"), timeout=PATIENCE_S) == "old"
+    folder.rename(other)
+    write_release(folder, "new")
+    with mqlite.open(other / "inside.db") as mq:
+        for _ in range(3):
+            assert mq.wait_job(mq.enqueue("q"), timeout=PATIENCE_S) == "old"
+    assert not (folder / "inside.db").exists()
     assert site.stop(worker) == 0

@@ -87,6 +87,7 @@ def run_supervised(
         if not address.is_shareable:
             stop_unused_child(child)
             return None
+        options.directory.stay_with(address.location)
         if refused_login is not None and refused_login.address == address:
             # The credentials have not changed, so another try would fail too.
             stop_unused_child(child)
