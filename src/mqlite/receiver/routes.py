@@ -19,6 +19,7 @@ class Route(NamedTuple):
 
     handler: Handler
     """A plain function or a coroutine function."""
+    is_async: bool = False
     timeout_ms: int = 0
     """0 means the timeout that is set for the queue."""
     may_restart_after_crash: bool = True
@@ -37,9 +38,9 @@ class Route(NamedTuple):
     keep_logs: bool = False
     """Whether to store what each attempt logs."""
     strict_steps: bool = False
-    check_result: Callable[[Any, Any], RequestGenerator[Any]] | None = None
-    """Takes the message and what its handler has returned, and returns the value to use instead. It
-    runs after the `around_job` hooks, which may still change that value."""
+    check_result: Callable[[Any, Any], tuple[Any, RequestGenerator[None] | None]] | None = None
+    """Takes the message and what its handler has returned, and returns the value to use instead, with
+    any requests to run first. It runs after the `around_job` hooks, which may change that value."""
     is_placeholder: bool = False
     """Whether the handler only reports that no handler of the application fits."""
 

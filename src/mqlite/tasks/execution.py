@@ -108,6 +108,7 @@ def build_task_route(
 
     return Route(
         handler=async_handler if is_async else handler,
+        is_async=is_async,
         timeout_ms=rules.timeout_ms,
         keep_logs=rules.keep_logs,
         strict_steps=rules.strict_steps,

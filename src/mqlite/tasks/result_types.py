@@ -20,12 +20,14 @@ from mqlite.tasks.steps.resumable import JobRun
 from mqlite.types.jobs import WRONG_RESULT_CAUSE
 
 
-def check_result(codec: ArgumentCodec, message: Any, returned: Any) -> RequestGenerator[Any]:
-    """Stores the warning, if there is one. Returns the result, encoded if this has saved the worker
-    that work."""
+def check_result(
+    codec: ArgumentCodec, message: Any, returned: Any
+) -> tuple[Any, RequestGenerator[None] | None]:
+    """Returns the result, encoded if this has saved the worker that work. After a mismatch, it also
+    returns the requests that store the warning."""
     value = returned.answer if isinstance(returned, Complete) else returned
     if value is None or isinstance(value, BaseException) or not message.job_id:
-        return returned
+        return returned, None
     mismatch = ""
     # The worker fails a result that is not JSON. A validator may work only in the caller's process.
     with suppress(Exception):
@@ -34,7 +36,9 @@ def check_result(codec: ArgumentCodec, message: Any, returned: Any) -> RequestGe
             if not message.reply_to:
                 returned = Complete(msgspec.Raw(encoded))
             mismatch = codec.find_result_mismatch(encoded)
-    if mismatch:
-        with suppress(MqliteError):  # A full disk, for example, must not repeat the task.
-            yield from JobRun(message).store_warning(WRONG_RESULT_CAUSE, mismatch)
-    return returned
+    return returned, _store_warning(message, mismatch) if mismatch else None
+
+
+def _store_warning(message: Any, mismatch: str) -> RequestGenerator[None]:
+    with suppress(MqliteError):  # A full disk, for example, must not repeat the task.
+        yield from JobRun(message).store_warning(WRONG_RESULT_CAUSE, mismatch)

@@ -111,7 +111,7 @@ class QueueHandler:
         claims: list[Claim] = []
         for message in messages:
             route = self._select_route(message)
-            claims += claims_for([message], handler_is_async=is_async(route.handler))
+            claims += claims_for([message], handler_is_async=route.is_async)
             claims[-1].route = route
         return claims
 
@@ -167,7 +167,9 @@ class QueueHandler:
                 returned = run_requests(message._runner, park(batch.claims[0], returned))
             elif returned is not None and (route := batch.claims[0].route) and route.check_result:
                 message = messages[0]
-                returned = run_requests(message._runner, route.check_result(message, returned))
+                returned, requests = route.check_result(message, returned)
+                if requests:
+                    run_requests(message._runner, requests)
             return to_results(returned)
         except BaseException as error:
             return to_results(error)
@@ -221,9 +223,9 @@ class QueueHandler:
                 )
             elif returned is not None and (route := batch.claims[0].route) and route.check_result:
                 message = messages[0]
-                returned = await run_requests_async(
-                    message._runner, route.check_result(message, returned)
-                )
+                returned, requests = route.check_result(message, returned)
+                if requests:
+                    await run_requests_async(message._runner, requests)
             return to_results(returned)
         except BaseException as error:
             return to_results(error_to_result(error))
