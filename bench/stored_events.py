@@ -31,7 +31,7 @@ def store_events(url: str, total: int) -> None:
         mq.create_topic("orders", retain="7d")
         for name in SUBSCRIBERS:
             mq.subscribe("orders", name)
-        newest = mq.peek("orders", state="retained", newest_first=True, max_messages=1)
+        newest = mq.peek("orders", newest_first=True, max_messages=1)
         for first in range(int(newest[0].body) + 1 if newest else 0, total, STEP):
             events = [
                 mqlite.publication(

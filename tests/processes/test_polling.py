@@ -10,6 +10,7 @@ import pytest
 import mqlite
 from mqlite.stores.sqlite import process_watcher
 from mqlite.stores.sqlite.write import lock_wait
+from support import insight
 from support.patience import eventually, start
 
 
@@ -77,3 +78,25 @@ def test_a_quiet_receiver_keeps_polling_for_an_announced_commit(path, monkeypatc
         connection.commit()
         assert [message.text for message in receiving.result()] == ["x"]
         eventually(lambda: watch._schedule.interval_s() > process_watcher.POLL_INTERVAL_S)
+
+
+def test_every_process_stops_its_quick_polls_once_the_transaction_has_ended(path, monkeypatch):
+    """Only one of them collects the send's effects."""
+    monkeypatch.setattr(process_watcher, "FAST_POLL_DURATION_S", 1000)
+    with (
+        mqlite.open(path) as first,
+        mqlite.open(path) as second,
+        closing(sqlite3.connect(path)) as connection,
+    ):
+        first.create_queue("q")
+        schedules = [mq.core.store._process_watcher._schedule for mq in (first, second)]
+        receiving = [start(mq.receive, "q", wait="20s") for mq in (first, second)]
+        eventually(lambda: all(insight.asleep(mq.core.store) for mq in (first, second)))
+        mqlite.outbox(connection).send_batch("q", ["x", "y"])
+        eventually(lambda: all(each.interval_s() < 0.01 for each in schedules))
+        connection.commit()
+        for each in receiving:
+            each.result()[0].complete()
+        eventually(
+            lambda: first.send("q", "z") and all(each.interval_s() > 0.01 for each in schedules)
+        )

@@ -1,4 +1,4 @@
-"""A PostgreSQL site that always has open transactions is upgraded from 0.6.0, and rolled back."""
+"""A PostgreSQL site that always has open transactions is upgraded from the previous release, and rolled back."""
 
 import os
 import subprocess

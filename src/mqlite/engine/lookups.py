@@ -2,7 +2,7 @@
 
 Its planner assumes that values are spread evenly. But one queue, group or kind of job often has
 nearly all rows, and a plan that expects an early match then reads the whole table.
-`tests/plans/test_unrelated_rows.py` finds such statements.
+`tests/stores/test_unrelated_rows.py` finds such statements.
 
 Every argument is SQL. `table` is an alias with its dot, or is empty.
 """
