@@ -3,7 +3,7 @@ from __future__ import annotations
 import os
 import random
 import sqlite3
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 
@@ -33,9 +33,6 @@ def database(tmp_path: Path) -> Path:
         connection.execute("CREATE TABLE orders (id TEXT PRIMARY KEY)")
         connection.commit()
     return path
-
-
-Reopen = Callable[[Path], "contextmanager[mqlite.Embedded]"]
 
 
 @contextmanager

@@ -12,7 +12,6 @@ from .sweeping import expire_row
 from .world import Finished, Queue, Refused, Row, World
 
 ATTEMPT_MS = 5 * 60 * 1000
-MAX_DEFERRED = 10_000
 
 
 def same_line(queue: Queue, one: Row, other: Row) -> bool:

@@ -219,9 +219,12 @@ class MessageData(msgspec.Struct, omit_defaults=True):
 class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
     """Says what, if anything, keeps a message from being delivered now.
 
-    `reason` is one of `HOLD_REASONS`. For a scheduled message, `until_ms` is when it is due. For a
-    locked message, `until_ms` is when its lease ends. If another message must be delivered first,
-    `seq_number` identifies that message.
+    `reason` is `ready`, `queue_paused`, `topic_paused`, `deferred`, `expired`, `dead_lettered`, or:
+
+    - `scheduled` or `locked`: the message is due, or its lease ends, at `until_ms`.
+    - `behind`: the message `seq_number`, of the same group or `strict_fifo` queue, comes first.
+    - `blocked`: the message is a job that waits for other jobs or for a signal.
+    - `limited`: the message is a job that waits because of a concurrency or rate limit.
 
     If a dead letter blocks the message's FIFO group, `blocked_by` is its sequence number. For that
     dead letter itself, `waiting` counts the messages that wait for it.
@@ -232,28 +235,6 @@ class Hold(msgspec.Struct, frozen=True, omit_defaults=True):
     seq_number: int = 0
     blocked_by: int = 0
     waiting: int = 0
-
-
-HOLD_REASONS: Final = (
-    "ready",
-    "queue_paused",
-    "topic_paused",
-    "scheduled",
-    "locked",
-    "behind",
-    "deferred",
-    "blocked",
-    "limited",
-    "expired",
-    "dead_lettered",
-)
-"""The values of `Hold.reason`.
-
-- `ready`: the message can be received now.
-- `behind`: an earlier message of the same group or `strict_fifo` queue must be delivered first.
-- `blocked`: the message is a job that waits for other jobs or for a signal.
-- `limited`: the message is a job that waits because of a concurrency or rate limit.
-"""
 
 
 class PeekedMessage(MessageData):

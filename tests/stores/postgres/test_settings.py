@@ -33,10 +33,6 @@ SAMPLES = {
 LEVELS = ["read uncommitted", "repeatable read", "serializable"]
 
 
-def waiting_for_a_lock(url):
-    return postgres.rows(url, "SELECT 1 FROM pg_locks WHERE NOT granted")
-
-
 @pytest.mark.parametrize("profile", configured.PROFILES)
 def test_a_sample_of_the_contract_holds(profile):
     sample = CONTRACT / SAMPLES[profile]
