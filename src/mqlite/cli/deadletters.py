@@ -25,10 +25,10 @@ from mqlite.cli.streams import CommandError
 from mqlite.durations import format_rfc3339, parse_duration
 from mqlite.errors import MqliteError, NotFound
 from mqlite.queue import MQ
+from mqlite.runtime.quoting import join_first
 from mqlite.types.messages import Failure, MoveResult
 
 MESSAGES_PER_CHUNK: Final = 1000
-_MAX_LISTED_IDS: Final = 10
 _HOW_TO_RESTORE: Final = "'mqlite jobs retry <id>' restores one, and the jobs after it"
 
 _selection_options: Final = combine_parameters(
@@ -110,9 +110,8 @@ def print_still_canceled_note(ids: Sequence[str], advice: str = _HOW_TO_RESTORE)
     """Reports which jobs stay canceled. When a job fails, the jobs that depend on it are
     canceled, and running the failed job again does not always restore them."""
     if ids:
-        more = ", and more" if len(ids) > _MAX_LISTED_IDS else ""
-        names = ", ".join(map(format_value, ids[:_MAX_LISTED_IDS]))
-        streams.print_note(f"these dependent jobs stay canceled: {names}{more}; {advice}")
+        names = join_first(map(format_value, ids))
+        streams.print_note(f"these dependent jobs stay canceled: {names}; {advice}")
 
 
 @session_command(

@@ -18,6 +18,7 @@ from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Row, Statement, bind, operation
+from mqlite.runtime.quoting import join_first
 
 _MAX_ROWS_SHOWN: Final = 5
 SEQUENCE_IS_BEHIND: Final = "a sequence is behind the numbers that are in use"
@@ -333,9 +334,7 @@ def checks_for(tables: Collection[str]) -> dict[str, Sql]:
 
 
 def format_problem(description: str, rows: Sequence[Row]) -> str:
-    shown = ", ".join(map(str, rows[:_MAX_ROWS_SHOWN]))
-    suffix = ", and more" if len(rows) > _MAX_ROWS_SHOWN else ""
-    return f"{description}: {shown}{suffix}"
+    return f"{description}: {join_first(map(str, rows), _MAX_ROWS_SHOWN)}"
 
 
 @operation()

@@ -23,6 +23,7 @@ from mqlite.requests.base import PollPause, Request, RequestGenerator
 from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.schedules import list_schedules
 from mqlite.requests.topics import ListSubscriptions
+from mqlite.runtime.quoting import join_first
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.similar_names import find_misspelled
 from mqlite.runtime.user_warnings import warn_at_user_code
@@ -403,8 +404,7 @@ def describe_warning(total: BulkProgress) -> str:
 
 
 def _name(ids: Sequence[str]) -> str:
-    more = ", and more" if ids[_MAX_NAMED_JOBS:] else ""
-    return ", ".join(map(repr, ids[:_MAX_NAMED_JOBS])) + more
+    return join_first(map(repr, ids))
 
 
 def add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from mqlite.runtime.lazy_regex import lazy_regex
@@ -49,6 +51,12 @@ def safe_json(encoded: bytes) -> str:
 def quote_name(name: str) -> str:
     """Returns a name's `repr` for an error. A text that is too long to be a name is cut."""
     return repr(name[:_MAX_NAME_CHARS]) + ("..." if len(name) > _MAX_NAME_CHARS else "")
+
+
+def join_first(texts: Iterable[str], limit: int = 10) -> str:
+    """Joins up to `limit` texts with commas, and says if there are more."""
+    first = [*islice(texts, limit + 1)]
+    return ", ".join(first[:limit]) + (", and more" if first[limit:] else "")
 
 
 def quote_value(value: object) -> str:

@@ -10,6 +10,8 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
+from mqlite.runtime.quoting import join_first
+
 HEARTBEAT_INTERVAL_MS: Final = 5_000
 WORKER_DEAD_AFTER_MS: Final = 30_000
 WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
@@ -215,7 +217,7 @@ def name_workers_below(feature_level: int, workers: Iterable[WorkerReport]) -> s
         if each.feature_level < feature_level
         and (each.feature_level or each.version.startswith(_VERSIONS_WITHOUT_LEVEL))
     )
-    return ", ".join(names[:10]) + (", and more" if names[10:] else "")
+    return join_first(names)
 
 
 class WorkerInfo(WorkerReport, kw_only=True, omit_defaults=True):

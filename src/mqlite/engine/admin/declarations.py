@@ -23,10 +23,9 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
+from mqlite.runtime.quoting import join_first
 from mqlite.types.activity import WORKER_DEAD_AFTER_MS, WorkerReport
 from mqlite.types.queues import QueueConfig
-
-_MAX_NAMED_WORKERS: Final = 10
 
 SELECT_LIVE_REPORTS: Final = Sql.no_lock(
     "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
@@ -108,8 +107,7 @@ def _live_workers() -> OperationSteps[list[WorkerReport]]:
 
 
 def _name_workers(ids: list[str]) -> str:
-    more = ", and more" if ids[_MAX_NAMED_WORKERS:] else ""
-    return ", ".join(f"worker {each!r}" for each in sorted(ids)[:_MAX_NAMED_WORKERS]) + more
+    return join_first(f"worker {each!r}" for each in sorted(ids))
 
 
 @operation(read_only=True)
