@@ -14,6 +14,7 @@ from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.state.jobs import canceled_dependents
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import ExecuteMany, OperationSteps, operation
+from mqlite.runtime.graphs import reachable
 
 SELECT_AWAITED: Final = Sql.no_lock(f"""
     SELECT j.seq, a.seq, d.{markers.IS_CHILD} FROM mqlite_jobs AS j
@@ -95,51 +96,36 @@ class JobGraph:
     def find_shared_children(self, selected: set[int], scope: set[int]) -> set[int]:
         """Returns the selected children of `scope` for which a parent outside it waits too, and
         their selected descendants."""
-        to_visit = [
+        shared = [
             seq
             for seq in scope
             if self._parents[seq] & scope
             and any(self.jobs[parent].is_unfinished for parent in self._parents[seq] - scope)
         ]
-        shared = set()
-        while to_visit:
-            seq = to_visit.pop()
-            if seq not in shared:
-                shared.add(seq)
-                if self.jobs[seq].is_unfinished:
-                    to_visit += self._children[seq] | self._predecessors[seq]
-        return shared & selected
+        return selected & reachable(
+            shared, lambda seq: self._awaited(seq) if self.jobs[seq].is_unfinished else ()
+        )
+
+    def _awaited(self, seq: int) -> set[int]:
+        """Returns the jobs that this one waits for, or would after a retry."""
+        has_message = self.jobs[seq].has_message
+        return self._children[seq] | self._predecessors[seq] if has_message else set()
 
     def find_awaited_by_others(self, selected: set[int]) -> set[int]:
         """Returns the selected jobs for which another job that can still run waits, also indirectly."""
-        to_visit = [
-            seq for seq, job in self.jobs.items() if job.has_message and seq not in selected
-        ]
-        awaited: set[int] = set()
-        while to_visit:
-            seq = to_visit.pop()
-            found = ((self._children[seq] | self._predecessors[seq]) & selected) - awaited
-            awaited |= found
-            to_visit += [each for each in found if self.jobs[each].has_message]
-        return awaited
+        return selected & reachable(self.jobs.keys() - selected, self._awaited)
 
     @operation(read_only=True)
     def find_needed(self, selected: set[int], *, for_retries: bool) -> OperationSteps[set[int]]:
         """Returns the selected finished jobs that a remaining job waits for, or would after a retry.
         `for_retries` adds those whose results a canceled dependent needs if it is restored."""
         gone = selected | self._find_canceled_with(selected)
-        remaining = [job for seq, job in self.jobs.items() if job.has_message and seq not in gone]
+        others = self.jobs.keys() - gone
         finished = {seq for seq in selected & self.jobs.keys() if not self.jobs[seq].is_unfinished}
-        needed: set[int] = set()
-        for job in remaining:  # The list grows, because a needed job that failed remains too.
-            for seq in (
-                (self._children[job.seq] | self._predecessors[job.seq]) & finished
-            ) - needed:
-                needed.add(seq)
-                if self.jobs[seq].has_message:
-                    remaining.append(self.jobs[seq])
+        remaining = reachable(others, lambda seq: self._awaited(seq) & finished)
+        needed = remaining - others
         if for_retries:
-            workflows = {job.workflow for job in remaining}
+            workflows = {self.jobs[seq].workflow for seq in remaining if self.jobs[seq].has_message}
             seq_by_id = {
                 job.job_id: seq
                 for seq in finished
@@ -195,12 +181,7 @@ def find_orphans(jobs: Sequence[Candidate]) -> OperationSteps[set[int]]:
                 level.add(waiting)
         level -= seen
         seen |= level
-    to_visit = [*wanted]
-    while to_visit:
-        below = children_by_parent.pop(to_visit.pop(), set())
-        wanted |= below
-        to_visit += below
-    return children - wanted
+    return children - reachable(wanted, lambda seq: children_by_parent[seq])
 
 
 def find_new_children(jobs: Sequence[Candidate], after_seq: int) -> OperationSteps[list[Candidate]]:

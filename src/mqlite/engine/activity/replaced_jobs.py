@@ -15,6 +15,7 @@ from mqlite.engine.jobs.job_selection import Candidate
 from mqlite.engine.state.jobs import job_notes, waits
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import OperationSteps, Statement, operation
+from mqlite.runtime.graphs import reachable
 
 SELECT_RERUNS: Final = Sql.no_lock(f"""
     SELECT j.job_id, j.seq, j.phase FROM mqlite_jobs AS j
@@ -120,8 +121,5 @@ def _read_links(sql: Sql, level: set[int]) -> OperationSteps[_Links]:
     return links
 
 
-def _follow(links: _Links, level: set[int]) -> set[int]:
-    reached = {*level}
-    while level := {other for seq in level for other in links.get(seq, ())} - reached:
-        reached |= level
-    return reached
+def _follow(links: _Links, start: set[int]) -> set[int]:
+    return reachable(start, lambda seq: links.get(seq, ()))

@@ -22,6 +22,7 @@ from mqlite.engine.state.jobs import job_notes, waits
 from mqlite.engine.state.jobs.canceled_dependents import PARENT_CANCELED_ERROR
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, fetch, operation
+from mqlite.runtime.graphs import reachable
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
@@ -207,16 +208,13 @@ def _find_requested(job_ids: set[str]) -> OperationSteps[set[str]]:
             elif not _AUTOMATIC_REASON.fullmatch(error):
                 requested.add(id_)
         job_ids = canceled_with.keys() - seen
-    causes = requested
-    # A newer job has only reused a deleted cause's id. A redrive changes the number, but not the time.
-    while causes := {
-        id_
-        for cause in causes
-        for id_ in canceled_with.pop(cause, ())
-        if seqs[cause] < seqs[id_] or times[cause] <= times[id_]
-    }:
-        requested |= causes
-    return requested
+
+    def effects(cause: str) -> list[str]:
+        # A newer job has only reused a deleted cause's id. A redrive changes the number, but not the time.
+        ids = canceled_with[cause]
+        return [id_ for id_ in ids if seqs[cause] < seqs[id_] or times[cause] <= times[id_]]
+
+    return reachable(requested, effects)
 
 
 def _find_stop_time(job_ids: set[str], now: int) -> OperationSteps[int]:
