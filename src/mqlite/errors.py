@@ -11,8 +11,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from mqlite.runtime.quoting import quote_name
+
 if TYPE_CHECKING:
     from mqlite.types.jobs import Job
+
+GATHER_CYCLE = ("gather_cycle",)
 
 
 class MqliteError(Exception):
@@ -20,6 +24,8 @@ class MqliteError(Exception):
 
     code: ClassVar[str] = "internal"
     status: ClassVar[int] = 500
+    _reason: tuple[str, ...] = ()
+    """For mqlite's own decisions: `GATHER_CYCLE`, or "missing" with a kind and a name."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, unpickling calls the class with `args`. That fails for subclasses whose
@@ -261,6 +267,14 @@ class WrongProcess(MqliteError):
         "one after the fork",
     ) -> None:
         super().__init__(message)
+
+
+def missing_name_error(kind: str, name: str, where: str = "") -> NotFound:
+    """Returns an error to which a handle adds similar names. `where` is like "topic 'a' has"."""
+    what = f"{kind} {quote_name(name)}"
+    error = NotFound(f"{where} no {what}" if where else f"{what} does not exist")
+    error._reason = ("missing", kind, name)
+    return error
 
 
 def error_from_code(code: str, message: str, status: int = 0) -> MqliteError:

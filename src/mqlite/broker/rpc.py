@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 from functools import partial
 from typing import Any, Final
+from urllib.parse import quote
 
 import msgspec
 
@@ -295,7 +296,10 @@ def _decode_request(rpc: Rpc, body: bytes | bytearray) -> Request[Any]:
 
 def _error_response(error: MqliteError, path: str) -> HttpResponse:
     body = encode(responses.ErrorBody.from_error(error))
-    return HttpResponse(error.status, body, JSON_CONTENT_TYPE, retry_after_header(error))
+    headers, reason = retry_after_header(error), " ".join(map(quote, error._reason))
+    if 0 < len(reason) <= 1024:  # A proxy refuses a response with long headers.
+        headers += ((responses.REASON_HEADER.encode(), reason.encode()),)
+    return HttpResponse(error.status, body, JSON_CONTENT_TYPE, headers)
 
 
 def _build_route(rpc: Rpc) -> HttpRoute:

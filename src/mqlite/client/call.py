@@ -11,6 +11,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 
 import msgspec
 
+from mqlite.client import older_brokers
 from mqlite.errors import MessageTooLarge, MqliteError
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
@@ -22,6 +23,7 @@ from mqlite.requests.resumable import SignalJob
 from mqlite.requests.settling import Renew, RenewBatch
 from mqlite.serialization.encoders import encode_json
 from mqlite.serialization.unknown_fields import decode_known_fields
+from mqlite.types.activity import BulkProgress
 from mqlite.types.jobs import new_call_id
 from mqlite.wire import contract
 from mqlite.wire.codec import MAX_REQUEST_BYTES
@@ -123,6 +125,8 @@ class ClientCall(Generic[T]):
         if self.rpc.response_type is Observation:
             return _decode_observation(body)  # type: ignore[return-value]
         response = decode_known_fields(self.rpc.response_decoder, body)
+        if type(response) is BulkProgress:
+            response = older_brokers.add_jobs_remain(response)
         result: Any = response.to_result(timing) if isinstance(response, ResponseBody) else response
         sent_messages = getattr(self.request, "messages", None)
         if sent_messages is not None and len(result) != len(sent_messages):

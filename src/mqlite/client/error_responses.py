@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from functools import cache
 from typing import Final
+from urllib.parse import unquote
 
 import msgspec
 
+from mqlite.client import older_brokers
 from mqlite.errors import (
     MessageTooLarge,
     MqliteError,
@@ -22,10 +24,9 @@ from mqlite.errors import (
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.serialization.unknown_fields import field_types
 from mqlite.transport.http import Response
-from mqlite.wire.responses import NO_SUCH_PATH
+from mqlite.wire.responses import REASON_HEADER
 
 _RETRY_AFTER_SECONDS: Final = lazy_regex(r"[0-9]{1,9}")
-_UNKNOWN_FIELD_MESSAGE: Final = lazy_regex(r"[\w :]*unknown field [`'\"](\w+)[`'\"]")
 _LIBSQL_ADVICE: Final = (
     "For a libSQL server, put its URL into MQLITE_DB, or write App(lambda: mqlite.open(url))"
 )
@@ -82,7 +83,7 @@ def error_from_response(operation_name: str, response: Response) -> MqliteError:
             f"the endpoint does not know the operation {operation_name}, and its response is not "
             f"an mqlite broker's; is it the right address, with its prefix? {_LIBSQL_ADVICE}"
         )
-    if status == 404 and message.startswith(NO_SUCH_PATH):
+    if older_brokers.lacks_operation(status, message):
         return Unsupported(f"this broker does not know the operation {operation_name} ({message})")
     if code == Unavailable.code:
         retry_after = response.headers.get("retry-after", "")
@@ -91,14 +92,16 @@ def error_from_response(operation_name: str, response: Response) -> MqliteError:
             reason=error_body.reason or "unspecified",
             retry_after=int(retry_after) if _RETRY_AFTER_SECONDS.fullmatch(retry_after) else None,
         )
-    # Match only at the start, because the rest of a message may quote the caller's input. This
-    # client chooses the field names, so an unknown field means that the broker is older.
-    if status == 400 and (field_match := _UNKNOWN_FIELD_MESSAGE.match(message)):
-        field = field_match[1]
+    # This client chooses the field names, so an unknown field means that the broker is older.
+    if field := older_brokers.find_unknown_field(status, message):
         return UnknownField(
             f"this broker does not know the field {field} of {operation_name} ({message})", field
         )
-    return error_from_code(code, message, status)
+    error = error_from_code(code, message, status)
+    words = response.headers.get(REASON_HEADER, "").split()
+    if reason := tuple(map(unquote, words)) or older_brokers.find_reason(status, message):
+        error._reason = reason
+    return error
 
 
 def is_gateway_error(response: Response) -> bool:

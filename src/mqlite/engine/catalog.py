@@ -22,7 +22,7 @@ from mqlite.engine.steps import (
     fetch_first,
     operation,
 )
-from mqlite.errors import NotFound
+from mqlite.errors import NotFound, missing_name_error
 from mqlite.runtime.quoting import quote_name
 from mqlite.types.queues import SETTING_TYPES, QueueConfig, QueueKind
 
@@ -264,8 +264,8 @@ def get_queues_of(topic: Topic) -> OperationSteps[list[Queue]]:
 
 def topic_not_found_error(name: str, queue: Queue | None) -> NotFound:
     """The error for a missing topic, with a hint if a queue has that name."""
-    hint = f"; it is a {queue.kind}: use send" if queue else ""
-    return NotFound(f"topic {quote_name(name)} does not exist{hint}")
+    error = missing_name_error("topic", name)
+    return NotFound(f"{error}; it is a {queue.kind}: use send") if queue else error
 
 
 def require_backing_queue(topic: str, name: str) -> OperationSteps[Queue]:
@@ -278,7 +278,7 @@ def require_backing_queue(topic: str, name: str) -> OperationSteps[Queue]:
             # read.
             if queue is not None:
                 return queue
-    raise NotFound(f"topic {quote_name(topic)} has no subscription {quote_name(name)}")
+    raise missing_name_error("subscription", name, f"topic {quote_name(topic)} has")
 
 
 def require_queue(name: str, field: str = "queue") -> OperationSteps[Queue]:

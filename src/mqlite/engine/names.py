@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.errors import InvalidArgument, NotFound
+from mqlite.errors import InvalidArgument, NotFound, missing_name_error
 from mqlite.runtime.lazy_imports import hashlib
-from mqlite.runtime.quoting import quote_name, quote_value
+from mqlite.runtime.quoting import quote_value
 from mqlite.types.limits import MAX_NAME_BYTES
 
 MAX_INDEXED_CHARS: Final = 255
@@ -76,4 +76,4 @@ def check_range(field: str, value: int, low: int, high: int) -> None:
 
 
 def queue_not_found_error(name: str) -> NotFound:
-    return NotFound(f"queue {quote_name(name)} does not exist")
+    return missing_name_error("queue", name)

@@ -14,6 +14,7 @@ import anyio.to_thread
 import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
+from mqlite.client import older_brokers
 from mqlite.client.error_responses import decode_error_body, is_gateway_error
 from mqlite.client.retries import Attempt
 from mqlite.client.sync_pool import BrokerConnectionPool
@@ -21,7 +22,6 @@ from mqlite.client.target import ClientConfig
 from mqlite.errors import InvalidArgument
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import RetrySafety, Rpc
-from mqlite.wire.responses import NO_SUCH_PATH
 
 DEFAULT_ENDPOINT: Final = "http://127.0.0.1:6754"
 
@@ -30,6 +30,10 @@ MAX_QUOTED_CHARS: Final = 4000
 
 _MAX_CONCURRENT_CALLS: Final = 32
 _ERROR_CODE: Final = re.compile(r"[a-z_]{1,64}")
+
+
+class FieldRefused(ToolError):
+    """The broker is too old to know a field of the request."""
 
 
 def tool_error(code: str, text: str) -> ToolError:
@@ -128,8 +132,10 @@ def _error_for_response(response: Response) -> ToolError:
     envelope = decode_error_body(response)
     if envelope is None or not _ERROR_CODE.fullmatch(envelope.code):
         return _not_a_broker_error(response)
-    lacks_operation = response.status == 404 and envelope.message.startswith(NO_SUCH_PATH)
-    return tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
+    lacks_operation = older_brokers.lacks_operation(response.status, envelope.message)
+    error = tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
+    lacks_field = older_brokers.find_unknown_field(response.status, envelope.message)
+    return FieldRefused(*error.args) if lacks_field else error
 
 
 def _not_a_broker_error(response: Response) -> ToolError:

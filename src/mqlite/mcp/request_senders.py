@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 from mcp.server.mcpserver.exceptions import ToolError
 
-from mqlite.mcp.broker import MAX_QUOTED_CHARS, BrokerClient, tool_error
+from mqlite.mcp.broker import MAX_QUOTED_CHARS, BrokerClient, FieldRefused, tool_error
 from mqlite.mcp.shortening import JsonObject
 from mqlite.mcp.tool_definition import Tool, send_unchanged
 from mqlite.requests.queues import ListQueues
@@ -79,9 +79,6 @@ async def list_attempts_including_uncounted(
     """Sends ListAttempts, and asks it to include the runs that did not count as attempts, such as
     snoozes. If the broker does not know the `uncounted` field, the request is repeated without
     it."""
-    try:
+    with suppress(FieldRefused):
         return await send_unchanged(broker, tool, request | {"uncounted": True})
-    except ToolError as failure:
-        if "unknown field" not in str(failure):
-            raise
     return await send_unchanged(broker, tool, request)

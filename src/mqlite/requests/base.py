@@ -21,15 +21,10 @@ from mqlite.clock import Clock
 from mqlite.errors import MqliteError, NotFound, PermissionDenied
 from mqlite.requests import hooks
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.types.integers import Int64
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_MISSING_NAME: Final = lazy_regex(
-    r"(queue|topic) '([^'\\]+)' does not exist|.* no (schedule|subscription) '([^'\\]+)'"
-)
 
 
 class StrictStruct(msgspec.Struct, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
@@ -174,11 +169,12 @@ def make_async_method(
 def add_similar_names(mq: object, error: NotFound) -> RequestGenerator[None]:
     """Extends the text of an error about a missing queue, topic, subscription or schedule."""
     is_handle = hasattr(mq, "list_queues")  # A transaction cannot look up names.
-    if is_handle and (match := _MISSING_NAME.fullmatch(str(error))):
-        kind, name = filter(None, match.groups())
+    if is_handle and error._reason[:1] == ("missing",) and len(error._reason) == 3:
+        _, kind, name = error._reason
         with suppress(MqliteError):
             if hint := (yield ForHint(CheckName(kind=kind, name=name))):
                 error.args = (f"{error}; {hint}",)
+                error._reason = ()  # An enclosing method must not add the hint again.
 
 
 def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T]) -> T:

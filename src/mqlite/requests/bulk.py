@@ -323,11 +323,11 @@ def _delete_until_empty(
     what, action = ("jobs or messages", "erasure") if request.erase else ("jobs", "delete")
     for index in range(_MAX_PASSES):
         count_before = total.count
-        total = without(CONTENT_REMAINS_WARNING, replace(total, spared=()))
+        total = without(CONTENT_REMAINS_WARNING, replace(total, spared=(), jobs_remain=False))
         total = yield from _run_pass(
             request, total, lambda totals: report(without(JOBS_REMAIN_WARNING, totals))
         )
-        is_empty = total.count == count_before and JOBS_REMAIN_WARNING not in total.warning
+        is_empty = total.count == count_before and not total.jobs_remain
         total = without(JOBS_REMAIN_WARNING, total)
         # The handler of a message that an earlier call has removed may still add matches.
         must_wait = index == 0 and total.stopping_messages
@@ -430,6 +430,7 @@ def add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
             :MAX_JOBS_PER_PAGE
         ],
         cleanups=total.cleanups + step.cleanups,
+        jobs_remain=total.jobs_remain or step.jobs_remain,
         counts=total.counts
         | {
             queue: dict(Counter(total.counts.get(queue)) + Counter(kinds))

@@ -10,7 +10,7 @@ from typing import Final, Unpack
 
 from msgspec.structs import asdict
 
-from mqlite.errors import NotFound, Unsupported
+from mqlite.errors import Unsupported, missing_name_error
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.settings import ConfigFields, to_stored_settings
@@ -133,7 +133,7 @@ def _find_queue(queues: list[QueueInfo], name: str) -> QueueInfo:
     for queue in queues:
         if queue.name == name:
             return queue
-    raise NotFound(f"queue {name!r} does not exist")
+    raise missing_name_error("queue", name)
 
 
 def pause_queue(name: str) -> Request[None]:

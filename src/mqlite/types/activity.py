@@ -352,7 +352,7 @@ JOBS_REMAIN_WARNING: Final = (
     "matching jobs remain, because they appeared during the delete; repeat it with until_empty=True"
     " or --until-empty"
 )
-"""Clients recognize this text, so it must not change."""
+"""Clients up to 0.7 recognize this text, so it must not change."""
 
 
 class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
@@ -388,6 +388,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     """The sequence numbers of up to 1,000 erased messages whose handlers may still be running."""
     already_rerun: tuple[str, ...] = ()
     """The ids of up to 1,000 jobs that a retry has left out, because a rerun has taken over their work."""
+    jobs_remain: bool = False
+    """Whether a delete's latest pass has missed matching jobs that appeared while it ran."""
 
 
 class HeartbeatReply(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -35,6 +35,9 @@ NO_SUCH_PATH: Final = "no such path"
 """The start of a broker's error for an unknown path. Clients use it to detect a broker that is too
 old for an operation, so it must not change."""
 
+REASON_HEADER: Final = "mqlite-reason"
+"""Has the percent-encoded words of an error's `_reason`, so that the body stays as upstream's."""
+
 SINGLE_FIELD_NAME: Final = "Holding"
 """The name of every class that `single_field_response_type` creates."""
 

@@ -83,6 +83,7 @@ class _ProgressTally(msgspec.Struct):
     erased_by_queue: Counter[str] = msgspec.field(default_factory=Counter)
     new_children: list[int] = []
     """The matching children that deleted jobs have created since the action began."""
+    jobs_remain: bool = False
 
     def to_progress(self, cursor: BulkCursor, examined: int, warning: str) -> BulkProgress:
         outcomes = self.restore_outcomes
@@ -105,6 +106,7 @@ class _ProgressTally(msgspec.Struct):
             already_rerun=tuple(job.job_id for job in self.already_rerun[:MAX_JOBS_PER_PAGE]),
             stopping=tuple(self.stopping[:MAX_JOBS_PER_PAGE]),
             cleanups=self.cleanups,
+            jobs_remain=self.jobs_remain,
             counts={queue: {"jobs": count} for queue, count in self.erased_by_queue.items()},
         )
 
@@ -204,11 +206,10 @@ def apply_to_next_page(
     yield from _change_next_page(change, cursor, restore, tally)
     if action == "delete" and not dry_run and cursor.is_at_end:
         highest_seq = yield from _read_highest_seq().run()
-        if (
-            yield from bulk_selection.finds_deletable_jobs(
-                selection, cursor.highest_seq, highest_seq, PAGE_SIZE
-            )
-        ):
+        tally.jobs_remain = yield from bulk_selection.finds_deletable_jobs(
+            selection, cursor.highest_seq, highest_seq, PAGE_SIZE
+        )
+        if tally.jobs_remain:
             warnings.append(JOBS_REMAIN_WARNING)
     return tally.to_progress(cursor, examined, "; ".join(filter(None, warnings)))
 

@@ -47,7 +47,7 @@ from mqlite.engine.steps import (
     bind,
     operation,
 )
-from mqlite.errors import InvalidArgument, NameConflict, NotFound
+from mqlite.errors import InvalidArgument, NameConflict, missing_name_error
 from mqlite.runtime.quoting import quote_name
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
 from mqlite.types.queues import (
@@ -276,7 +276,7 @@ def unsubscribe(
         yield CatalogChanged(topic)
         return
     if queue is None or (yield from find_topic_of_queue(queue)) != topic:
-        raise NotFound(f"topic {quote_name(topic)} has no subscription {quote_name(queue_name)}")
+        raise missing_name_error("subscription", queue_name, f"topic {quote_name(topic)} has")
     yield from queues.check_and_mark_deleted(queue, expected_generation, discard_messages)
     yield from _delete_subscription_and_unused_topic(topic, queue)
 

@@ -23,7 +23,7 @@ from mqlite.engine.steps import (
     Statement,
     bind,
 )
-from mqlite.errors import InvalidArgument
+from mqlite.errors import GATHER_CYCLE, InvalidArgument
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, PARENT_PROPERTY, Job, OutJob
 
 _FIFO_SEARCH_DEPTH: Final = 1000
@@ -198,8 +198,10 @@ def _cycle_error(parent_id: str, reached: Mapping[str, tuple[str, str]]) -> Inva
     cycle.reverse()
     if len(cycle) > _MAX_NAMED_JOBS:
         cycle[_MAX_NAMED_JOBS - 2 : -1] = ["indirectly waits for another job"]
-    # Workers recognize this error by its first words.
-    return InvalidArgument(
+    # Workers up to 0.7 recognize this error by its first words.
+    error = InvalidArgument(
         f"gather would wait forever, in a cycle: job {parent_id!r} {', which '.join(cycle)};"
         " give the child another group, queue, id or unique key"
     )
+    error._reason = GATHER_CYCLE
+    return error

@@ -33,8 +33,12 @@ from mqlite.engine.steps import (
     bind,
     operation,
 )
-from mqlite.errors import InvalidArgument, NameConflict, NotFound, VersionConflict
-from mqlite.runtime.quoting import quote_name
+from mqlite.errors import (
+    InvalidArgument,
+    NameConflict,
+    VersionConflict,
+    missing_name_error,
+)
 from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.limits import MAX_NAME_BYTES
 from mqlite.types.messages import OutMessage
@@ -285,7 +289,7 @@ def require_schedule(ref: ScheduleRef) -> OperationSteps[Schedule]:
             rows = yield Statement(SELECT_NAMED_ANYWHERE, (name,))
     if not rows:
         where = f"{target!r} has" if target else "there is"
-        raise NotFound(f"{where} no schedule {quote_name(name or id_)}")
+        raise missing_name_error("schedule", name or id_, where)
     if len(rows) > 1:
         first_target, second_target, *_ = (schedule_from_row(row).queue for row in rows)
         raise InvalidArgument(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from mqlite.errors import InvalidArgument, LockLost, OutcomeUnknown, Unavailable
+from mqlite.errors import GATHER_CYCLE, InvalidArgument, LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import attach_attempt_report
 from mqlite.receiver.outcomes import RELEASE, Outcome, ParkOutcome, Reject, release_with_reason
 from mqlite.receiver.state import Claim
@@ -28,7 +28,7 @@ def park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
         # Return the job to its queue. The job will run again, and be parked at the same point.
         return release_with_reason(f"not parked: {error}", delay=1)
     except InvalidArgument as error:
-        if "gather would wait forever" not in str(error):
+        if error._reason != GATHER_CYCLE:
             raise
         # Every retry would find the same cycle, and its other jobs would stay blocked meanwhile.
         return Reject("InvalidArgument", str(error))
