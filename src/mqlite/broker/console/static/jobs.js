@@ -5,6 +5,7 @@ import { h } from "./dom.js";
 import { counted, time } from "./format.js";
 import { href, isPaused } from "./page.js";
 import { badge, clipStart } from "./parts.js";
+import { cancelingPredecessor } from "./texts.js";
 
 /** The job states in life-cycle order, each mapped to the message state whose colour it uses. */
 export const TONES = {
@@ -76,8 +77,8 @@ export function statusText(job, known) {
     case "deferred":
       return "set aside by its handler";
   }
-  const [, cause, how] = job.error?.match(/^it comes after job (.+), which (has failed|was canceled)$/) ?? [];
-  if (cause) return ["comes after ", linkAmong(known, cause), `, which ${how}`];
+  const cause = cancelingPredecessor(job);
+  if (cause) return ["comes after ", linkAmong(known, cause.id), `, which ${cause.outcome}`];
   return job.error?.split("\n")[0] || time(job.finished_at_ms);
 }
 

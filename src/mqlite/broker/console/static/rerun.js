@@ -9,8 +9,8 @@ import { count } from "./format.js";
 import { jobLink } from "./jobs.js";
 import { href, redraw } from "./page.js";
 import { notice } from "./parts.js";
+import { isOlderBroker } from "./texts.js";
 
-const RESUME = "\tresume"; // No step's name has a control character.
 const NO_STEPS = { from_step: [], keep: [] };
 const STEPS_FRESH_MS = 60000;
 
@@ -39,15 +39,16 @@ export const rerunAs = ({ reruns }) => reruns && ["This job was rerun as ", jobL
 export function rerun({ job, rerunSteps }, step) {
   const canResume = job.state === "canceled" && rerunSteps.keep.length > 0;
   const keepable = new Set(rerunSteps.keep);
-  const first = step ?? (canResume ? RESUME : "");
-  const options = [canResume && [RESUME, "Where it was canceled"], ["", "The start"], ...rerunSteps.from_step.map((name) => [name, name])].filter(Boolean);
+  const first = JSON.stringify(canResume && !step ? { resume: true } : { from_step: step });
+  const starts = [canResume && [{ resume: true }, "Where it was canceled"], [{}, "The start"], ...rerunSteps.from_step.map((name) => [{ from_step: name }, name])];
+  const options = starts.filter(Boolean).map(([fields, label]) => [JSON.stringify(fields), label]);
   const state = { keep: new Set(), offered: [] };
 
-  const body = ({ from_step: from, kwargs = "" }) => {
+  const body = ({ from_step: start = "{}", kwargs = "" }) => {
     if (kwargs.trim()) readJson(kwargs, "kwargs");
     return {
       id: job.id,
-      ...(from === RESUME ? { resume: true } : { from_step: from || undefined }),
+      ...JSON.parse(start),
       keep: state.keep.size ? [...state.keep] : undefined,
       kwargs: kwargs.trim() ? parseExactly(kwargs) : undefined,
     };
@@ -62,7 +63,7 @@ export function rerun({ job, rerunSteps }, step) {
     }
     if (state.values === values) {
       Object.assign(state, shown);
-      if (shown.plan && !state.keep.size) state.offered = shown.plan.repeated.filter((name) => keepable.has(name) && name !== values.from_step);
+      if (shown.plan && !state.keep.size) state.offered = shown.plan.repeated.filter((name) => keepable.has(name) && name !== body(values).from_step);
       redraw();
     }
     return shown;
@@ -117,8 +118,6 @@ export function rerun({ job, rerunSteps }, step) {
     }),
   ]);
 }
-
-const isOlderBroker = ({ status, message }) => status === 404 && message.includes("no such path");
 
 function completed({ repeated, unfinished }) {
   const others = new Set(unfinished);

@@ -16,6 +16,7 @@ import { href, redraw } from "../page.js";
 import { card, copyable, empty, facts, heading, notice, notify } from "../parts.js";
 import { loadRerunSteps, rerun, rerunAs } from "../rerun.js";
 import { filled } from "../send.js";
+import { cancelingPredecessor, hasErrorOfWait } from "../texts.js";
 import { MAX_DRAWN } from "../timeline/related.js";
 import { jobTimeline } from "../timeline/view.js";
 
@@ -149,14 +150,14 @@ const details = ({ job, workflow, message, attempts }) =>
 /** Whether the job can be retried. That includes a canceled child, a job that a wait keeps failing, and a step
  * that another job's failure has canceled, once that job was retried. */
 function canRetry({ job, workflow, message, saved }) {
-  const failedInWait = saved.steps?.some(({ fatal }) => fatal) || (saved.next_after && /^(JobFailed|TimeoutError)/.test(job.error));
+  const failedInWait = saved.steps?.some(({ fatal }) => fatal) || (saved.next_after && hasErrorOfWait(job));
   if (["scheduled", "queued", "limited"].includes(job.state)) return Boolean(failedInWait) && !saved.waiting;
   if (job.state === "failed") return Boolean(message);
   const before = workflow.filter(({ id }) => job.after?.includes(id));
   return job.state === "canceled" && (isCanceledStep(job) || Boolean(job.parent_id)) && before.every(({ state }) => state !== "failed" && state !== "canceled");
 }
 
-const isCanceledStep = ({ state, error = "" }) => state === "canceled" && error.startsWith("it comes after job ");
+const isCanceledStep = (job) => job.state === "canceled" && Boolean(cancelingPredecessor(job));
 
 function retry({ id, step = 0, reruns }, workflow) {
   const followed = workflow.some((each) => each.step > step && isCanceledStep(each));
