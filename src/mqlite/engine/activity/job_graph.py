@@ -102,30 +102,29 @@ class JobGraph:
             if self._parents[seq] & scope
             and any(self.jobs[parent].is_unfinished for parent in self._parents[seq] - scope)
         ]
-        return selected & reachable(
-            shared, lambda seq: self._awaited(seq) if self.jobs[seq].is_unfinished else ()
-        )
+        running = {seq for seq, job in self.jobs.items() if job.is_unfinished}
+        return selected & reachable(shared, lambda seq: self._awaited(seq, running))
 
-    def _awaited(self, seq: int) -> set[int]:
-        """Returns the jobs that this one waits for, or would after a retry."""
-        has_message = self.jobs[seq].has_message
-        return self._children[seq] | self._predecessors[seq] if has_message else set()
+    def _awaited(self, seq: int, waiting: set[int]) -> set[int]:
+        """Returns the job's children and predecessors, if it is one of `waiting`."""
+        return self._children[seq] | self._predecessors[seq] if seq in waiting else set()
 
     def find_awaited_by_others(self, selected: set[int]) -> set[int]:
         """Returns the selected jobs for which another job that can still run waits, also indirectly."""
-        return selected & reachable(self.jobs.keys() - selected, self._awaited)
+        can_run = {seq for seq, job in self.jobs.items() if job.has_message}
+        return selected & reachable(can_run - selected, lambda seq: self._awaited(seq, can_run))
 
     @operation(read_only=True)
     def find_needed(self, selected: set[int], *, for_retries: bool) -> OperationSteps[set[int]]:
         """Returns the selected finished jobs that a remaining job waits for, or would after a retry.
         `for_retries` adds those whose results a canceled dependent needs if it is restored."""
         gone = selected | self._find_canceled_with(selected)
-        others = self.jobs.keys() - gone
+        can_run = {seq for seq, job in self.jobs.items() if job.has_message}
         finished = {seq for seq in selected & self.jobs.keys() if not self.jobs[seq].is_unfinished}
-        remaining = reachable(others, lambda seq: self._awaited(seq) & finished)
-        needed = remaining - others
+        remaining = reachable(can_run - gone, lambda seq: self._awaited(seq, can_run) & finished)
+        needed = remaining & finished
         if for_retries:
-            workflows = {self.jobs[seq].workflow for seq in remaining if self.jobs[seq].has_message}
+            workflows = {self.jobs[seq].workflow for seq in remaining & can_run}
             seq_by_id = {
                 job.job_id: seq
                 for seq in finished

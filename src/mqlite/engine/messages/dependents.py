@@ -31,6 +31,7 @@ import msgspec
 from mqlite.engine import lookups, markers
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement
+from mqlite.runtime.graphs import reachable
 
 _HAS_DEPENDENT_OR_PREDECESSOR: Final = "job.followed + job.step > 0"
 """`followed` is 1 if the job has a dependent, and `step` is above 0 if it has a predecessor. The
@@ -209,12 +210,7 @@ def _reachable_from(
     for candidate in candidates:
         for predecessor_id in candidate.predecessor_ids:
             dependent_ids_by_job[predecessor_id].append(candidate.id)
-    reached_ids = set()
-    pending_ids = [*job_ids]
-    while pending_ids:
-        job_id = pending_ids.pop()
-        reached_ids.add(job_id)
-        pending_ids += dependent_ids_by_job.pop(job_id, ())
+    reached_ids = reachable(job_ids, lambda id_: dependent_ids_by_job[id_])
     return [candidate for candidate in candidates if candidate.id in reached_ids]
 
 

@@ -24,6 +24,7 @@ from mqlite.engine import columns, content, lookups, markers
 from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
+from mqlite.runtime.graphs import reachable
 
 PARENT_CANCELED_ERROR: Final = "its parent was canceled"
 _MAX_ORPHANS_PER_TRANSACTION: Final = 500
@@ -115,19 +116,12 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
         return
     rows = yield Statement(SELECT_UNSUCCESSFUL_PREDECESSORS, (json.dumps(seqs),))
     dependents_by_predecessor: dict[int, list[int]] = defaultdict(list)
-    to_visit = []
-    for seq, predecessor_seq, caused_by_failure in rows:
+    for seq, predecessor_seq, _ in rows:
         dependents_by_predecessor[predecessor_seq].append(seq)
-        if caused_by_failure:
-            to_visit.append(seq)
     # Suppose that A failed, and B and C of the chain A -> B -> C were canceled together. The query
     # flags only B, because B's message is not kept yet. Following the dependents finds C.
-    to_keep = set()
-    while to_visit:
-        seq = to_visit.pop()
-        to_keep.add(seq)
-        to_visit += dependents_by_predecessor.pop(seq, ())
-    if to_keep:
+    flagged = [seq for seq, _, caused_by_failure in rows if caused_by_failure]
+    if to_keep := reachable(flagged, lambda seq: dependents_by_predecessor[seq]):
         now: int = yield GET_TIME
         yield ExecuteMany(
             KEEP_MESSAGES, [(markers.KEPT_DEPENDENT_QUEUE_ID, now, json.dumps([*to_keep]))]
