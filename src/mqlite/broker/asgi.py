@@ -30,10 +30,8 @@ that depends on the client reading more, it returns a future of that result.
 """
 
 BUFFERED_BODY_SCOPE_KEY: Final = "mqlite.body"
-"""The scope key of a `BufferedBody` function."""
-
-BufferedBody = Callable[[], bytes | None]
-"""Returns the request body if it is small and has arrived completely. On None, use `Receive`."""
+"""The scope key of a function that returns the request body if it is small and has arrived
+completely. On None, use `Receive`."""
 
 JSON_CONTENT_TYPE: Final[Header] = (b"content-type", b"application/json")
 TEXT_CONTENT_TYPE: Final[Header] = (b"content-type", b"text/plain; charset=utf-8")

@@ -25,8 +25,9 @@ from mqlite.engine.activity import (
 from mqlite.engine.admin import inventory, replays
 from mqlite.engine.jobs import job_conditions, job_search, job_selection
 from mqlite.engine.messages.views import browse
-from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
+from mqlite.engine.names import check_choice, check_nonempty_text
 from mqlite.engine.steps import BlockingCall, Operation, OperationSteps, TransactionPlan, operation
+from mqlite.errors import missing_name_error
 from mqlite.observation.schema import Observation
 from mqlite.requests.activity import Heartbeat, ListFailureGroups, ListTaskStats
 from mqlite.requests.bulk import BulkStep, add_progress
@@ -257,7 +258,7 @@ def _check_queue_exists(name: str) -> TransactionPlan[None]:
         check_nonempty_text(name)
         queue_or_topic = yield from catalog.look_up(name).run()
         if not isinstance(queue_or_topic, catalog.Queue):
-            raise queue_not_found_error(name)
+            raise missing_name_error("queue", name)
 
 
 def change_counts(database: OpenDatabase, plan: TransactionPlan[Any]) -> TransactionPlan[Any]:

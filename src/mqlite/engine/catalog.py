@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from mqlite.engine.names import check_nonempty_text, queue_not_found_error
+from mqlite.engine.names import check_nonempty_text
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GetQueueById,
@@ -291,5 +291,5 @@ def require_queue(name: str, field: str = "queue") -> OperationSteps[Queue]:
             f"queue {quote_name(name)} does not exist; it is a topic: name a subscription of it"
         )
     if target is None:
-        raise queue_not_found_error(name)
+        raise missing_name_error("queue", name)
     return target

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.errors import InvalidArgument, NotFound, missing_name_error
+from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_imports import hashlib
 from mqlite.runtime.quoting import quote_value
 from mqlite.types.limits import MAX_NAME_BYTES
@@ -73,7 +73,3 @@ def check_choice(field: str, value: str, choices: tuple[str, ...]) -> None:
 def check_range(field: str, value: int, low: int, high: int) -> None:
     if not low <= value <= high:
         raise InvalidArgument(f"{field} must be {low} to {high}, got {value}")
-
-
-def queue_not_found_error(name: str) -> NotFound:
-    return missing_name_error("queue", name)

@@ -21,7 +21,7 @@ from mqlite.engine.effects import SCHEDULE_RUN_DUE, WorkDue
 from mqlite.engine.ids import decode_row_uuid, encode_row_uuid
 from mqlite.engine.jobs.job_validation import check_jobs
 from mqlite.engine.messages import send
-from mqlite.engine.names import check_choice, check_nonempty_text, queue_not_found_error
+from mqlite.engine.names import check_choice, check_nonempty_text
 from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import Sql, SqlValue, in_list, named_values
 from mqlite.engine.steps import (
@@ -426,7 +426,7 @@ def _check_target(target: str, config: ScheduleConfig) -> OperationSteps[None]:
     check_nonempty_text(target, "queue")
     queue_or_topic: Queue | Topic | None = yield ResolveName(target)
     if queue_or_topic is None:
-        raise queue_not_found_error(target)
+        raise missing_name_error("queue", target)
     if isinstance(queue_or_topic, Queue):
         send.check_group_ids(queue_or_topic, [config.message])
     elif config.job is not None:
