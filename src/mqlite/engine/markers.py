@@ -8,10 +8,15 @@ A condition begins with its column, so `d.{IS_CHILD}` applies it to the table `d
 The other such facts are defined next to the only code that writes them:
 
 - a message of a topic's history: `topic_history.IN_HISTORY_SQL`, `history_id` and `seq_of`;
+- a lock token's flags: "n" at position 23 for a follower and "w" at 24 for a worker, in
+  `worker_leases`, and the prefix "own-" for a lease that ends with its process, in `lease_tokens`;
+- an erased delivery, which has the reason "erased" and no content: `stored_copies.MAKE_TOMBSTONE`;
 - a job of a paused task: `held_jobs`, and the number of snoozes: `task_history.ADD_SNOOZES`;
 - a secret argument: `serialization.secret_values.mark_secret`;
 - an unknown task: `types.activity.UNKNOWN_TASK_REASON_PREFIX`;
 - an invalid result: `types.jobs.INVALID_RESULT_REASON`, and `NULL_RESULT_NOTE` for a NaN of 0.7.
+- an unknown task: `types.stored_errors`;
+- an invalid result: `types.jobs.INVALID_RESULT_REASON`, and `NULL_RESULT_NOTE` for a NaN.
 """
 
 from __future__ import annotations
@@ -19,6 +24,8 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.statements import no_index
+from mqlite.runtime.lazy_regex import lazy_regex
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 
 def without_index(condition: str) -> str:
@@ -67,6 +74,14 @@ def predecessor_error(predecessor_id: str, *, has_failed: bool) -> str:
 
 def superseded_error(successor_id: str) -> str:
     return f"superseded by job {successor_id}, a later call with its debounce key"
+
+
+CANCELED_PREDECESSOR: Final = lazy_regex(predecessor_error("(.+)", has_failed=False))
+AUTOMATIC_REASON: Final = lazy_regex(
+    f"{HANDLER_NOT_NEEDED_ERROR}|TTLExpired|its queue was deleted"
+    f"|{superseded_error('.+')}|{predecessor_error('.+', has_failed=True)}"
+)
+"""The errors with which every version cancels a job without a request."""
 
 
 # `mqlite_slots.kept_until` is negated if the slot was assigned under its key's override. A version

@@ -28,10 +28,10 @@ from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
 from mqlite.types.limits import MAX_ERROR_BYTES
 from mqlite.types.queues import UNLIMITED_DELIVERIES
+from mqlite.types.stored_errors import NO_ATTEMPTS_LEFT
 
 MAX_ATTEMPTS: Final = UNLIMITED_DELIVERIES
 _DEFAULT_BACKOFF: Final = f"{DEFAULT_BACKOFF_MS}ms"
-NO_ATTEMPTS_LEFT: Final = "no attempts are left"
 _JITTER: Final = (1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
 
 

@@ -19,7 +19,7 @@ from mqlite.receiver.routes import Route
 from mqlite.requests.activity import ListAttempts
 from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.tasks.context import TaskScope
-from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX
+from mqlite.types.stored_errors import UNKNOWN_TASK_REASON_PREFIX, is_unknown_task
 from mqlite.types.times import Duration
 
 _MAX_LOGGED_REASONS: Final = 1000
@@ -108,6 +108,6 @@ def _wait_start_ms(message: Any, now_ms: int) -> int:
     if not ended_attempts:
         return now_ms
     latest = ended_attempts[-1]
-    if latest.outcome == "released" and latest.error.startswith(UNKNOWN_TASK_REASON_PREFIX):
+    if latest.outcome == "released" and is_unknown_task(latest.error):
         return int(latest.finished_at_ms)
     return now_ms

@@ -17,10 +17,11 @@ from mqlite.requests.events import EventReader
 from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.tasks.unattended import list_live_workers
 from mqlite.tasks.unknown_tasks import NOTEBOOK_ADVICE
-from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerInfo, served_queues
+from mqlite.types.activity import WorkerInfo, served_queues
 from mqlite.types.job_events import JobEvent
 from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
+from mqlite.types.stored_errors import is_unknown_task
 from mqlite.types.times import Duration
 
 _WARN_AFTER_MS: Final = 5000
@@ -70,7 +71,7 @@ class WaitHints:
 
     def warn(self, mq: Any, job: Job, waited_ms: int = 0) -> RequestGenerator[bool]:
         """Logs a new obstacle of a job that has waited long enough. Returns whether it did."""
-        key = job.queue, job.subject if _was_unknown(job) or job.paused else ""
+        key = job.queue, job.subject if is_unknown_task(job.error) or job.paused else ""
         # The job's age counts too, for a caller that polls with a short timeout.
         age_ms = (yield READ_CLOCK) - job.enqueued_at_ms
         if key in self._warned or max(waited_ms, age_ms) < _WARN_AFTER_MS:
@@ -83,7 +84,7 @@ class WaitHints:
 
     def _obstacle(self, mq: Any, job: Job) -> RequestGenerator[str]:
         """Returns why no worker can run the job, and the fix, or an empty string."""
-        if _was_unknown(job) and (yield from _is_still_unknown(job)):
+        if is_unknown_task(job.error) and (yield from _is_still_unknown(job)):
             return job.error
         if job.paused == "property":
             return "one of its properties is paused, and must be resumed; see `mqlite tasks paused`"
@@ -108,16 +109,12 @@ def timeout_error(job: Job) -> TimeoutError:
     return error
 
 
-def _was_unknown(job: Job) -> bool:
-    return job.error.startswith(f"{UNKNOWN_TASK_REASON_PREFIX}: ")
-
-
 def _is_still_unknown(job: Job) -> RequestGenerator[bool]:
     """A job can keep that error after a newer worker has run it, so its latest run decides."""
     with suppress(MqliteError):
         attempts = yield ForHint(activity.ListAttempts(id=job.id, uncounted=True))
         if attempts and job.state != "running":
-            return bool(attempts[-1].error.startswith(UNKNOWN_TASK_REASON_PREFIX))
+            return is_unknown_task(attempts[-1].error)
     return False
 
 

@@ -68,9 +68,6 @@ AttemptOutcome = Literal[
 ]
 """How a run of a handler ended. A run that was interrupted, released, snoozed or deferred does not
 count toward the job's limit of attempts."""
-UNKNOWN_TASK_REASON_PREFIX: Final = "UnknownTask"
-"""The prefix of the reason that a worker gives when it releases a job whose task it does not
-know."""
 
 
 class StepTiming(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):

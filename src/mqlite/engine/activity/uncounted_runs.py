@@ -29,8 +29,9 @@ from mqlite.engine.steps import (
     ResolveName,
     Statement,
 )
-from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, AttemptOutcome, AttemptReport
+from mqlite.types.activity import AttemptOutcome, AttemptReport
 from mqlite.types.messages import Lease
+from mqlite.types.stored_errors import is_unknown_task
 
 T = TypeVar("T")
 
@@ -123,7 +124,7 @@ def _record_runs(
         report_json = json.dumps(failure_history.attempt_summary_values(report, with_steps))
         if _repeats_latest_row(message, outcome, reason, report_json):
             continue
-        if _is_unknown_task(reason):
+        if is_unknown_task(reason):
             # Show the reason as the job's error too.
             yield ExecuteMany(job_ending.SET_ERROR, [(reason, json.dumps([message.seq]))])
         error_type = location = traceback = ""  # Only failures have these.
@@ -153,19 +154,14 @@ def _repeats_latest_row(
     message: _MessageWithLatestRun, outcome: AttemptOutcome, reason: str, report_json: str
 ) -> bool:
     """Whether this run needs no new row, because it repeats the message's latest row."""
-    if _is_unknown_task(reason):
+    if is_unknown_task(reason):
         # Workers that do not know the job's task may give the job back many times in a row. Only
         # the first time is recorded, which shows since when the job has been waiting.
         return (
-            _is_unknown_task(message.latest_reason or "")
+            is_unknown_task(message.latest_reason or "")
             and message.latest_code == _CODE_BY_OUTCOME[outcome]
         )
     # A worker sends its request again if the response was lost. Usually the first request has ended
     # the lease, so `_record_runs` ignores the second. But a request that reports an interruption
     # renews the lease instead. Its duplicate must therefore be recognized by the identical report.
     return outcome == "interrupted" and report_json == message.latest_report_json
-
-
-def _is_unknown_task(reason: str) -> bool:
-    """Whether the worker gave the job back because it does not know the job's task."""
-    return reason.startswith(UNKNOWN_TASK_REASON_PREFIX)

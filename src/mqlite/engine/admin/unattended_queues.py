@@ -14,7 +14,8 @@ from mqlite.engine.state.state_ranges import (
 )
 from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import OperationSteps, Statement, bind
-from mqlite.types.activity import UNKNOWN_TASK_REASON_PREFIX, WorkerReport, served_queues
+from mqlite.types.activity import WorkerReport, served_queues
+from mqlite.types.stored_errors import UNKNOWN_TASK_REASON_PREFIX
 
 _UNATTENDED_AFTER_MS: Final = 60_000
 _FIRST_WAITING: Final = (

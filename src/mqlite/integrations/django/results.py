@@ -24,10 +24,10 @@ from mqlite.errors import JobFailed
 from mqlite.integrations.django.compat import base, normalize_json
 from mqlite.integrations.django.importing import import_task
 from mqlite.runtime.lazy_regex import lazy_regex
-from mqlite.tasks.retries import NO_ATTEMPTS_LEFT
 from mqlite.types.activity import JobAttempt
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, Job
 from mqlite.types.messages import MessageData
+from mqlite.types.stored_errors import had_no_attempts_left
 from mqlite.types.times import from_epoch_ms
 
 _EXCEPTION_PATH_AND_TRACE: Final = lazy_regex(r"(\w+\.[\w.<>]+): (.*)", re.DOTALL)
@@ -111,7 +111,7 @@ def attempt_errors(attempts: list[JobAttempt]) -> list[str]:
     return [
         _error_text_of(each)
         for each in attempts[latest_restart:]
-        if each.outcome in ("failed", "rejected") and NO_ATTEMPTS_LEFT not in each.error
+        if each.outcome in ("failed", "rejected") and not had_no_attempts_left(each.error)
     ]
 
 

@@ -23,17 +23,8 @@ from mqlite.engine.state.jobs.canceled_dependents import PARENT_CANCELED_ERROR
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, fetch, operation
 from mqlite.runtime.graphs import reachable
-from mqlite.runtime.lazy_regex import lazy_regex
-from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 _STEPS_PER_CHUNK: Final = 1000
-_AUTOMATIC_REASON: Final = lazy_regex(
-    f"{HANDLER_NOT_NEEDED_ERROR}|TTLExpired|its queue was deleted"
-    f"|{markers.superseded_error('.+')}"
-    f"|{markers.predecessor_error('.+', has_failed=True)}"
-)
-"""The errors with which every version cancels a job without a request."""
-_CANCELED_PREDECESSOR: Final = lazy_regex(markers.predecessor_error("(.+)", has_failed=False))
 
 SELECT_KEYS: Final = Sql.no_lock(
     f"SELECT call_key, step_id FROM mqlite_cancel_steps WHERE {in_list('step_id')}"
@@ -203,9 +194,9 @@ def _find_requested(job_ids: set[str]) -> OperationSteps[set[str]]:
                 requested.add(id_)
             elif error == PARENT_CANCELED_ERROR:
                 canceled_with[parent_id].append(id_)
-            elif predecessor := _CANCELED_PREDECESSOR.fullmatch(error):
+            elif predecessor := markers.CANCELED_PREDECESSOR.fullmatch(error):
                 canceled_with[predecessor[1]].append(id_)
-            elif not _AUTOMATIC_REASON.fullmatch(error):
+            elif not markers.AUTOMATIC_REASON.fullmatch(error):
                 requested.add(id_)
         job_ids = canceled_with.keys() - seen
 
