@@ -380,14 +380,14 @@ class HealthProbe(NamedTuple):
     """The result of a health check. `ping_s` and `free_pages` are None if the database did not
     respond. A size is None if it is unknown or does not apply."""
 
-    ping_s: float | None
-    free_pages: int | None
-    file_bytes: int | None
-    wal_bytes: int | None
+    ping_s: float | None = None
+    free_pages: int | None = None
+    file_bytes: int | None = None
+    wal_bytes: int | None = None
     """The size of the write-ahead log."""
-    is_at_original_location: bool
+    is_at_original_location: bool = True
     """False if a SQLite file is no longer where it was opened. Always True for a server."""
-    sends_refused: bool
+    sends_refused: bool = False
     """Whether sends are refused, because the remaining disk space is reserved for consumers."""
 
 

@@ -314,23 +314,9 @@ class LibsqlStore(RemoteStore):
             self._storage_meter.record_failure(
                 "read", "probe", started, translate_error(error) or error
             )
-            return HealthProbe(
-                ping_s=None,
-                free_pages=None,
-                file_bytes=None,
-                wal_bytes=None,
-                is_at_original_location=True,
-                sends_refused=False,
-            )
+            return HealthProbe()
         self._storage_meter.record_success("read", started)
-        return HealthProbe(
-            ping_s=perf_counter() - started,
-            free_pages=None,
-            file_bytes=size_result.rows()[0][0],
-            wal_bytes=None,
-            is_at_original_location=True,
-            sends_refused=False,
-        )
+        return HealthProbe(ping_s=perf_counter() - started, file_bytes=size_result.rows()[0][0])
 
     def pool_stats(self) -> Pool:
         idle, in_use = self.server.idle_connection_count, self.server.busy_connection_count
