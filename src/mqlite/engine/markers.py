@@ -13,10 +13,7 @@ The other such facts are defined next to the only code that writes them:
 - an erased delivery, which has the reason "erased" and no content: `stored_copies.MAKE_TOMBSTONE`;
 - a job of a paused task: `held_jobs`, and the number of snoozes: `task_history.ADD_SNOOZES`;
 - a secret argument: `serialization.secret_values.mark_secret`;
-- an unknown task: `types.activity.UNKNOWN_TASK_REASON_PREFIX`;
-- an invalid result: `types.jobs.INVALID_RESULT_REASON`, and `NULL_RESULT_NOTE` for a NaN of 0.7.
-- an unknown task: `types.stored_errors`;
-- an invalid result: `types.jobs.INVALID_RESULT_REASON`, and `NULL_RESULT_NOTE` for a NaN.
+- an unknown task, an invalid result, and a NaN in 0.7: `types.stored_errors`.
 """
 
 from __future__ import annotations

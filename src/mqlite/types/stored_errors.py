@@ -3,7 +3,7 @@ so these words must not change. `engine/markers.py` has the errors that the engi
 
 from typing import Final
 
-from mqlite.types.jobs import INVALID_RESULT_REASON
+from mqlite.types.jobs import INVALID_RESULT_REASON, NULL_RESULT_NOTE
 
 UNKNOWN_TASK_REASON_PREFIX: Final = "UnknownTask"
 NO_ATTEMPTS_LEFT: Final = "no attempts are left"
@@ -15,6 +15,11 @@ def is_unknown_task(error: str) -> bool:
 
 def is_invalid_result(error: str) -> bool:
     return error.startswith(f"{INVALID_RESULT_REASON}: ")
+
+
+def reports_null_result(warning: str) -> bool:
+    """For the jobs and brokers of 0.7, which lack `Job.result_mismatch`."""
+    return NULL_RESULT_NOTE in warning
 
 
 def had_no_attempts_left(error: str) -> bool:

@@ -19,7 +19,8 @@ from mqlite.engine.steps import (
     Statement,
     fetch,
 )
-from mqlite.types.jobs import NULL_RESULT_NOTE, Job
+from mqlite.types.jobs import Job
+from mqlite.types.stored_errors import reports_null_result
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
 LinkKind = Literal["rerun", "rerun_of"]
@@ -116,8 +117,7 @@ def load_result_mismatches(jobs: Iterable[Job]) -> OperationSteps[None]:
             Statement(SELECT_OF_JOBS, ("result_mismatch", seqs)),
             Statement(SELECT_OF_JOBS, ("warning", seqs)),
         )
-        # Version 0.7 has stored only the warning.
-        older = [(seq, text) for seq, text in warnings if NULL_RESULT_NOTE.encode() in text]
+        older = [(seq, text) for seq, text in warnings if reports_null_result(text.decode())]
         for seq, _ in (*notes, *older):
             job_by_seq[seq].result_mismatch = True
 
