@@ -35,6 +35,7 @@ DELIBERATE_SCANS = {
     "*: ListLimits: limit_overrides.*": "it counts the waiting jobs of each listed key",
     "*: CheckName: name_hints.*": "it looks for a similar name in a fixed number of rows",
     "*: erasure: *: stored_copies.*": "no index covers a message's properties or group id",
+    "*: erasure: *: janitor.*": "an erasure ends with a search for orphans",
     "*: searches: *": "no index covers a job's limit, or the reason why it is deferred",
     "*: job_states: *": "jobs share the indexes of states with plain messages and other phases",
     "old: pausing_an_old_task: PauseTask: job_*": "it reads the task's jobs or the due messages, whichever are fewer",
@@ -58,8 +59,11 @@ AFTER_SQLITE_ANALYZE = {
 
 def check(site, large, young, many, allowed):
     faults = {}
+    # A call may take another path on the young site, where a different call runs its statement.
+    highest = {key[2]: cost for key, cost in sorted(young.costs.items(), key=lambda x: x[1].work)}
     for key, cost in large.costs.items():
-        name, base = ": ".join((site.__name__, *key)), young.costs[key]
+        name = ": ".join((site.__name__, *key))
+        base = young.costs.get(key) or highest.get(key[2], meters.Cost())
         works_more = cost.work > max(many, 5 * base.work)
         if works_more or cost.estimate > max(HIGH_ESTIMATE, 3 * base.estimate):
             patterns = allowed if works_more else allowed | HIGH_ESTIMATES

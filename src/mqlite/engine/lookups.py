@@ -55,6 +55,12 @@ def by_seq(
     )
 
 
+def unknown_value(parameter: str) -> str:
+    """Hides an integer from PostgreSQL's planner, which would plan each call again for as long as
+    knowing the value lowers its estimate."""
+    return dialects(parameter, postgres=f"(SELECT {parameter}::bigint)")
+
+
 def expect_few(column: str) -> str:
     """Returns an always true addition to a condition, which divides PostgreSQL's estimate by 200.
     `column` is a later, numeric column of the intended index."""

@@ -34,7 +34,7 @@ COMPLETE: Final = Sql.write(
          ORDER BY seq FOR UPDATE),
     unfinished AS MATERIALIZED (
         SELECT followed.name, (
-            SELECT seq FROM mqlite_messages WHERE {lookups.in_group("(SELECT :queue_id::bigint)", "followed.name")}
+            SELECT seq FROM mqlite_messages WHERE {lookups.in_group(lookups.unknown_value(":queue_id"), "followed.name")}
                AND seq NOT IN (SELECT seq FROM leased) {lookups.by_seq()} LIMIT 1) AS first_seq
           FROM (SELECT DISTINCT line AS name FROM leased WHERE is_follower) AS followed),
     deleted AS (
