@@ -136,7 +136,9 @@ def test_each_change_says_that_it_matched_nothing(mq, cli, caplog):
 def test_the_table_has_every_command_that_changes_something():
     names = {entry.name for group in COMMAND_GROUPS.values() for entry in group}
     covered = {name for name in names for case in CASES if case[0].startswith(f"{name} ")}
-    assert names - covered - {*_READING_COMMANDS} == TAKE_NO_EXISTING_NAME
+    assert names - covered - {*_READING_COMMANDS} == TAKE_NO_EXISTING_NAME, (
+        "list it here, or in _READING_COMMANDS if it only reads"
+    )
 
 
 def test_commands_know_the_aliases_and_secrets_of_a_task(ok, cli, tmp_path, monkeypatch):

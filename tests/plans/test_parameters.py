@@ -7,6 +7,7 @@ from functools import cache
 
 import pytest
 
+from mqlite.engine import lookups
 from mqlite.engine.messages import settle, settle_batch
 from mqlite.engine.statements import Sql, dialects
 from mqlite.stores.postgres import completions
@@ -58,6 +59,11 @@ def test_a_declaration_that_would_confuse_its_values_is_refused(postgres):
         Sql.no_lock(":a :b", postgres=postgres)
 
 
+def test_a_lookup_that_repeats_its_argument_needs_a_name():
+    with pytest.raises(ValueError, match="so name them"):
+        Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {lookups.in_group('?', '?')}")
+
+
 def test_authors_write_only_names_and_question_marks():
     others = {name for name, text in sources().items() if re.search(r"\?\d|\$\w", text)}
     assert others == {"mqlite.engine.statements"}
@@ -84,7 +90,6 @@ def test_long_lists_and_repeated_parameters_have_names():
     for name, sql in declared().items():
         if not sql.names and name.split()[0] not in COLUMN_LISTS:
             assert sql.text.count("?") < 4, name
-            assert sql.postgres.count("?") in (0, sql.text.count("?")), name
 
 
 @cache

@@ -4,7 +4,8 @@ Its planner assumes that values are spread evenly. But one queue, group or kind 
 nearly all rows, and a plan that expects an early match then reads the whole table.
 `tests/stores/test_unrelated_rows.py` finds such statements.
 
-Every argument is SQL. `table` is an alias with its dot, or is empty.
+Every argument is SQL, and some are repeated, so name their parameters. `table` is an alias with its
+dot, or is empty.
 """
 
 from __future__ import annotations
@@ -85,7 +86,8 @@ def _group_hash(name: str, seed: int = 0) -> str:
 
 
 def in_group(queue_id: str, group: str, table: str = "") -> str:
-    """Returns the condition that a message is in a FIFO group."""
+    """Returns the condition that a message is in a FIFO group. A dead letter has left its group
+    unless it blocks it, although it keeps its `group_id`."""
     same_name = f"{table}line = {group}"
     same_hash = rarely_equal(_group_hash(f"{table}line"), _group_hash(group))
     # The planner would expect few rows of the hash to have the name, and so sort the whole group to

@@ -200,6 +200,8 @@ class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
             text = _choose_dialect(text, for_postgres=False)
         uses = [*filter(None, _NAMED_PARAMETER.findall(text))] if ":" in text else []
         if not uses:
+            if postgres.count("?") not in (0, text.count("?")):
+                raise ValueError(f"the dialects differ in their parameters, so name them: {text}")
             return cls(text, lock_mode, postgres, key, **flags)
         names = (*dict.fromkeys(uses),)
         return cls(
