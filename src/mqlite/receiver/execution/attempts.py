@@ -326,7 +326,7 @@ class QueueHandler:
                     continue
                 elif claim.settled:  # for example, the handler has completed the message itself
                     label = claim.outcome.counted_as
-                elif claim.expects_cancel and (claim.lost or isinstance(outcome, Complete)):
+                elif claim.expects_cancel and claim.lost:
                     label = "canceled"
                 elif claim.lost:  # the lease has ended, or the handler no longer has the message
                     label = "lost"
