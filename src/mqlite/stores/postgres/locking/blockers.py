@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from mqlite.stores.postgres import jit
 from mqlite.stores.postgres.connections import Connection
 
 # Without `pg_read_all_stats`, the state and start of another role's transaction are NULL.
@@ -58,7 +59,7 @@ def find_warnings(connection: Connection, schema: str) -> list[str]:
     problem = "the queue can be blocked by the long-held locks of"
     warnings = [
         f"{problem} the prepared transaction {gid!r}: commit it, or roll it back"
-        for (gid,) in connection.execute(_SELECT_PREPARED_HOLDERS, (schema, LONG_HOLD_S))
+        for (gid,) in jit.query(connection, _SELECT_PREPARED_HOLDERS, (schema, LONG_HOLD_S))
     ]
     if sessions := _describe(connection, _SELECT_LONG_HOLDERS.format(seconds=LONG_HOLD_S), schema):
         warnings.append(
@@ -69,7 +70,7 @@ def find_warnings(connection: Connection, schema: str) -> list[str]:
 
 def writer_ages(connection: Connection, schema: str) -> dict[str, float]:
     """Returns the age in seconds of each transaction that holds the catalog lock, or 0 if unknown."""
-    return dict(connection.execute(_SELECT_WRITER_AGES, (schema,)).fetchall())
+    return dict(jit.query(connection, _SELECT_WRITER_AGES, (schema,)))
 
 
 def of_tables(connection: Connection, schema: str) -> str:
@@ -96,7 +97,7 @@ def of_index_build(connection: Connection, schema: str) -> str:
 
 
 def _describe(connection: Connection, select_pids: str, parameter: str) -> str:
-    rows = connection.execute(_SELECT_SESSIONS.format(select_pids), (parameter,)).fetchall()
+    rows = jit.query(connection, _SELECT_SESSIONS.format(select_pids), (parameter,))
     described = ", ".join(description for (description,) in rows[:_MAX_SESSIONS])
     omitted = len(rows) - _MAX_SESSIONS
     return f"{described} and {omitted} more" if omitted > 0 else described

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from mqlite.stores.postgres import jit
 from mqlite.stores.postgres.connections import Connection
 
 _WEB_ROLES: Final = ["anon", "anonymous", "authenticated", "web_anon"]
@@ -104,12 +105,12 @@ def find_problems(connection: Connection, schema: str) -> tuple[list[str], bool]
     """Returns a line for each role that lacks privileges, and whether this role can read all rows."""
     problems = [
         f"the role {role} lacks the privilege USAGE on the schema {schema}"
-        for (role,) in connection.execute(_SELECT_MISSING_USAGE, (schema,))
+        for (role,) in jit.query(connection, _SELECT_MISSING_USAGE, (schema,))
     ]
     problems += find_row_security(connection, schema)
     can_read = not problems
-    for role, missing, tables, prevents_reading in connection.execute(
-        _SELECT_MISSING_PRIVILEGES, (schema, _WEB_ROLES)
+    for role, missing, tables, prevents_reading in jit.query(
+        connection, _SELECT_MISSING_PRIVILEGES, (schema, _WEB_ROLES)
     ):
         problems.append(
             f"the role {role} lacks the privilege {missing} on {_list_tables(tables)}, which their"
@@ -123,7 +124,7 @@ def find_row_security(connection: Connection, schema: str) -> list[str]:
     return [
         f"row-level security hides {_list_tables(tables)} from the role {role}: connect as their"
         " owner, or add a policy for this role"
-        for role, tables in connection.execute(_SELECT_HIDDEN_TABLES, (schema,))
+        for role, tables in jit.query(connection, _SELECT_HIDDEN_TABLES, (schema,))
     ]
 
 
@@ -131,11 +132,11 @@ def find_warnings(connection: Connection, schema: str) -> list[str]:
     exposed = [
         f"{'PUBLIC' if role == 'public' else f'the web role {role}'} can use {_list_tables(tables)},"
         " and so read or change jobs: revoke its privileges; see 'Roles' in docs/postgresql.md"
-        for role, tables in connection.execute(_SELECT_EXPOSED_TABLES, (schema, _WEB_ROLES))
+        for role, tables in jit.query(connection, _SELECT_EXPOSED_TABLES, (schema, _WEB_ROLES))
     ]
     return exposed + [
         f"the role {role} can only read: it lacks the privileges INSERT, UPDATE and DELETE"
-        for (role,) in connection.execute(_SELECT_READ_ONLY_ROLE, (schema,))
+        for (role,) in jit.query(connection, _SELECT_READ_ONLY_ROLE, (schema,))
     ]
 
 

@@ -6,6 +6,7 @@ from typing import Final
 
 from psycopg.errors import Diagnostic, InsufficientPrivilege
 
+from mqlite.stores.postgres import jit
 from mqlite.stores.postgres.connections import Connection, connect
 from mqlite.stores.postgres.location import PostgresLocation
 from mqlite.stores.postgres.schema.migrating import list_tables
@@ -65,9 +66,9 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
 def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:
     """Returns a warning if an old transaction keeps vacuum from removing many dead rows, which slow
     each receive. Without `pg_read_all_stats`, only our own role's transactions are visible."""
-    blockers = connection.execute(
-        qualify_tables(location.schema, _SELECT_VACUUM_BLOCKER), (_MANY_DEAD_ROWS,)
-    ).fetchall()
+    blockers = jit.query(
+        connection, qualify_tables(location.schema, _SELECT_VACUUM_BLOCKER), (_MANY_DEAD_ROWS,)
+    )
     return [
         f"{blocker}{_describe_age(age_s)} keeps the server from removing {dead_row_count} rows of"
         " messages that are gone: claims become slower until it ends"
