@@ -103,7 +103,7 @@ def limited(mq, clock, analyze):
 
 
 def fan_out(mq, clock, analyze):
-    """One running workflow has nearly all children and job events."""
+    """One workflow has nearly all children and job events."""
     mq.create_queue("slow")
     mq.enqueue("slow")
     lease = calls.lease_of(calls.take(mq, "slow"))
@@ -118,6 +118,7 @@ def fan_out(mq, clock, analyze):
         for batch in batches(len(pages), 250):
             mq.complete_batch("slow", mq.receive("slow", max_messages=len(batch)))
         lease = calls.lease_of(calls.take(mq, "slow"))
+    mq.complete(**lease)
     analyze()
 
 

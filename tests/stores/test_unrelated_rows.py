@@ -43,6 +43,8 @@ DELIBERATE_SCANS = {
     "*: retention.SELECT_NEWEST_OVER_COUNT": "it counts a queue's dead letters, up to its bound",
 }
 HIGH_ESTIMATES = {
+    "fan_out: *: job_graph.SELECT_AWAITED": "the average parent has thousands of children",
+    "fan_out: *: job_selection.SELECT_CREATED_CHILDREN": "the same",
     "limited: *: readiness.SELECT_QUEUE_WITH_WORK": "it includes a search that is skipped",
     "limited: *: unattended_queues.SELECT_STALLED_QUEUES": "an emptied index keeps its pages",
     "limited: *: SELECT pg_stat_get_xact_tuples_returned*": "an emptied index keeps its pages",
