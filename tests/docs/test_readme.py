@@ -65,8 +65,10 @@ def test_every_block_runs(python, tmp_path):
         if name := re.match(r"# (\w+\.py)\n", block):
             (folder / name[1]).write_text(block)
         else:
-            program = {"python": [python, "-c"], "bash": ["bash", "-euc"]}[language]
-            printed.append(run([*program, block], folder, python))
+            script = folder / "block"  # A command line would show the broker's token.
+            script.write_text(block)
+            program = {"python": [python], "bash": ["bash", "-eu"]}[language]
+            printed.append(run([*program, script], folder, python))
     received, over_http, message, result, resumed = printed
     assert received == "hello\n"
     assert over_http.split()[-2:] == ['{"seq_numbers":[2]}', '{"ok":true}']

@@ -1,12 +1,15 @@
 """Statements name their parameters, and the engine's calls pass exactly those names."""
 
 import ast
+import importlib
+import pkgutil
 import re
 import sys
 from functools import cache
 
 import pytest
 
+from mqlite import stores
 from mqlite.engine import lookups
 from mqlite.engine.messages import settle, settle_batch
 from mqlite.engine.statements import Sql, dialects
@@ -62,6 +65,14 @@ def test_a_declaration_that_would_confuse_its_values_is_refused(postgres):
 def test_a_lookup_that_repeats_its_argument_needs_a_name():
     with pytest.raises(ValueError, match="so name them"):
         Sql.no_lock(f"SELECT 1 FROM mqlite_messages WHERE {lookups.in_group('?', '?')}")
+
+
+@pytest.mark.costly
+def test_no_store_keeps_a_text_with_both_dialects():
+    both = dialects("", postgres="")[1]
+    for module in pkgutil.walk_packages(stores.__path__, "mqlite.stores."):
+        for name, value in vars(importlib.import_module(module.name)).items():
+            assert type(value) is not str or both not in value, (module.name, name)
 
 
 def test_authors_write_only_names_and_question_marks():

@@ -54,6 +54,7 @@ AFTER_SQLITE_ANALYZE = {
     "fan_out: *: canceled_dependents.SELECT_UNSUCCESSFUL_PREDECESSORS": "a Bloom filter of all jobs",
     "fan_out: *: waits.SELECT_CHILDREN_OF_CANCELED": "a Bloom filter of all jobs",
     "fan_out: *: chunks.SELECT_IF_TOO_LARGE": "one job has all events, whose index cannot be named",
+    "fan_out: *: job_events.SELECT_SIZES_OF_ROOT": "the same",
     "groups: *: replay_copying.SELECT_ENDS": "one topic has all history, whose index cannot be named",
 }
 """mqlite never runs ANALYZE on a file, but an application that shares the file may."""

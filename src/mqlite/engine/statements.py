@@ -67,7 +67,8 @@ _START, _MIDDLE, _END = "\x01\x02\x03"
 
 
 def dialects(sqlite: str, *, postgres: str) -> str:
-    """Returns a part of a statement that has a form for each database."""
+    """Returns a part of a statement that has a form for each database. Only a declaration with `Sql`
+    chooses between them, so the part is not valid SQL by itself."""
     sqlite = _choose_dialect(sqlite, for_postgres=False)
     postgres = _choose_dialect(postgres, for_postgres=True)
     return f"{_START}{sqlite}{_MIDDLE}{postgres}{_END}"

@@ -29,6 +29,7 @@ from typing import Final
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.maintenance import due_times
 from mqlite.engine.state import fifo
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Row
 from mqlite.errors import MqliteError
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
@@ -56,7 +57,7 @@ one at its first call that needs maintenance to run on time, such as a receive."
 _PAUSE_AFTER_FAILURE_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 1.0
 
-_IS_CLAIMABLE: Final = fifo.is_claimable_sql("m")
+_IS_CLAIMABLE: Final = Sql.no_lock(fifo.is_claimable_sql("m")).text
 _ANY_CLAIMABLE_IN_ID_RANGE: Final = f"""EXISTS (
                 SELECT 1 FROM mqlite_messages AS m WHERE queue_id >= ? AND queue_id <= ? AND {_IS_CLAIMABLE})"""
 SELECT_READY_QUEUES: Final = f"""
