@@ -8,6 +8,7 @@ import pytest
 pytestmark = pytest.mark.slow
 PROGRAM = """
 import contextlib, resource, time, pytest, mqlite
+from mqlite.requests.topics import DeclareSubscription
 resource.setrlimit(resource.RLIMIT_FSIZE, (8 << 20, 8 << 20))
 with mqlite.open("mq.db") as mq:
     mq.create_queue("mail")
@@ -27,6 +28,12 @@ with mqlite.open("mq.db") as mq:
     else:
         with pytest.raises(mqlite.Unavailable, match="refused"):
             mq.subscribe("orders", "late", since="7d")
+        # A worker only records its late subscription, so maintenance can be the first to see it.
+        mq.do(DeclareSubscription(topic="orders", name="late", since_ms=0, only_record=True))
+        mq.maintain()
+        assert mq.stats("late").total == 0
+        assert "too full for 17,000 messages" in str(mq.status().warnings)
+        mq.unsubscribe("orders", "late")
     assert [each.name for each in mq.list_queues()] == ["mail", "search"]
     assert (mq.stats("search").total, "replay" in str(mq.status().warnings)) == (0, False)
     for _ in range(600):  # The next maintenance pass returns the free pages to the disk.
