@@ -16,6 +16,7 @@ from typing import Any, Final
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
 from mqlite.errors import InvalidArgument, JobFailed, NotFound
+from mqlite.receiver.execution.attempts import OwnHook
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
 from mqlite.receiver.outcomes import Outcome
 from mqlite.receiver.reports import Counts, log
@@ -300,7 +301,7 @@ class InlineConnection(AppConnection):
         # This module runs the app's start and stop hooks itself. The workers therefore get only the
         # `around_job` hooks, which wrap each job.
         workers.hooks = Hooks()
-        workers.hooks.around = [self._around_job, *self._app._hooks.around]
+        workers.hooks.around = [OwnHook(self._around_job), *self._app._hooks.around]
         if self._raise_errors:
             # Set `on_error` for every queue. (Given no queue names, `limit` only sets options.)
             workers.limit(on_error=lambda error, _: self._attempt_errors.append(error))

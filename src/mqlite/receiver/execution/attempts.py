@@ -51,6 +51,10 @@ AroundJob = Callable[[Any], AbstractContextManager[object] | AbstractAsyncContex
 """A hook that wraps a handler call. It receives the message, or the list for a batch handler."""
 
 
+class OwnHook(partial[Any]):
+    """Wraps a hook that mqlite itself adds, and that holds no transaction of the application."""
+
+
 class QueueHandler:
     """Calls the handler of one queue.
 
@@ -292,7 +296,12 @@ class QueueHandler:
         self, claim: Claim, plain_hooks: list[AroundJob], _type: Any, error: Any, _traceback: Any
     ) -> None:
         """A plain hook sees every exception, so its transaction rolls back a completed message's work."""
-        if isinstance(error, Complete) and (seen_by := [*filter(_is_users_hook, plain_hooks)]):
+        if not isinstance(error, Complete):
+            return
+        own = claim.route and claim.route.around_job_context
+        if seen_by := [
+            each for each in plain_hooks if each is not own and type(each) is not OwnHook
+        ]:
             handler = (
                 f"task {claim.message.subject!r}"
                 if claim.route
@@ -341,11 +350,6 @@ class QueueHandler:
 def _should_log_attempt(batch: Batch) -> bool:
     route = batch.claims[0].route
     return log.isEnabledFor(logging.INFO) and not (route and route.omit_attempt_logs)
-
-
-def _is_users_hook(hook: AroundJob) -> bool:
-    """Tasks and `mqlite.testing` add hooks of their own, which hold no transaction."""
-    return not str(getattr(hook, "__module__", "")).startswith("mqlite.")
 
 
 async def _exit_async_hook(manager: Any, error_type: Any, error: Any, traceback: Any) -> bool:
