@@ -41,6 +41,10 @@ def test_version_and_help_take_no_arguments(cli: Run, name: str) -> None:
     assert result.err == f"error: usage: mqlite {name}; got 'more'\n"
 
 
+def test_help_of_a_mistyped_command_names_the_right_one(cli: Run) -> None:
+    assert "did you mean 'receive'?" in cli("help", "recieve").err
+
+
 @pytest.mark.parametrize("name", ["send", "key", "key create", "jobs list"])
 def test_help_shows_the_flags_of_a_command(cli: Run, name: str) -> None:
     expected = cli(*name.split(), "-h")

@@ -327,3 +327,11 @@ def test_a_deeply_nested_list_is_refused_as_an_option(option):
         nested = [nested]
     with pytest.raises(mqlite.InvalidArgument, match=f"{option} must be"):
         mqlite.App().task(add, **{option: nested})
+
+
+def test_a_deeply_nested_list_is_refused_as_a_report():
+    nested = []
+    for _ in range(5000):
+        nested = [nested]
+    with mqlite.open(":memory:") as mq, pytest.raises(mqlite.InvalidArgument, match="attempt must"):
+        mq.complete_batch("q", [(1, "token")], attempts=[nested])

@@ -303,7 +303,7 @@ def _checked_report(attempt: AttemptReport | None) -> AttemptReport | None:
 def _checked_reports(attempts: list[AttemptReport | None]) -> list[AttemptReport | None]:
     try:
         return _report_decoder.decode(msgspec.msgpack.encode(attempts)) if attempts else []
-    except (TypeError, ValueError, OverflowError, msgspec.ValidationError) as error:
+    except (TypeError, ValueError, OverflowError, RecursionError, msgspec.ValidationError) as error:
         raise InvalidArgument(f"attempt must be a valid AttemptReport: {error}") from None
 
 

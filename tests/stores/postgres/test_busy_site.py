@@ -29,6 +29,7 @@ from mqlite.stores.postgres.notifications import wakeups
 from mqlite.types.activity import AttemptReport, WorkerReport
 from mqlite.types.job_events import NewEvent
 from mqlite.wire.contract import READ, RPCS
+from plans.calls import lease_of
 from released.test_additions import remove_additions
 from support import postgres
 from support.busy_site import GROUPS, BusySite
@@ -56,14 +57,6 @@ def report(site):
 def take(mq, queue="own"):
     [message] = mq.receive(queue, wait=20)
     return message
-
-
-def lease_of(message):
-    return {
-        "queue": message.queue,
-        "seq_number": message.seq_number,
-        "lock_token": message.lock_token,
-    }
 
 
 def use_messages(mq):

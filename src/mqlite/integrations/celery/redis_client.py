@@ -1,4 +1,4 @@
-"""Answers the reading commands that Celery programs send to a Redis broker.
+"""Supports the reading commands that Celery programs send to a Redis broker.
 
 On Redis, a queue is a list of kombu's JSON envelopes. A send adds to its left end, so index 0 is
 the newest task, and -1 the oldest. Redis has a further list for each priority. Here those are
