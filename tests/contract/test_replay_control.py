@@ -225,6 +225,18 @@ def test_a_topics_only_subscription_gets_what_is_published_before_its_replay_beg
     assert texts(drain(mq, "late")) == ["first"]
 
 
+def test_a_retry_is_a_duplicate_while_the_replay_has_not_reached_its_original(mq):
+    mq.unsubscribe("orders", "billing")
+    mq.do(DeclareSubscription(topic="orders", name="late", since_ms=0, only_record=True))
+    mq.publish_batch("orders", ["earlier"] * 100)
+    mq.publish("orders", "first", idempotency_key="once")
+    assert mq.do(ContinueReplay(queue="late")).cursor
+    assert mq.publish("orders", "first", idempotency_key="once").duplicate
+    assert not mq.publish("orders", "second", idempotency_key="other").duplicate
+    mq.subscribe("orders", "late", since="1h")
+    assert texts(drain(mq, "late"))[100:] == ["first", "second"]
+
+
 def test_a_late_subscription_that_was_deleted_no_longer_counts(mq):
     mq.unsubscribe("orders", "billing")
     mq.do(DeclareSubscription(topic="orders", name="late", since_ms=0, only_record=True))
