@@ -48,7 +48,7 @@ LOGGED_FIELDS: Final[dict[type[Request[Any]], str]] = {
     controls.PauseProperty: "name value",
     controls.ResumeProperty: "name value",
     reruns.RerunJob: "id new_id from_step keep resume",
-    controls.SetLimit: "key concurrency rate per_ms paused pause_ms",
+    controls.SetLimit: "key concurrency rate per_ms paused pause_ms quota share_concurrency",
     controls.ResetLimit: "key",
     controls.UpdateJob: "id priority scheduled_at_ms delay_ms",
     activity.DrainWorker: "id",

@@ -146,7 +146,15 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     controls.ListPausedTasks: lambda r: task_pauses.list_paused(),
     controls.ListPausedProperties: lambda r: property_pauses.list_paused(),
     controls.SetLimit: lambda r: limit_overrides.set_limit(
-        r.key, r.concurrency, r.rate, r.per_ms, r.paused, r.pause_ms, current_operator()
+        r.key,
+        r.concurrency,
+        r.rate,
+        r.per_ms,
+        r.paused,
+        r.pause_ms,
+        current_operator(),
+        r.quota,
+        r.share_concurrency,
     ),
     controls.ResetLimit: lambda r: limit_overrides.reset_limit(r.key),
     controls.ListLimits: lambda r: limit_overrides.list_limits(r.after_key, r.only_overridden),

@@ -7,6 +7,7 @@ clients; these checks refuse them instead.
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterable, Mapping
 from itertools import islice
@@ -238,6 +239,20 @@ def validate_integer(value: int, field: str, low: int, high: int) -> int:
             f"{field} must be an integer from {low} to {high}, got {quote_value(value)}"
         )
     return int(value)
+
+
+def validate_per_period(value: Any, field: str, low: int, high: int) -> int:
+    """Validates a rate or quota, and shows what to write instead of a text such as "60/m"."""
+    try:
+        return validate_integer(value, field, low, high)
+    except InvalidArgument as error:
+        if not isinstance(value, str):
+            raise
+        parts = re.fullmatch(r"(\d{1,13}) ?/ ?(\d{0,6}) ?(ms|[smhd])(?!on)[a-z]*", value)
+        number, times, unit = parts.groups() if parts else ("60", "", "m")
+        raise InvalidArgument(
+            f'{error}; write {field}={number}, per="{times or 1}{unit}"'
+        ) from None
 
 
 def validate_text(value: str, field: str) -> str:

@@ -18,7 +18,7 @@ from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedProperty, PausedTask
 from mqlite.types.integers import Int64
-from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, Job
+from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, MAX_QUOTA, Job
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.times import Duration, When
 
@@ -65,6 +65,8 @@ class SetLimit(Request[str]):
     per_ms: Int64 = 0
     paused: bool | None = None
     pause_ms: Int64 = 0
+    quota: Int64 = 0
+    share_concurrency: Int64 = 0
 
 
 class ResetLimit(Request[None]):
@@ -194,10 +196,12 @@ def set_limit(
     rate: int | None = None,
     per: Duration | None = None,
     paused: bool | Duration | None = None,
+    quota: int | None = None,
+    share_concurrency: int | None = None,
 ) -> RequestGenerator[None]:
     """Override a limit for waiting and new jobs, until `reset_limit`. Running jobs finish.
 
-    Whatever is not given stays as it is; the period of a new rate is one minute by default.
+    Whatever is not given stays as it is; the period of a new rate or quota is one minute by default.
     `paused` is True, False or a duration, which never shortens an earlier pause. A task stands for
     its name, which is the key of a `limit=2`.
     """
@@ -207,7 +211,13 @@ def set_limit(
             concurrency, "concurrency", 1, MAX_CONCURRENCY_OR_RATE
         )
     if rate is not None:
-        request.rate = checks.validate_integer(rate, "rate", 1, MAX_CONCURRENCY_OR_RATE)
+        request.rate = checks.validate_per_period(rate, "rate", 1, MAX_CONCURRENCY_OR_RATE)
+    if quota is not None:
+        request.quota = checks.validate_per_period(quota, "quota", 1, MAX_QUOTA)
+    if share_concurrency is not None:
+        request.share_concurrency = checks.validate_integer(
+            share_concurrency, "share_concurrency", 1, MAX_CONCURRENCY_OR_RATE
+        )
     if paused is None or isinstance(paused, bool):
         request.paused = paused
     else:
@@ -270,6 +280,11 @@ def update_job(
         request.delay_ms = to_ms(due, "at")
     updated = yield from _send_update(request)
     log_hint(updated.warning)
+    if updated.cost and (request.kwargs or request.unset):
+        warn_at_user_code(
+            f"job {updated.id!r} keeps its cost of {updated.cost}; if the new arguments cost more,"
+            " cancel the job and enqueue it again"
+        )
     if updated.kept_children:
         warn_at_user_code(
             f"the {updated.kept_children} existing children of job {updated.id!r} keep their old"

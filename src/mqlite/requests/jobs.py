@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
 from datetime import datetime
+from functools import wraps
 from numbers import Real
 from time import time_ns
-from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, Unpack, cast
+from typing import TYPE_CHECKING, Any, Final, Literal, ParamSpec, Protocol, Unpack, cast
 
 import msgspec
 
@@ -19,11 +22,12 @@ from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.runtime.uuids import new_uuid
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
-from mqlite.types.integers import Int64
+from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.jobs import (
     DEFAULT_JOBS_PER_PAGE,
     MAX_CONCURRENCY_OR_RATE,
     MAX_JOBS_PER_PAGE,
+    MAX_QUOTA,
     CancelCall,
     Job,
     JobList,
@@ -87,6 +91,9 @@ _JOB_OPTION_NAMES: Final = frozenset(
 _PLACEHOLDER_MESSAGE: Final = OutMessage()
 """A stand-in for a new job's message. The function `job` needs it because it creates the job first,
 and builds the real message afterwards."""
+
+
+P = ParamSpec("P")
 
 
 class Enqueue(Request[list[Job]]):
@@ -242,7 +249,9 @@ def _move_options_to_job(new_job: OutJob, fields: JobFields) -> None:
         new_job.delay_ms = to_ms(time_or_delay, "at")
     after, limit = fields.pop("after", ()), fields.pop("limit", None)
     if limit is not None and not isinstance(limit, Limit):
-        raise InvalidArgument(f"limit must be made by mqlite.limit, got {type(limit).__name__}")
+        raise InvalidArgument(
+            f"limit must be made by mqlite.limit, got {type(limit).__name__}{hint_for_several_limits(limit)}"
+        )
     if after != ():
         is_single_job = isinstance(getattr(after, "id", after), str) or checks.is_uuid(after)
         predecessors: list[Any] = (
@@ -331,6 +340,30 @@ def chain(
     return chained
 
 
+def hint_for_several_limits(value: object) -> str:
+    if not isinstance(value, list | tuple | set):
+        return ""
+    return (
+        "; a job has one limit, which can have several bounds: mqlite.limit(key, rate=500,"
+        " quota=200_000, cost=tokens, share=tenant, share_concurrency=3)"
+    )
+
+
+def _explain_unknown_keywords(function: Callable[P, Limit]) -> Callable[P, Limit]:
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> Limit:
+        try:
+            return function(*args, **kwargs)
+        except TypeError as error:
+            if any("token" in name or name in ("weight", "budget", "tpm") for name in kwargs):
+                hint = 'write quota=200_000, per="1m" for the total, and cost= for each job'
+                error.args = (f"{error}; {hint}",)
+            raise
+
+    return call
+
+
+@_explain_unknown_keywords
 def limit(
     key: str,
     *,
@@ -339,28 +372,56 @@ def limit(
     per: Duration = "1m",
     share: str = "",
     count: Literal["attempts", "starts"] = "attempts",
+    quota: int = 0,
+    cost: float | None = None,
+    share_concurrency: int = 0,
 ) -> Limit:
     """Build a limit for `enqueue`. It applies to all jobs with this key, in all queues and
     processes: at most `concurrency` run at a time, and at most `rate` during any period `per`.
     Every attempt counts, until `per` after its end, or with `count="starts"` after its start.
 
     Jobs with different values of `share`, such as a tenant's name, take turns. In a task's
-    declaration, `share` is a template like `key`. Raises InvalidArgument.
+    declaration, `share` is a template like `key`. At most `share_concurrency` jobs of one share run
+    at a time.
+
+    `quota` bounds the sum of the runs' `cost` during any period `per`. A cost is rounded up, and is
+    at least 1. Raises InvalidArgument.
     """
     if count not in ("attempts", "starts"):
         raise InvalidArgument(f"count must be 'attempts' or 'starts', got {quote_value(count)}")
-    if count == "starts" and not rate:
-        raise InvalidArgument("count='starts' needs a rate")
-    min_concurrency = 0 if rate else 1  # At least one of the two limits must be set.
-    return Limit(
+    rate = checks.validate_per_period(rate, "rate", 0, MAX_CONCURRENCY_OR_RATE)
+    quota = checks.validate_per_period(quota, "quota", 0, MAX_QUOTA)
+    if count == "starts" and not (rate or quota):
+        raise InvalidArgument("count='starts' needs a rate or a quota")
+    if share_concurrency and share == "":
+        raise InvalidArgument('share_concurrency needs a share, such as share="{tenant}"')
+    # At least one bound must be set. A cost without one gets its own error.
+    min_concurrency = 0 if rate or quota or share_concurrency or cost is not None else 1
+    built = Limit(
         checks.validate_text(key, "key"),
         checks.validate_integer(
             concurrency, "concurrency", min_concurrency, MAX_CONCURRENCY_OR_RATE
         ),
-        checks.validate_integer(rate, "rate", 0, MAX_CONCURRENCY_OR_RATE),
-        checks.to_positive_ms(per, "per") if rate else 0,
+        rate,
+        checks.to_positive_ms(per, "per") if rate or quota else 0,
         checks.validate_text(checks.id_to_text(share), "share"),
         count,
+        quota,
+        min(quota, 1) if cost is None else _round_cost(cost),
+        checks.validate_integer(share_concurrency, "share_concurrency", 0, MAX_CONCURRENCY_OR_RATE),
+    )
+    if built.cost > quota:
+        raise InvalidArgument(built._describe_excess_cost())
+    return built
+
+
+def _round_cost(cost: Any) -> int:
+    with suppress(TypeError, ValueError, ArithmeticError):
+        if cost >= 0 and not isinstance(cost, bool):
+            return min(max(int(math.ceil(cost)), 1), MAX_INT64)  # noqa: RUF046 - NumPy returns its own type
+    raise InvalidArgument(
+        f"cost must be a number that is not negative, got {quote_value(cost)}; to compute it from a"
+        " task's arguments, pass a function as the task's limit"
     )
 
 

@@ -25,6 +25,7 @@ from mqlite.receiver.signatures import (
     may_shift_arguments,
 )
 from mqlite.requests import jobs, task_facts
+from mqlite.requests.jobs import hint_for_several_limits
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.single_warnings import SingleWarnings
@@ -109,6 +110,7 @@ class TaskKeys:
         elif not (limit is None or isinstance(limit, int) or callable(limit)):
             raise InvalidArgument(
                 f"limit must be a number, made by mqlite.limit, or a function, got {quote_value(limit)}"
+                + hint_for_several_limits(limit)
             )
 
     def warn_if_key_looks_like_template(self, options: Mapping[str, Any]) -> None:
@@ -190,7 +192,7 @@ class TaskKeys:
         if not isinstance(returned_limit, Limit | None):
             raise InvalidArgument(
                 f"limit of {self._task_name} must return mqlite.limit(...) or None, got"
-                f" {type(returned_limit).__name__}"
+                f" {type(returned_limit).__name__}{hint_for_several_limits(returned_limit)}"
             )
         if returned_limit is None:
             return None

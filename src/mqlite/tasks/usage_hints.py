@@ -182,7 +182,11 @@ def check_options(
             hint = f"; pass the task's arguments to enqueue: task.using(...).enqueue({name}=...)"
         elif name == "bind":
             hint = f"; a task gets no self, but can call {RUNNING_TASK}"
-        elif name in ("rate", "concurrency"):
+        elif name in ("tokens", "quota", "cost"):
+            hint = (
+                "; use limit=mqlite.limit(key, quota=..., cost=...), or a function that returns it"
+            )
+        elif name in ("rate", "concurrency", "share_concurrency"):
             hint = f"; use limit=mqlite.limit(key, {name}=...)"
         else:
             hint = _for_options([name], declared) or for_keywords([name], ())

@@ -16,8 +16,8 @@ HEARTBEAT_INTERVAL_MS: Final = 5_000
 WORKER_DEAD_AFTER_MS: Final = 30_000
 WORKER_REMOVED_AFTER_MS: Final = 5 * 60_000
 """A worker that has sent no heartbeat for this long is no longer listed."""
-FEATURE_LEVEL: Final = 3
-"""What this version's workers report: 1 stands for the features of 0.5, 2 for 0.6, and 3 for 0.7."""
+FEATURE_LEVEL: Final = 4
+"""What this version's workers report: 1 stands for the features of 0.5, 2 for 0.6, and so on."""
 _VERSIONS_WITHOUT_LEVEL: Final = ("0.2.", "0.3.", "0.4.")
 LEASE_EXPIRED_ERROR: Final = "delivery lease expired"
 """The error of an attempt whose worker was lost."""

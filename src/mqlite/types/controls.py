@@ -61,6 +61,8 @@ class LimitOverride(msgspec.Struct, kw_only=True):
     """When the pause ends by itself, or 0."""
     changed_at_ms: int = 0
     changed_by: str = ""
+    quota: int = 0
+    share_concurrency: int = 0
 
 
 class ShareInfo(msgspec.Struct, kw_only=True):
@@ -84,3 +86,7 @@ class LimitInfo(msgspec.Struct, kw_only=True):
     """The due jobs that wait for a slot or a worker."""
     shares: list[ShareInfo] = []
     """The five shares with the most jobs, if the key has shares."""
+    quota: int = 0
+    quota_used: int = 0
+    """The cost that counts against the quota now, including that of the queued jobs."""
+    share_concurrency: int = 0

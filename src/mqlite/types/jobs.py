@@ -73,6 +73,7 @@ MAX_DEPENDENCIES: Final = 100_000
 """The limit on the combined length of the `after` lists in one request."""
 MAX_CONCURRENCY_OR_RATE: Final = 10_000
 """The largest `concurrency` or `rate` of a `Limit`."""
+MAX_QUOTA: Final = 10**12
 DEFAULT_MAX_RESULT_BYTES: Final = 64 * 1024
 """The default of the option `max_result_bytes`, which limits the size of a job's result."""
 MAX_CONFIGURABLE_RESULT_BYTES: Final = 30 * 1024 * 1024
@@ -98,7 +99,7 @@ def new_call_id() -> int:
 class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A limit on all jobs with this `key`, in any queue: at most `concurrency` run at a time, and
     at most `rate` during any period of `per_ms`. 0 means unlimited. Create one with
-    `mqlite.limit`, which explains `share` and `count`."""
+    `mqlite.limit`, which explains the other fields."""
 
     key: str = ""
     concurrency: Int64 = 0
@@ -106,11 +107,23 @@ class Limit(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fiel
     per_ms: Int64 = 0
     share: str = ""
     count: str = "attempts"
+    quota: Int64 = 0
+    cost: Int64 = 0
+    share_concurrency: Int64 = 0
 
     @property
     def has_options(self) -> bool:
-        """Whether it has a `share`, or a `count` other than the default."""
-        return bool(self.share) or self.count != "attempts"
+        """Whether it has more than a concurrency, a rate and a period."""
+        return bool(self.share or self.cost) or self.count != "attempts" or self._is_weighted
+
+    @property
+    def _is_weighted(self) -> bool:
+        return bool(self.quota or self.share_concurrency)
+
+    def _describe_excess_cost(self) -> str:
+        if not self.quota:
+            return "cost needs a quota, which bounds the sum of the costs; rate counts only runs"
+        return f"cost {self.cost} is above the quota of {self.quota}; split the job, or raise the quota"
 
 
 class OutJob(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -227,7 +240,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The names of up to 1,000 signals. Only `update_job` returns them."""
     warning: str = ""
     """Set if the job's steps may not have behaved as in plain Python, if a worker is too old for
-    its options, or if a queue has refused its `on_cancel` job. Listings omit it."""
+    its options, if it keeps pausing its limit, or if a queue has refused its `on_cancel` job.
+    Listings omit it."""
     kept_children: int = 0
     """How many children `update_job` has left with their old arguments."""
     rerun_of: str = ""
@@ -240,6 +254,11 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     result_mismatch: bool = False
     """Whether a worker has found that the result does not fit its task's return type, as with a NaN
     that JSON has turned into None. It is returned wherever `result` is."""
+    cost: int = 0
+    """What each run counts against its limit's quota, or 0 without one. Listings omit it."""
+    limited_by: str = ""
+    """What holds a `limited` job whose key has a quota or a cap for its shares: `"quota"`,
+    `"share_concurrency"`, `"rate"` or `"concurrency"`, or else `"turn"`. Listings omit it."""
 
     @property
     def finished(self) -> bool:
@@ -256,7 +275,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
             if not name.startswith(
                 ("arguments", "properties", "paused", "canceled_by", "updated_by", "kept_")
             )
-            and name not in ("warning", "rerun_of", "reruns", "result_mismatch")
+            and name
+            not in ("warning", "rerun_of", "reruns", "result_mismatch", "cost", "limited_by")
         )
         return all(getattr(self, name) == getattr(other, name) for name in compared)
 

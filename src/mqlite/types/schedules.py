@@ -20,6 +20,7 @@ MAX_LISTED_RUNS: Final = 1000
 DEFAULT_LISTED_RUNS: Final = 100
 MAX_NEXT_RUNS: Final = 100
 DEFAULT_NEXT_RUNS: Final = 5
+LIMIT_OPTIONS: Final = ("share", "count", "quota", "cost", "share_concurrency")
 
 MisfirePolicy = Literal["fire_once", "skip", "within"]
 OverlapPolicy = Literal["skip", "allow", "queue"]
@@ -55,9 +56,8 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
     such a time is due as often as the clock shows it: never, or twice. With `once`, it is due
     exactly once.
 
-    With `job`, each run is a job, whose id is the run's `message_id`. The `share` and `count` of its
-    limit are in `limit_share` and `limit_count`, because clients of version 0.4.0 refuse a `job` with
-    unknown fields.
+    With `job`, each run is a job, whose id is the run's `message_id`. The newer options of its limit
+    are in the fields that begin with `limit_`, because older clients refuse a `job` with unknown fields.
     """
 
     name: str = ""
@@ -71,12 +71,16 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
     job: RunJob | None = None
     limit_share: str = ""
     limit_count: str = "attempts"
+    limit_quota: Int64 = 0
+    limit_cost: Int64 = 0
+    limit_share_concurrency: Int64 = 0
 
     def _with_limit_options_apart(self) -> Self:
         if not (self.job and (limit := self.job.limit) and limit.has_options):
             return self
-        job = replace(self.job, limit=replace(limit, share="", count="attempts"))
-        return replace(self, job=job, limit_share=limit.share, limit_count=limit.count)
+        plain = Limit(limit.key, limit.concurrency, limit.rate, limit.per_ms)
+        options = {f"limit_{name}": getattr(limit, name) for name in LIMIT_OPTIONS}
+        return replace(self, job=replace(self.job, limit=plain), **options)
 
     def _build_job(self, queue: str, message: OutMessage) -> OutJob:
         """Returns the job that a run enqueues."""
@@ -84,7 +88,8 @@ class ScheduleConfig(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_un
             id=message.message_id, queue=queue, message=message, **asdict(self.job or RunJob())
         )
         if job.limit:
-            job.limit = replace(job.limit, share=self.limit_share, count=self.limit_count)
+            options = {name: getattr(self, f"limit_{name}") for name in LIMIT_OPTIONS}
+            job.limit = replace(job.limit, **options)
         return job
 
 

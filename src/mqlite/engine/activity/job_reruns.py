@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
-from mqlite.engine import columns, markers
+from mqlite.engine import columns, lookups, markers
 from mqlite.engine.activity import rerun_arguments, rerun_records, rerun_warnings, timeline
 from mqlite.engine.activity.rerun_choice import RETRY_ADVICE, RecordChoice
 from mqlite.engine.catalog import require_queue
@@ -58,9 +58,10 @@ SELECT_MESSAGE: Final = Sql.no_lock(
     SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_finished WHERE seq = :seq
 """
 )
-SELECT_LIMIT_OPTIONS: Final = Sql.no_lock(
-    "SELECT share, counts_starts FROM mqlite_job_limits WHERE seq = ?"
-)
+SELECT_LIMIT_OPTIONS: Final = Sql.no_lock(f"""
+    SELECT o.share, o.counts_starts, coalesce(c.quota, 0), coalesce(c.cost, 0), coalesce(c.share_concurrency, 0)
+      FROM mqlite_job_limits AS o {lookups.join("mqlite_job_costs AS c", "c.seq = o.seq", left=True)} WHERE o.seq = ?
+""")
 
 
 class _Options(NamedTuple):
@@ -342,10 +343,10 @@ def _build_job(
     limit = None
     if original.limit_key:
         rows = yield Statement(SELECT_LIMIT_OPTIONS, (original.seq_number,))
-        share, counts_starts = rows[0] if rows else ("", 0)
+        share, counts_starts, *weights = rows[0] if rows else ("", 0)
         numbers = options.concurrency, options.rate, options.per_ms
         limit = Limit(
-            original.limit_key, *numbers, share, "starts" if counts_starts else "attempts"
+            original.limit_key, *numbers, share, "starts" if counts_starts else "attempts", *weights
         )
     if original.after:
         yield from _check_predecessors(original, handles_failure=bool(options.if_failed))

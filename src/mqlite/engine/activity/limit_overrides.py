@@ -5,14 +5,16 @@ from __future__ import annotations
 import json
 from typing import Final, NamedTuple
 
+import msgspec
+
 from mqlite.engine import lookups, markers
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.jobs import checkpoints
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.state import control_sql, follow_ups
-from mqlite.engine.state.jobs import held_jobs
-from mqlite.engine.state.limits import admission, slot_queries, standbys, used_rates
+from mqlite.engine.state import control_sql, follow_ups, older_workers
+from mqlite.engine.state.jobs import held_jobs, job_notes
+from mqlite.engine.state.limits import admission, costs, slot_queries, standbys, used_rates
 from mqlite.engine.state.limits.slot_queries import Override
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
@@ -28,23 +30,33 @@ from mqlite.engine.steps import (
 )
 from mqlite.errors import InvalidArgument
 from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitOverride, ShareInfo
-from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
+from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, MAX_QUOTA
 
 _FOREVER: Final = 2**62
 _MAX_DURATION_MS: Final = 100 * 365 * 24 * 3600 * 1000
 _MAX_PAUSE_BY_JOB_MS: Final = 3600 * 1000
+_PAUSES_BEFORE_WARNING: Final = 5
 _MAX_LISTED_SHARES: Final = 5
 _COLUMNS: Final = "concurrency, rate, per_ms, paused_until, changed_at, changed_by"
-_HAS_ENDED: Final = "concurrency + rate = 0 AND paused_until > 0 AND paused_until <= ?"
+_QUOTA, _CAP = (
+    f"coalesce((SELECT w.{column} FROM mqlite_quota_overrides AS w WHERE w.limit_key = mqlite_limit_overrides.limit_key), 0)"
+    for column in ("quota", "share_concurrency")
+)
+_NUMBERS: Final = f"concurrency + rate + {_QUOTA} + {_CAP}"
+_HAS_ENDED: Final = f"{_NUMBERS} = 0 AND paused_until > 0 AND paused_until <= ?"
 
 SELECT_OVERRIDE: Final = Sql.no_lock(
-    f"SELECT {_COLUMNS} FROM mqlite_limit_overrides WHERE limit_key = ?"
+    f"SELECT {_QUOTA}, {_CAP}, {_COLUMNS} FROM mqlite_limit_overrides WHERE limit_key = ?"
 )
 INSERT_OVERRIDE: Final = Sql.insert(
     f"INSERT INTO mqlite_limit_overrides (limit_key, {_COLUMNS})"
     f" VALUES (:limit_key, :concurrency, :rate, :per_ms, :paused_until, :changed_at, :changed_by)"
 )
 DELETE_OVERRIDE: Final = Sql.write("DELETE FROM mqlite_limit_overrides WHERE limit_key = ?")
+INSERT_WEIGHTS: Final = Sql.insert(
+    "INSERT INTO mqlite_quota_overrides (limit_key, quota, share_concurrency) VALUES (?, ?, ?)"
+)
+DELETE_WEIGHTS: Final = Sql.write("DELETE FROM mqlite_quota_overrides WHERE limit_key = ?")
 SELECT_ENDED_PAUSES: Final = Sql.no_lock(
     f"SELECT limit_key FROM mqlite_limit_overrides WHERE {_HAS_ENDED} LIMIT 1000"
 )
@@ -66,8 +78,10 @@ SET_PERIOD: Final = Sql.write(
     f" WHERE {in_list('id', ':ids')}"
 )
 SELECT_OWN_NUMBERS: Final = Sql.no_lock(
-    """
-    SELECT concurrency, rate, per_ms FROM mqlite_jobs WHERE seq = coalesce(
+    f"""
+    SELECT concurrency, rate, per_ms, coalesce(c.quota, 0), coalesce(c.share_concurrency, 0)
+      FROM mqlite_jobs AS own {lookups.join("mqlite_job_costs AS c", "c.seq = own.seq", left=True)}
+     WHERE own.seq = coalesce(
         (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = :key AND j.phase = 'limited'
           ORDER BY j.priority DESC, j.seq LIMIT 1),
         (SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = :key AND s.free_at IS NULL LIMIT 1))
@@ -80,7 +94,7 @@ COUNT_RUNNING_AND_WAITING: Final = Sql.no_lock(
     f"""
     SELECT {_COUNT_HOLDERS.format("locked")}, {_COUNT_HOLDERS.format("active")}
            + (SELECT count(*) FROM mqlite_jobs
-               WHERE limit_key = :key AND phase = 'limited'), {control_sql.has_shares(":key")}
+               WHERE limit_key = :key AND phase = 'limited'), {control_sql.has_shares(":key")}, {control_sql.is_weighted(":key")}
 """
 )
 SELECT_LARGEST_SHARES: Final = Sql.no_lock(
@@ -108,8 +122,8 @@ SELECT_KEYS_TO_ASSIGN: Final = Sql.no_lock(f"""
     SELECT f.name FROM mqlite_follow_ups AS f WHERE f.name > ? AND f.due_at <= ? AND f.kind = '{follow_ups.ASSIGN_SLOTS}'
        AND (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = f.name AND j.phase = 'limited' ORDER BY j.priority DESC, j.seq LIMIT 1) IS NOT NULL
 """)
-COUNT_OVERRIDES: Final = Sql.no_lock("""
-    SELECT count(CASE WHEN concurrency + rate > 0 THEN 1 END), count(CASE WHEN paused_until > ? THEN 1 END)
+COUNT_OVERRIDES: Final = Sql.no_lock(f"""
+    SELECT count(CASE WHEN {_NUMBERS} > 0 THEN 1 END), count(CASE WHEN paused_until > ? THEN 1 END)
       FROM mqlite_limit_overrides WHERE limit_key > ''
 """)
 COUNT_JOBS_OF_PAUSED_KEYS: Final = Sql.no_lock(f"""
@@ -134,18 +148,25 @@ def set_limit(
     paused: bool | None,
     pause_ms: int,
     operator: str,
+    quota: int = 0,
+    share_concurrency: int = 0,
 ) -> OperationSteps[str]:
-    """Changes the given parts of a key's override. The response's warning is empty."""
+    """Changes the given parts of a key's override. Returns a warning, or ""."""
     check_range("concurrency", concurrency, 0, MAX_CONCURRENCY_OR_RATE)
     check_range("rate", rate, 0, MAX_CONCURRENCY_OR_RATE)
     check_range("per_ms", per_ms, 0, _MAX_DURATION_MS)
     check_range("pause_ms", pause_ms, 0, _MAX_DURATION_MS)
-    if per_ms and not rate:
-        raise InvalidArgument("per is the period of rate, which is missing")
+    check_range("quota", quota, 0, MAX_QUOTA)
+    check_range("share_concurrency", share_concurrency, 0, MAX_CONCURRENCY_OR_RATE)
+    given = Override(concurrency, rate, per_ms, 0, quota, share_concurrency)
+    if per_ms and not given.needs_period:
+        raise InvalidArgument("per is the period of rate, which is missing; a quota has one too")
     if pause_ms and paused is not None:
         raise InvalidArgument("give either paused or pause_ms, not both")
-    if not (concurrency or rate or pause_ms) and paused is None:
-        raise InvalidArgument("give at least one of concurrency, rate and paused")
+    if not (any(given) or pause_ms) and paused is None:
+        raise InvalidArgument(
+            "give at least one of concurrency, rate and paused, or a quota or share_concurrency"
+        )
     old = yield from _lock_override(key)
     now: int = yield GET_TIME
     until = old.paused_until
@@ -153,9 +174,9 @@ def set_limit(
         until = _FOREVER if paused else 0
     elif pause_ms:
         until = max(until, now + pause_ms)
-    new = Override(concurrency or old.concurrency, rate or old.rate, per_ms or old.per_ms, until)
-    yield from _replace_override(key, old, new, operator)
-    return ""
+    new = Override(*(number or kept for number, kept in zip(given, old, strict=True)))
+    yield from _replace_override(key, old, new._replace(paused_until=until), operator)
+    return (yield from older_workers.describe_ignored_quotas()) if given.is_weighted else ""
 
 
 @operation()
@@ -176,20 +197,34 @@ def pause_own_limit(queue_name: str, seq: int, token: str, pause_ms: int) -> Ope
     old = yield from _lock_override(key)
     until = max(old.paused_until, now + min(pause_ms, _MAX_PAUSE_BY_JOB_MS))
     author = f"job {job_id}"
-    if old.concurrency or old.rate:  # The numbers outlast the pause, so they keep their author.
+    # The numbers outlast the pause, so they keep their author.
+    if any(old._replace(paused_until=0)):
         [(*_, author)] = yield Statement(SELECT_OVERRIDE, (key,))
     yield from _replace_override(key, old, old._replace(paused_until=until), author)
+    if until > now:
+        yield from _note_pause(seq, key)
+
+
+def _note_pause(seq: int, key: str) -> OperationSteps[None]:
+    count = 1 + sum(map(msgspec.json.decode, (yield from job_notes.read(seq, "limit_pauses"))))
+    yield from job_notes.add("limit_pauses", [(seq, count)])
+    if count == _PAUSES_BEFORE_WARNING:
+        warning = (
+            f"the job keeps pausing its limit {key!r}, which stops all jobs of that key; if its"
+            " request can never succeed, cancel it, and let the task give up after a few tries"
+        )
+        yield from job_notes.add_warnings([seq], [warning])
 
 
 def _lock_override(key: str) -> OperationSteps[Override]:
     check_name(key, "key")
     yield MARK_SAFE_TO_RETRY
-    yield from slot_queries.lock_limit_keys([key])
+    yield slot_queries.lock_and_expire([key], now=0)  # Expired slots stay until they are assigned.
     rows = yield Statement(SELECT_OVERRIDE, (key,))
     if not rows:
         return Override()
-    [(concurrency, rate, per_ms, paused_until, _, _)] = rows
-    return Override(concurrency, rate, per_ms, paused_until)
+    [(quota, cap, concurrency, rate, per_ms, paused_until, _, _)] = rows
+    return Override(concurrency, rate, per_ms, paused_until, quota, cap)
 
 
 def _replace_override(
@@ -198,16 +233,19 @@ def _replace_override(
     if new == old:
         return
     now: int = yield GET_TIME
+    yield slot_queries.lock_and_expire([key], now)
     yield ExecuteMany(DELETE_OVERRIDE, [(key,)])
+    numbers = new._asdict()
+    weights = numbers.pop("quota"), numbers.pop("share_concurrency")
+    if (
+        old.is_weighted or new.is_weighted or not any(old)
+    ):  # A reset by version 0.7 leaves this row.
+        yield ExecuteMany(DELETE_WEIGHTS, [(key,)])
+    if new.is_weighted:
+        yield ExecuteMany(INSERT_WEIGHTS, [(key, *weights)])
     if any(new):
-        yield ExecuteMany(
-            INSERT_OVERRIDE,
-            [
-                INSERT_OVERRIDE.bind(
-                    limit_key=key, changed_at=now, changed_by=operator, **new._asdict()
-                )
-            ],
-        )
+        row = INSERT_OVERRIDE.bind(limit_key=key, changed_at=now, changed_by=operator, **numbers)
+        yield ExecuteMany(INSERT_OVERRIDE, [row])
     if max(now, old.paused_until) < new.paused_until < _FOREVER:
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key], due_at_ms=new.paused_until)
     slots = yield Statement(LOCK_SLOTS, (key,))
@@ -215,11 +253,11 @@ def _replace_override(
         UNMARK_SLOTS if any(new) else MARK_SLOTS,
         [(json.dumps([id_ for id_, seq in slots if seq]),)],
     )
-    if (new.per_ms, bool(new.rate)) != (old.per_ms, bool(old.rate)):
+    if (new.per_ms, new.needs_period) != (old.per_ms, old.needs_period):
         # Recent attempts count for the new period. Without a job, the key's own one is unknown.
         own = yield bind(SELECT_OWN_NUMBERS, key=key)
         if own or new.per_ms != old.per_ms:
-            _, _, own_per_ms = own[0] if own else (0, 0, 0)
+            _, _, own_per_ms, *_ = own[0] if own else (0, 0, 0)
             period = new.period_ms(own_per_ms)
             started = {seq for (seq,) in (yield Statement(slot_queries.SELECT_STARTED, (key,)))}
             ids = [id_ for id_, seq in slots if seq not in started and (own or period or not seq)]
@@ -259,12 +297,13 @@ def list_limits(after_key: str, only_overridden: bool) -> OperationSteps[list[Li
         COUNT_RUNNING_AND_WAITING, [COUNT_RUNNING_AND_WAITING.bind(key=key) for key in keys]
     )
     limits = []
-    for key, own, override, [(running, waiting, has_shares)] in zip(
+    for key, own, override, [(running, waiting, has_shares, is_weighted)] in zip(
         keys, numbers, overrides, counts, strict=True
     ):
         limit = LimitInfo(key=key, running=running, waiting=waiting)
         if own:
-            [(limit.concurrency, limit.rate, limit.per_ms)] = own
+            limit.concurrency, limit.rate, limit.per_ms, *weights = own[0]
+            limit.quota, limit.share_concurrency = weights
         if override and key in overridden:
             limit.override = _override_from_row(override[0], now)
         if has_shares and not only_overridden:  # The console's overview polls for overrides.
@@ -272,12 +311,17 @@ def list_limits(after_key: str, only_overridden: bool) -> OperationSteps[list[Li
                 ShareInfo(name=name, running=int(runs), waiting=int(waits))
                 for name, runs, waits in (yield bind(SELECT_LARGEST_SHARES, key=key))
             ]
+        if is_weighted:
+            if limit.quota or not own or (limit.override and limit.override.quota):
+                limit.quota_used = yield from costs.sum_costs(key, now)
+            if not any(share.name for share in limit.shares):
+                limit.shares = []
         limits.append(limit)
     return limits
 
 
 def _override_from_row(row: Row, now: int) -> LimitOverride:
-    concurrency, rate, per_ms, until, changed_at, changed_by = row
+    quota, cap, concurrency, rate, per_ms, until, changed_at, changed_by = row
     return LimitOverride(
         concurrency=concurrency,
         rate=rate,
@@ -286,6 +330,8 @@ def _override_from_row(row: Row, now: int) -> LimitOverride:
         paused_until_ms=until if now < until < _FOREVER else 0,
         changed_at_ms=changed_at,
         changed_by=changed_by,
+        quota=quota,
+        share_concurrency=cap,
     )
 
 

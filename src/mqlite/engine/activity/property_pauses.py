@@ -7,12 +7,12 @@ from typing import Final
 
 from mqlite.engine import content
 from mqlite.engine.activity import pausing
-from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_windows import WindowRange
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.names import check_name
 from mqlite.engine.state.control_sql import PauseRef
 from mqlite.engine.state.jobs import held_jobs, job_properties
+from mqlite.engine.state.older_workers import name_ignoring_settings
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -116,7 +116,7 @@ def _pause_property(digest: str, pair: dict[str, str], operator: str) -> Operati
         changed_by=operator,
     )
     yield ExecuteMany(INSERT_PAUSE, [row])
-    return (yield from queues.name_older_workers())
+    return (yield from name_ignoring_settings())
 
 
 def resume(name: str, value: str) -> TransactionPlan[None]:

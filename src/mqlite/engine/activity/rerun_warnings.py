@@ -104,6 +104,7 @@ def describe_unchanged(rerun: OutJob) -> list[str]:
     parts = [
         limit.key and f"the limit {limit.key!r}",
         limit.share and f"the share {limit.share!r}",
+        f"the cost {limit.cost}" if limit.cost else "",
         f"the properties {quote_names(properties)}" if properties else "",
     ]
     unchanged = " and ".join(filter(None, parts))

@@ -21,7 +21,7 @@ from mqlite.engine.catalog import (
 from mqlite.engine.effects import CatalogChanged, QueueDeleted, QueuePaused
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.schedules import schedules
-from mqlite.engine.state import fifo
+from mqlite.engine.state import fifo, older_workers
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
 from mqlite.engine.statements import Sql
@@ -35,7 +35,6 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument, NameConflict, QueueChanged, QueueNotEmpty
-from mqlite.types.activity import WORKER_DEAD_AFTER_MS, WorkerReport, name_workers_below
 from mqlite.types.queues import (
     PYTHON_ONLY_SETTINGS,
     SETTING_TYPES,
@@ -61,10 +60,6 @@ UPDATE_QUEUE: Final = Sql.write(f"""
 """)
 START_BLOCKING: Final = Sql.insert("INSERT INTO mqlite_blocking_queues (queue_id) VALUES (?)")
 STOP_BLOCKING: Final = Sql.write("DELETE FROM mqlite_blocking_queues WHERE queue_id = ?")
-SELECT_LIVE_WORKERS: Final = Sql.no_lock(
-    "SELECT report FROM mqlite_workers WHERE stopped = 0 AND seen_at > ?"
-)
-_FEATURE_LEVEL_OF_SETTINGS: Final = 2
 SET_PAUSED: Final = Sql.write("UPDATE mqlite_queues SET paused = ?, updated_at = ? WHERE id = ?")
 SET_PAUSED_AFTER_REPLAY: Final = Sql.write("""
     UPDATE mqlite_replays SET stays_paused = ? WHERE queue_id = ? AND state = 'copying' RETURNING 1
@@ -258,20 +253,12 @@ def _column_values(config: QueueConfig) -> list[Any]:
 def _start_blocking(queue_id: int, name: str) -> OperationSteps[str | None]:
     """Stores `block_on_dead_letter`. Returns a warning that names the workers that ignore it."""
     yield Statement(START_BLOCKING, (queue_id,))
-    if names := (yield from name_older_workers()):
+    if names := (yield from older_workers.name_ignoring_settings()):
         return (
             f"workers of an older version ignore block_on_dead_letter of queue {name!r}, so its"
             f" groups may not wait until you upgrade them: {names}"
         )
     return None
-
-
-def name_older_workers() -> OperationSteps[str]:
-    """Names the running workers that know no `block_on_dead_letter`, `retain` or paused property."""
-    now: int = yield GET_TIME
-    rows = yield Statement(SELECT_LIVE_WORKERS, (now - WORKER_DEAD_AFTER_MS,))
-    workers = [msgspec.json.decode(report, type=WorkerReport) for (report,) in rows]
-    return name_workers_below(_FEATURE_LEVEL_OF_SETTINGS, workers)
 
 
 def update_settings(queue: Queue, config: QueueConfig) -> OperationSteps[str | None]:

@@ -11,7 +11,7 @@ from mqlite.engine.catalog import Topic, require_topic
 from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_name, check_range
-from mqlite.engine.state import chunks, topic_history
+from mqlite.engine.state import chunks, older_workers, topic_history
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -112,7 +112,7 @@ def _create_with_retain(name: str, retain_ms: int) -> OperationSteps[tuple[int, 
         began_at = (yield from history_start(topic, now)) if retain_ms and topic.retain_ms else now
         yield Statement(UPSERT_HISTORY, (topic.id, retain_ms, began_at))
         yield CatalogChanged(name)
-    if retain_ms and (names := (yield from queues.name_older_workers())):
+    if retain_ms and (names := (yield from older_workers.name_ignoring_settings())):
         warnings.append(
             f"processes of an older version add nothing to the history of topic {name!r}, so upgrade"
             f" everything that publishes to it; these workers are older: {names}"

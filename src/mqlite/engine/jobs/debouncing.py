@@ -20,7 +20,7 @@ from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
 from mqlite.engine.jobs.unique_keys import KeyHolder
 from mqlite.engine.state import job_transitions
 from mqlite.engine.state.jobs import job_properties, kept_workflows
-from mqlite.engine.state.limits import job_limits
+from mqlite.engine.state.limits import job_limits, limit_options
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
 from mqlite.types.jobs import OutJob
@@ -75,8 +75,12 @@ def merge_into_new_job(original: OutJob, duplicate: OutJob) -> OutJob:
         properties=duplicate.message.properties,
         content_type=duplicate.message.content_type,
     )
+    limit, newest = original.limit, duplicate.limit
+    if limit and newest and limit.key == newest.key and limit.quota and newest.quota:
+        limit = replace(limit, quota=newest.quota, cost=newest.cost)
     return replace(
         original,
+        limit=limit,
         message=message,
         scheduled_at_ms=0,
         delay_ms=0,
@@ -140,6 +144,7 @@ def merge_into_stored_jobs(
         for job in postponed
     }
     yield from job_properties.store(merged)
+    yield from limit_options.replace_costs(merged)
     yield from kept_workflows.store(merged)
 
 

@@ -29,7 +29,7 @@ from mqlite.engine.jobs.single_job import prepare_insert
 from mqlite.engine.messages import send
 from mqlite.engine.messages.insertion import PreparedEnqueue
 from mqlite.engine.sizes import metadata_length
-from mqlite.engine.state import superseded
+from mqlite.engine.state import older_workers, superseded
 from mqlite.engine.state.jobs import held_jobs
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
@@ -152,6 +152,10 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     if paused := [job for job in inserted if job.paused and job.state == "queued"]:
         yield from held_jobs.apply_controls([job.seq_number for job in paused])
         stored_jobs |= yield from job_tracking.find_jobs([job.id for job in paused])
+    if weighted := [
+        job.id for job in deduplicated.new_jobs if job.limit and job.limit._is_weighted
+    ]:
+        stored_jobs[weighted[0]].warning = yield from older_workers.describe_ignored_quotas()
     # A job is reported as a duplicate if its unique key was taken, or if another request has
     # already used its id.
     ids_from_other_requests = {

@@ -17,6 +17,7 @@ from mqlite.engine.messages.views.readiness import check_queue_names
 from mqlite.engine.names import check_name
 from mqlite.engine.state import control_sql, job_states, message_refs, removal, text_truncation
 from mqlite.engine.state.jobs import canceled_dependents, job_notes, job_properties, waits
+from mqlite.engine.state.limits import costs
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
@@ -67,7 +68,9 @@ _OPERATOR_COLUMNS: Final = f"""
     {job_notes.latest_sql("updated_by")},
     {job_notes.latest_sql("warning", "id")},
     {job_notes.latest_sql("rerun_of")},
-    {job_notes.latest_sql("rerun", "id")}"""
+    {job_notes.latest_sql("rerun", "id")},
+    CASE WHEN j.limit_key <> '' THEN (SELECT c.cost FROM mqlite_job_costs AS c WHERE c.seq = j.seq) END,
+    CASE WHEN j.phase = 'limited' THEN {control_sql.is_weighted("j.limit_key")} END"""
 SELECT_JOB: Final = Sql.no_lock(
     f"SELECT j.error, j.result, {job_arguments.STORED_ARGUMENTS_SQL}, {job_properties.SHOWN_SQL}, {JOB_COLUMNS}, {_OPERATOR_COLUMNS} FROM {JOBS_WITH_MESSAGES} WHERE j.job_id = ?"
 )
@@ -170,6 +173,8 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             has_warnings,
             rerun_of,
             has_reruns,
+            cost,
+            waits_for_weighted_key,
         )
     ] = rows
     job = job_from_row(tuple(job_columns))
@@ -179,6 +184,9 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
             job.paused = "limit"
         elif paused:
             job.paused = "queue"
+    job.cost = cost or 0
+    if waits_for_weighted_key and not job.paused:
+        job.limited_by = yield from costs.explain_wait(job.limit_key, job.seq_number)
     job.canceled_by = msgspec.json.decode(canceler) if canceler else ""
     job.updated_by = msgspec.json.decode(updater) if updater else ""
     if has_warnings:

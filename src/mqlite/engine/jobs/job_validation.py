@@ -13,7 +13,9 @@ from mqlite.types.jobs import (
     MAX_CONCURRENCY_OR_RATE,
     MAX_DEPENDENCIES,
     MAX_JOBS_PER_ENQUEUE,
+    MAX_QUOTA,
     CancelCall,
+    Limit,
     OutJob,
 )
 from mqlite.types.limits import (
@@ -118,16 +120,29 @@ def _check_job(job: OutJob) -> None:
         raise InvalidArgument("debounce needs unique, the key that identifies duplicates")
     if job.max_debounce_ms and not job.debounce_ms:
         raise InvalidArgument("max_debounce needs debounce")
-    if limit := job.limit:
-        check_name(limit.key, "limit.key")
-        check_range("limit.concurrency", limit.concurrency, 0, MAX_CONCURRENCY_OR_RATE)
-        check_range("limit.rate", limit.rate, 0, MAX_CONCURRENCY_OR_RATE)
-        check_range("limit.per_ms", limit.per_ms, 0, _MAX_TIME_MS)
-        if limit.has_options:
-            check_choice("limit.count", limit.count, ("attempts", "starts"))
-            if limit.count == "starts" and not limit.rate:
-                raise InvalidArgument("limit.count 'starts' needs a rate")
-            if limit.share:
-                check_name(limit.share, "limit.share")
-        if not (limit.concurrency or limit.rate) or bool(limit.rate) != bool(limit.per_ms):
-            raise InvalidArgument("limit needs a concurrency, or a rate and its period, or both")
+    if job.limit:
+        _check_limit(job.limit)
+
+
+def _check_limit(limit: Limit) -> None:
+    check_name(limit.key, "limit.key")
+    check_range("limit.concurrency", limit.concurrency, 0, MAX_CONCURRENCY_OR_RATE)
+    check_range("limit.rate", limit.rate, 0, MAX_CONCURRENCY_OR_RATE)
+    check_range("limit.per_ms", limit.per_ms, 0, _MAX_TIME_MS)
+    if limit.has_options:
+        check_choice("limit.count", limit.count, ("attempts", "starts"))
+        check_range("limit.quota", limit.quota, 0, MAX_QUOTA)
+        check_range("limit.cost", limit.cost, 0, MAX_QUOTA)
+        check_range("limit.share_concurrency", limit.share_concurrency, 0, MAX_CONCURRENCY_OR_RATE)
+        if limit.share:
+            check_name(limit.share, "limit.share")
+        if limit.count == "starts" and not (limit.rate or limit.quota):
+            raise InvalidArgument("limit.count 'starts' needs a rate or a quota")
+        if limit.cost > limit.quota:
+            raise InvalidArgument(limit._describe_excess_cost())
+    needs_period = bool(limit.rate or limit.quota)
+    is_empty = not (limit.concurrency or limit.share_concurrency or needs_period)
+    if is_empty or needs_period != bool(limit.per_ms):
+        raise InvalidArgument(
+            "limit needs a concurrency, or a rate and its period, or both; a quota needs the period too"
+        )

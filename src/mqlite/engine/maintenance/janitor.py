@@ -18,7 +18,7 @@ from mqlite.engine.state.jobs import (
     job_properties,
     stored_events,
 )
-from mqlite.engine.state.limits import limit_options
+from mqlite.engine.state.limits import costs, limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
 from mqlite.engine.statements import Sql, in_list
@@ -233,6 +233,8 @@ _IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_first_due": first_due.IS_ORPHANED_SQL,
     "mqlite_runs": _RUN_HAS_NO_SCHEDULE,
     "mqlite_schedule_limits": "NOT EXISTS (SELECT 1 FROM mqlite_schedules AS s WHERE s.id = mqlite_schedule_limits.id)",
+    "mqlite_schedule_costs": "NOT EXISTS (SELECT 1 FROM mqlite_schedule_limits AS s WHERE s.id = mqlite_schedule_costs.id)",
+    "mqlite_slot_costs": costs.IS_ORPHANED_SQL,
     "mqlite_canceled_runs": canceled_runs.IS_ORPHANED_SQL,
     "mqlite_job_notes": job_notes.IS_ORPHANED_SQL,
     "mqlite_event_steps": stored_events.STEP_IS_ORPHANED_SQL,

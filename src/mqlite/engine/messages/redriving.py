@@ -20,7 +20,7 @@ from mqlite.engine.state import failure_history, fifo, first_due, removal, super
 from mqlite.engine.state.jobs import job_notes, job_phases, job_properties, stored_events
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Row, Statement, bind
 
 LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
@@ -60,7 +60,9 @@ COPY_TO_QUEUE: Final = Sql.write(f"""
       FROM mqlite_messages
      WHERE {in_list("seq", ":seqs")} AND state = 'dead_lettered'
      ORDER BY seq
-    RETURNING job_id, seq
+    RETURNING job_id, seq, (
+        SELECT (SELECT c.seq FROM mqlite_job_costs AS c WHERE c.seq = j.seq) FROM mqlite_jobs AS j
+         WHERE j.job_id = {no_text_index("mqlite_messages.job_id")})
 """)
 """Copies dead letters to another queue, as new messages without a time to live."""
 
@@ -147,12 +149,14 @@ def move_to_queue(
     yield from _make_claimable(target, letters, ungrouped_count)
     yield from fifo.advance_groups(source.id, refs)  # releases the groups that they have blocked
 
-    new_seq_by_job_id = {job_id: seq for job_id, seq in copies if job_id}
+    new_seq_by_job_id = {job_id: seq for job_id, seq, _ in copies if job_id}
     if moves := [(new_seq_by_job_id[ref.job_id], ref.seq) for ref in refs if ref.job_id]:
         yield ExecuteMany(job_properties.MOVE, moves)
         yield ExecuteMany(job_notes.MOVE_LASTING, moves)
         yield from job_notes.delete(old_seq for _, old_seq in moves)
         yield ExecuteMany(limit_options.MOVE, moves)
+        if any(has_cost for *_, has_cost in copies):
+            yield ExecuteMany(limit_options.MOVE_COSTS, moves)
     yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)
     if moves:
         yield from stored_events.move(moves)

@@ -26,6 +26,7 @@ from mqlite.engine.sizes import count_rows_fitting_response
 from mqlite.engine.statements import Sql, SqlValue, in_list, named_values
 from mqlite.engine.steps import (
     GET_TIME,
+    ExecuteMany,
     OperationSteps,
     ResolveName,
     Row,
@@ -43,6 +44,7 @@ from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.limits import MAX_NAME_BYTES
 from mqlite.types.messages import OutMessage
 from mqlite.types.schedules import (
+    LIMIT_OPTIONS,
     ClockChange,
     MisfirePolicy,
     OverlapPolicy,
@@ -59,6 +61,9 @@ _CONFIG_COLUMNS: Final = """
 _LIMIT_COLUMNS: Final = ", ".join(
     f"(SELECT o.{column} FROM mqlite_schedule_limits AS o WHERE o.id = mqlite_schedules.id)"
     for column in ("limit_key", "limit_share", "limit_count")
+) + "".join(
+    f", coalesce((SELECT c.{column} FROM mqlite_schedule_costs AS c WHERE c.id = mqlite_schedules.id), 0)"
+    for column in ("quota", "cost", "share_concurrency")
 )
 _COLUMNS: Final = f"id, target, version, paused, created_at, {_CONFIG_COLUMNS}, {_LIMIT_COLUMNS}"
 
@@ -119,6 +124,11 @@ INSERT_LIMIT_OPTIONS: Final = Sql.write("""
     INSERT INTO mqlite_schedule_limits (id, limit_key, limit_share, limit_count)
     SELECT id, :limit_key, :share, :count FROM mqlite_schedules WHERE target = :target AND name = :name
 """)
+INSERT_COSTS: Final = Sql.write("""
+    INSERT INTO mqlite_schedule_costs (id, quota, cost, share_concurrency)
+    SELECT id, ?, ?, ? FROM mqlite_schedules WHERE target = ? AND name = ?
+""")
+DELETE_COSTS: Final = Sql.write("DELETE FROM mqlite_schedule_costs WHERE id = ?")
 DELETE_LIMIT_OPTIONS: Final = Sql.write("""
     DELETE FROM mqlite_schedule_limits
      WHERE id IN (SELECT s.id FROM mqlite_schedules AS s WHERE s.target = ? AND s.name = coalesce(?, s.name))
@@ -129,7 +139,7 @@ DELETE_SCHEDULES: Final = Sql.write(
 )
 """Deletes a target's schedule of the given name, or all its schedules if the name is NULL."""
 
-_get_limit_options: Final = attrgetter("limit_share", "limit_count")
+_get_limit_options: Final = attrgetter(*(f"limit_{name}" for name in LIMIT_OPTIONS))
 _NO_LIMIT_OPTIONS: Final = _get_limit_options(ScheduleConfig())
 _get_times: Final = attrgetter("cron", "timezone", "clock_change")
 _message_decoder: Final = msgspec.msgpack.Decoder(OutMessage)
@@ -188,6 +198,7 @@ def update(
         first_run_at = schedule.next_run_at_ms
     yield bind(UPDATE_SCHEDULE, id=row_id(schedule), **_config_values(config, first_run_at, now))
     yield Statement(DELETE_LIMIT_OPTIONS_BY_ID, (row_id(schedule),))
+    yield ExecuteMany(DELETE_COSTS, [(row_id(schedule),)])
     yield from _store_limit_options(schedule.queue, config)
     yield WorkDue(SCHEDULE_RUN_DUE, first_run_at)
     return (yield from require_schedule(ScheduleRef(id=schedule.id)))
@@ -339,7 +350,10 @@ def schedule_from_row(row: Row) -> Schedule:
     )
     # Version 0.4.0 may have given the schedule another limit.
     if schedule.job and schedule.job.limit and schedule.job.limit.key == limit_key:
-        schedule.limit_share, schedule.limit_count = limit_options
+        for option, value in zip(LIMIT_OPTIONS, limit_options, strict=True):
+            setattr(schedule, f"limit_{option}", value)
+        if not schedule.job.limit.per_ms:  # Version 0.7 has replaced the limit.
+            schedule.limit_quota = schedule.limit_cost = 0
     return schedule
 
 
@@ -354,6 +368,8 @@ def _store_limit_options(target: str, config: ScheduleConfig) -> OperationSteps[
             target=target,
             name=config.name,
         )
+        if any(numbers := (config.limit_quota, config.limit_cost, config.limit_share_concurrency)):
+            yield Statement(INSERT_COSTS, (*numbers, target, config.name))
 
 
 def row_id(schedule: Schedule) -> int:
@@ -400,7 +416,9 @@ def _validate_and_get_first_run_time(config: ScheduleConfig, max_bytes: int, now
     if config.job is not None:
         check_jobs([config._build_job("", config.message)], max_bytes)
     if _get_limit_options(config) != _NO_LIMIT_OPTIONS and not (config.job and config.job.limit):
-        raise InvalidArgument("limit_share and limit_count need a job with a limit")
+        raise InvalidArgument(
+            "limit_share, limit_count and the other limit_ fields need a job with a limit"
+        )
     if (config.misfire_grace_ms > 0) != (config.misfire_policy == "within"):
         raise InvalidArgument("misfire_grace and misfire_policy 'within' must be used together")
     first_run_at = next_run_after(config, now)

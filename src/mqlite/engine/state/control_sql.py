@@ -88,7 +88,10 @@ def is_held(job: str) -> str:
 
 def override_column(column: str, key: str) -> str:
     """Returns SQL for a column of a key's override, which is NULL without one."""
-    return f"(SELECT o.{column} FROM mqlite_limit_overrides AS o WHERE o.limit_key = {key})"
+    value = f"o.{column}"
+    if column in ("quota", "share_concurrency"):
+        value = f"coalesce((SELECT w.{column} FROM mqlite_quota_overrides AS w WHERE w.limit_key = o.limit_key), 0)"
+    return f"(SELECT {value} FROM mqlite_limit_overrides AS o WHERE o.limit_key = {key})"
 
 
 def paused_until(key: str) -> str:
@@ -104,10 +107,20 @@ def has_bypassed_control(message: str) -> str:
            AND slot.{markers.IGNORES_OVERRIDE}) IS NOT NULL)"""
 
 
+def _any_weight(key: str) -> str:
+    return f"""(SELECT c.seq FROM mqlite_job_costs AS c WHERE c.limit_key BETWEEN {key} AND {key} ORDER BY c.limit_key LIMIT 1),
+        (SELECT {override_column("rate", "w.limit_key")} FROM mqlite_quota_overrides AS w WHERE w.limit_key = {key})"""
+
+
+def is_weighted(key: str) -> str:
+    return f"coalesce({_any_weight(key)}) IS NOT NULL"
+
+
 def has_shares(key: str) -> str:
     """Returns the condition that a key's waiting jobs take turns; see `limits/shares.py`. The range
     and its order keep the planner on the index even if one other key has all rows."""
     return f"""coalesce(
         (SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = {key} ORDER BY t.queue_id LIMIT 1),
         (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key BETWEEN {key} AND {key} AND o.share <> ''
-          ORDER BY o.limit_key LIMIT 1)) IS NOT NULL"""
+          ORDER BY o.limit_key LIMIT 1),
+        {_any_weight(key)}) IS NOT NULL"""

@@ -18,6 +18,7 @@ _TASK_IS_PAUSED: Final = control_sql.task_is_paused(no_text_index("mqlite_jobs.s
 """With the plain column, SQLite scans the paused tasks in a RETURNING clause."""
 _PAUSED_DIGEST: Final = control_sql.paused_digest(no_index("mqlite_jobs.seq"))
 _HAS_SHARES: Final = control_sql.has_shares(no_text_index("mqlite_jobs.limit_key"))
+MARK_MISSED: Final = Sql.write(f"UPDATE mqlite_jobs SET missed = 1 WHERE {in_list('seq')}")
 SET_PHASE_WHEN_DUE: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET phase = CASE WHEN waiting_for > 0 THEN 'blocked'

@@ -34,6 +34,7 @@ NoteKind = Literal[
     "workflow",
     "deleted_errors",
     "result_mismatch",
+    "limit_pauses",
     OperatorNoteKind,
     LinkKind,
 ]

@@ -6,6 +6,9 @@ three slots if it allows 3 jobs at a time, or 3 attempts per minute.
 
 A *standby* is a job whose message is active although it has no slot; see `standbys.py`. The column
 `standby` means "decide which job gets the slot before claiming this message".
+
+A key is *weighted* while a job or its override has a `quota` or a `share_concurrency`, the *cap*. Its
+slots are then not interchangeable, so `weighted_admission.py` chooses who gets them.
 """
 
 from typing import TYPE_CHECKING
@@ -16,6 +19,7 @@ if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
         "admission",
+        "costs",
         "entry_positions",
         "job_limits",
         "limit_options",
@@ -26,4 +30,6 @@ if not TYPE_CHECKING:
         "standbys",
         "starts",
         "used_rates",
+        "weighted_admission",
+        "weighted_turns",
     )

@@ -25,7 +25,13 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import starmap
 
 from mqlite.engine.state import follow_ups
-from mqlite.engine.state.limits import share_arrivals, shares, slot_changes, slot_queries
+from mqlite.engine.state.limits import (
+    share_arrivals,
+    shares,
+    slot_changes,
+    slot_queries,
+    weighted_admission,
+)
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.steps import (
     IN_APP_TRANSACTION,
@@ -64,17 +70,18 @@ def assign_slots(
     if names_with_shares:
         arrivals, _ = yield from shares.update(names_with_shares, [*newly_due_seqs, *changed_seqs])
     yield from _fill_free_slots(keys, newly_due_seqs)
+    plain_keys = [key for key in keys if not key.is_weighted]
 
     # Move slots from unstarted holders to waiting jobs of higher priority. A claim omits this step,
     # which could take the slots from the very jobs that its worker is about to start.
     if not claiming_queue_id:
-        while keys_with_freed_slots := (yield from _revoke_for_higher_priority(keys)):
+        while keys_with_freed_slots := (yield from _revoke_for_higher_priority(plain_keys)):
             yield from _fill_free_slots(keys_with_freed_slots, newly_due_seqs)
     if arrivals:
         keys_with_displaced = yield from share_arrivals.take_turns(keys, arrivals, newly_due_seqs)
         yield from _fill_free_slots(keys_with_displaced, newly_due_seqs)
 
-    multi_queue_keys = [key for key in keys if key.next_waiting_job and key.spans_queues]
+    multi_queue_keys = [key for key in plain_keys if key.next_waiting_job and key.spans_queues]
     yield from _offer_slots_to_other_queues(multi_queue_keys, newly_due_seqs, claiming_queue_id)
 
     # If a job was skipped, record a follow-up that calls this function again for its key shortly.
@@ -86,12 +93,16 @@ def assign_slots(
 def _fill_free_slots(
     keys: Sequence[LimitKeyState], newly_due_seqs: Collection[int]
 ) -> OperationSteps[None]:
-    """Gives the free slots to the waiting jobs. Afterwards, each key's `next_waiting_job` is the
-    first job that is still waiting.
+    """Gives the free slots to the waiting jobs. Afterwards, a key's `next_waiting_job` is the
+    first job that is still waiting, unless the key is weighted.
 
     If `give_slots` has to skip a job, that job's slot stays free. The next round of the loop then
     offers the slot to a later job.
     """
+    for key in keys:
+        if key.is_weighted:
+            yield from weighted_admission.assign(key, newly_due_seqs)
+    keys = [key for key in keys if not key.is_weighted]
     while rows_to_read := _count_rows_to_read(keys):
         row_lists: list[list[Row]] = [
             [job] for key in rows_to_read if (job := key.only_waiting_job)

@@ -1,4 +1,4 @@
-"""Stores the `share` and `count` of a job's limit, for as long as the job."""
+"""Stores the options of a job's limit that `mqlite_jobs` has no columns for, for as long as the job."""
 
 from __future__ import annotations
 
@@ -7,9 +7,16 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mqlite.engine import markers
-from mqlite.engine.state.limits import admission, shares, used_rates
-from mqlite.engine.statements import Sql, in_list
-from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, TransactionPlan, operation
+from mqlite.engine.state.limits import admission, shares, used_rates, weighted_turns
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
+from mqlite.engine.steps import (
+    ExecuteMany,
+    OperationSteps,
+    Statement,
+    TransactionPlan,
+    fetch,
+    operation,
+)
 from mqlite.types.jobs import OutJob
 
 _ROWS_PER_SWEEP: Final = 500
@@ -19,13 +26,24 @@ INSERT: Final = Sql.insert("""
     VALUES (:seq, :limit_key, :share, :counts_starts, 0)
 """)
 MOVE: Final = Sql.write("UPDATE mqlite_job_limits SET seq = ? WHERE seq = ?")
-DELETE: Final = Sql.write(f"DELETE FROM mqlite_job_limits WHERE {in_list('seq')}")
+DELETE: Final = Sql.write(f"""
+    DELETE FROM mqlite_job_limits WHERE {in_list("seq")}
+    RETURNING (SELECT c.seq FROM mqlite_job_costs AS c WHERE c.seq = {no_index("mqlite_job_limits.seq")})
+""")
+INSERT_COSTS: Final = Sql.insert(
+    "INSERT INTO mqlite_job_costs (seq, limit_key, quota, cost, share_concurrency) VALUES (?, ?, ?, ?, ?)"
+)
+REPLACE_COST: Final = Sql.write(
+    f"UPDATE mqlite_job_costs SET quota = ?, cost = ? WHERE seq = ? AND {no_text_index('limit_key')} = ? AND quota > 0"
+)
+MOVE_COSTS: Final = Sql.write("UPDATE mqlite_job_costs SET seq = ? WHERE seq = ?")
+DELETE_COSTS: Final = Sql.write(f"DELETE FROM mqlite_job_costs WHERE {in_list('seq')}")
 SELECT_CHUNK: Final = {
     table: Sql.no_lock(f"""
     SELECT seq, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq AND j.{markers.HAS_RETENTION})
       FROM {table} AS own WHERE seq > ? ORDER BY own.seq LIMIT {_ROWS_PER_SWEEP}
     """)
-    for table in ("mqlite_job_limits", "mqlite_share_jobs")
+    for table in ("mqlite_job_limits", "mqlite_share_jobs", "mqlite_job_costs")
 }
 
 
@@ -41,13 +59,30 @@ def store(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
         if (limit := job.limit) and limit.has_options
     ]:
         yield ExecuteMany(INSERT, rows)
+    if rows := [
+        (seq, limit.key, limit.quota, limit.cost, limit.share_concurrency)
+        for seq, job in jobs_by_seq.items()
+        if (limit := job.limit) and limit._is_weighted
+    ]:
+        yield ExecuteMany(INSERT_COSTS, rows)
+
+
+def replace_costs(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
+    """Gives stored jobs the costs of their debounced duplicates."""
+    if rows := [
+        (limit.quota, limit.cost, seq, limit.key)
+        for seq, job in jobs_by_seq.items()
+        if (limit := job.limit) and limit.quota
+    ]:
+        yield ExecuteMany(REPLACE_COST, rows)
 
 
 def delete(seqs: Sequence[int]) -> OperationSteps[None]:
     """Deletes the options of deleted jobs, and any entries in shares that they have left behind."""
     if seqs:
-        yield ExecuteMany(DELETE, [(json.dumps(seqs),)])
-        entries = yield Statement(shares.SELECT_ENTRIES, (json.dumps(seqs),))
+        if any(seq for (seq,) in (yield Statement(DELETE, (json.dumps(seqs),)))):
+            yield ExecuteMany(DELETE_COSTS, [(json.dumps(seqs),)])
+        entries = yield from fetch(shares.Entry, shares.SELECT_ENTRIES, json.dumps(seqs))
         yield from admission.assign_slots((entry.limit_key for entry in entries), changed_seqs=seqs)
 
 
@@ -59,11 +94,16 @@ def clean_up() -> TransactionPlan[None]:
             pass
     while (yield from used_rates.forget_used_rates().run()):
         pass
+    after_key = ""
+    while after_key := (yield from weighted_turns.forget_idle_clocks(after_key).run()):
+        pass
 
 
 @operation(try_without_write_lock=True)
 def _delete_orphaned_options(table: str, after_seq: int) -> OperationSteps[int]:
     """Returns where to continue, or 0 at the end."""
     rows = yield Statement(SELECT_CHUNK[table], (after_seq,))
-    yield from delete([seq for seq, job_seq in rows if job_seq is None])
+    if orphans := [seq for seq, job_seq in rows if job_seq is None]:
+        yield ExecuteMany(DELETE_COSTS, [(json.dumps(orphans),)])  # Version 0.7 leaves only these.
+        yield from delete(orphans)
     return max(seq for seq, _ in rows) if len(rows) == _ROWS_PER_SWEEP else 0

@@ -17,7 +17,7 @@ from itertools import starmap
 from typing import Final, NamedTuple
 
 from mqlite.engine import lookups
-from mqlite.engine.state.limits import shares, slot_changes, slot_queries
+from mqlite.engine.state.limits import shares, slot_changes, slot_queries, weighted_admission
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob
 from mqlite.engine.statements import Sql, no_text_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement
@@ -71,7 +71,11 @@ def take_turns(
         has_changed = False
         for priority, count_by_share in wanted.items():
             rivals = [job for job in holders if job.priority == priority]
-            if moves := _even_out(rivals, count_by_share):
+            if key.is_weighted:
+                has_changed |= yield from weighted_admission.displace_for_arrivals(
+                    key, priority, count_by_share, newly_due_seqs
+                )
+            elif moves := _even_out(rivals, count_by_share):
                 has_changed |= yield from _move_slots(key, moves, newly_due_seqs)
         if has_changed:
             changed.append(key)

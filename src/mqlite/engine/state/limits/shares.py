@@ -59,7 +59,9 @@ DELETE_ENTRIES: Final = Sql.write(f"DELETE FROM mqlite_share_jobs WHERE {in_list
 SELECT_TURN_RANGE: Final = Sql.no_lock(
     f"""
     SELECT (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn LIMIT 1),
-           (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn DESC LIMIT 1)
+           (SELECT turn FROM mqlite_share_turns WHERE {_IN_ROTATION} ORDER BY turn DESC LIMIT 1),
+           {control_sql.is_weighted(":limit_key")},
+           (SELECT k.turn FROM mqlite_share_clocks AS k WHERE k.limit_key = :limit_key AND k.priority = :priority)
 """
 )
 _INSERT_TURN: Final = """
@@ -68,6 +70,15 @@ _INSERT_TURN: Final = """
     ON CONFLICT (share, limit_key, queue_id, priority) DO"""
 ADD_TURN: Final = Sql.insert(f"{_INSERT_TURN} NOTHING")
 SET_TURN: Final = Sql.insert(f"{_INSERT_TURN} UPDATE SET turn = excluded.turn")
+ADD_TURN_BY_COST: Final = Sql.write("""
+    INSERT INTO mqlite_share_turns (limit_key, queue_id, priority, share, turn)
+    VALUES (:limit_key, :queue_id, :priority, :share, coalesce(
+        (SELECT t.turn FROM mqlite_share_turns AS t
+          WHERE t.share = :share AND t.limit_key = :limit_key AND t.queue_id = 0 AND t.priority = :priority),
+        :clock + coalesce((SELECT nullif(c.cost, 0) FROM mqlite_job_costs AS c WHERE c.seq = :seq), 1)))
+    ON CONFLICT (share, limit_key, queue_id, priority) DO NOTHING
+""")
+"""A share of a weighted key has the same turn in all queues; see `weighted_turns.py`."""
 DELETE_TURN: Final = Sql.write(
     f"DELETE FROM mqlite_share_turns WHERE {_IN_ROTATION} AND share = :share"
 )
@@ -108,7 +119,7 @@ class Entry(NamedTuple):
     share: str
 
 
-class _Share(NamedTuple):
+class Share(NamedTuple):
     """A share as a member of one rotation."""
 
     limit_key: str
@@ -121,9 +132,9 @@ class _Share(NamedTuple):
         return self.limit_key, self.queue_id, self.priority
 
 
-def _shares_of(entries: Sequence[Entry]) -> list[_Share]:
+def _shares_of(entries: Sequence[Entry]) -> list[Share]:
     return [
-        _Share(entry.limit_key, queue, entry.priority, entry.share)
+        Share(entry.limit_key, queue, entry.priority, entry.share)
         for entry in entries
         for queue in (_ALL_QUEUES, entry.queue_id)
     ]
@@ -154,17 +165,21 @@ def update(keys: Collection[str], seqs: Collection[int]) -> OperationSteps[Entry
         yield ExecuteMany(DELETE_ENTRIES, [(json.dumps([row.seq for row in removed]),)])
     if added := sorted(current - stored):
         yield ExecuteMany(INSERT_ENTRY, [INSERT_ENTRY.bind(**entry._asdict()) for entry in added])
-        yield from _write_turns(ADD_TURN, [*dict.fromkeys(_shares_of(added))])
+        first_seqs: dict[Share, int] = {}
+        for entry in added:
+            for share in _shares_of([entry]):
+                first_seqs.setdefault(share, entry.seq)
+        yield from _write_turns(ADD_TURN, [*first_seqs], first_seqs=first_seqs)
     yield from drop_empty(removed)
     return EntryChanges(added, removed)
 
 
 def drop_empty(entries: Sequence[Entry]) -> OperationSteps[None]:
     """Takes the shares of these entries out of the rotations in which they have no waiting job."""
-    yield from _read_oldest(sorted({*_shares_of(entries)}, key=lambda each: each.queue_id), 1)
+    yield from read_oldest(sorted({*_shares_of(entries)}, key=lambda each: each.queue_id), 1)
 
 
-def _read_oldest(shares: Sequence[_Share], depth: int) -> OperationSteps[dict[_Share, list[int]]]:
+def read_oldest(shares: Sequence[Share], depth: int) -> OperationSteps[dict[Share, list[int]]]:
     """Returns each share's oldest entries. A share without any leaves its rotation."""
     selects = tuple(
         bind(
@@ -182,9 +197,14 @@ def _read_oldest(shares: Sequence[_Share], depth: int) -> OperationSteps[dict[_S
 
 
 def _write_turns(
-    sql: Sql, shares: Sequence[_Share], *, to_front: bool = False
+    sql: Sql,
+    shares: Sequence[Share],
+    *,
+    to_front: bool = False,
+    first_seqs: Mapping[Share, int] | None = None,
 ) -> OperationSteps[None]:
-    """Puts each share in turn at the end of its rotation, or at the front."""
+    """Puts each share in turn at the end of its rotation, or at the front. Arriving shares come
+    with their first jobs, by whose costs a weighted key places them instead."""
     rotations = [*{share.rotation for share in shares}]
     ranges = yield from select_each(
         SELECT_TURN_RANGE,
@@ -193,9 +213,22 @@ def _write_turns(
             for key, queue_id, priority in rotations
         ],
     )
+    clocks = {
+        rotation: (first or 1) - 1 if clock is None else clock
+        for rotation, [(first, _, is_weighted, clock)] in zip(rotations, ranges, strict=True)
+        if is_weighted
+    }
+    if first_seqs and clocks:
+        rows = [
+            ADD_TURN_BY_COST.bind(clock=clocks[share.rotation], seq=seq, **share._asdict())
+            for share, seq in first_seqs.items()
+            if share.rotation in clocks
+        ]
+        yield ExecuteMany(ADD_TURN_BY_COST, rows)
+        shares = [share for share in shares if share.rotation not in clocks]
     turns = {
         rotation: count((first or 0) - 1, -1) if to_front else count((last or 0) + 1)
-        for rotation, [(first, last)] in zip(rotations, ranges, strict=True)
+        for rotation, [(first, last, *_)] in zip(rotations, ranges, strict=True)
     }
     if turn_by_share := {share: next(turns[share.rotation]) for share in shares}:
         yield ExecuteMany(
@@ -229,13 +262,13 @@ def reorder(key: str, oldest: list[Row], queue_id: int = _ALL_QUEUES) -> Operati
 
 def _read_in_turns(key: str, queue_id: int, size: int) -> OperationSteps[list[int]]:
     """Returns the next `size` entries, reading deeper only into the shares that need it."""
-    shares = [_Share(*row) for row in (yield Statement(SELECT_NEXT_SHARES, (key, queue_id, size)))]
+    shares = [Share(*row) for row in (yield Statement(SELECT_NEXT_SHARES, (key, queue_id, size)))]
     seqs: list[int] = []
     for priority in dict.fromkeys(share.priority for share in shares):
         rotation, depth = [share for share in shares if share.priority == priority], 0
         while rotation and len(seqs) < size:
             start, depth = depth, max(2 * depth, depth + 1, (size - len(seqs)) // len(rotation))
-            oldest = yield from _read_oldest(rotation, depth)
+            oldest = yield from read_oldest(rotation, depth)
             for rank in range(start, depth):
                 rotation = [share for share in rotation if len(oldest[share]) > rank]
                 seqs += [oldest[share][rank] for share in rotation]
@@ -264,7 +297,11 @@ def end_turns(key: str, admitted: Sequence[int]) -> OperationSteps[None]:
     """Takes the jobs that have just got slots, in that order, and moves their shares to the end."""
     yield from _move_shares_of(admitted, to_front=False)
     yield from update([key], admitted)
-    # Among equal positions a claim takes the oldest job, which would favour the largest backlog.
+    yield from order_holders(key, admitted)
+
+
+def order_holders(key: str, admitted: Sequence[int]) -> OperationSteps[None]:
+    """Among equal positions a claim takes the oldest job, which would favour the largest backlog."""
     holders = yield Statement(SELECT_NEWEST_HOLDERS, (key, len(admitted) + 1))
     last: dict[tuple[int, int], tuple[int, int]] = {}
     locked, moves = {*admitted}, []

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine import markers
@@ -107,12 +107,15 @@ def _lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, _LockedMessa
 
 
 def give_slots(
-    chosen: Sequence[tuple[LimitKeyState, WaitingJob]], keep_position_seqs: Collection[int]
+    chosen: Sequence[tuple[LimitKeyState, WaitingJob]],
+    keep_position_seqs: Collection[int],
+    reservations_ms: Mapping[int, int] | None = None,
 ) -> OperationSteps[None]:
     """Gives each job in `chosen` a slot of its limit key, and makes its message active.
 
     A job gets no slot if another transaction has locked its message. The jobs in
-    `keep_position_seqs` keep their positions in their queues.
+    `keep_position_seqs` keep their positions in their queues. For a weighted key, the caller chooses
+    the reservations and ends the turns.
     """
     delivery_count_by_seq = yield from activate_messages(
         chosen, keep_position_seqs, as_standbys=False
@@ -124,11 +127,14 @@ def give_slots(
         if job.seq not in delivery_count_by_seq:
             continue  # another transaction has locked the message
         key.add_holder(job.priority)
-        if key.has_shares:
+        if key.has_shares and not key.is_weighted:
             seqs_by_shared_key[key.name].append(job.seq)
         attempts = delivery_count_by_seq[job.seq]
         is_reserved = job.missed_claim != _TURN_UNUSED and (job.missed_claim or key.has_shares)
-        reserved_until = now + SLOT_RESERVATION_MS if is_reserved else 0
+        reserved_ms = SLOT_RESERVATION_MS if is_reserved else 0
+        if reservations_ms:
+            reserved_ms = reservations_ms[job.seq]
+        reserved_until = reserved_ms and now + reserved_ms
         per_ms = job.per_ms
         if key.override:
             per_ms = key.override.period_ms(per_ms)
@@ -243,7 +249,7 @@ def revoke_slots(
             yield ExecuteMany(DEFER, [(seqs_json,)])
         yield mark_waiting(seqs_json, reserve_next_slot=False)
         yield ExecuteMany(DELETE_SLOTS, [(seqs_json,)])
-        shared_keys = {key.name for key, _ in holders if key.has_shares}
+        shared_keys = {key.name for key, _ in holders if key.has_shares and not key.is_weighted}
         if shared_keys and make_standbys:
             unused = [job.seq for key, job in holders if key.has_shares and job.seq in revoked_seqs]
             yield ExecuteMany(
@@ -251,6 +257,13 @@ def revoke_slots(
             )
         yield from shares.give_turns_back(shared_keys, sorted(revoked_seqs, reverse=True))
     return [*dict.fromkeys(key for key, job in holders if job.seq in revoked_seqs)]
+
+
+def mark_asked_for(key: LimitKeyState, seqs: Sequence[int]) -> OperationSteps[None]:
+    """Records that a receiver has come for these waiting jobs in vain."""
+    messages = yield from _lock_messages(seqs)
+    key.skipped_seqs.update({*seqs} - messages.keys())
+    yield ExecuteMany(job_transitions.MARK_MISSED, [(json.dumps([*messages]),)])
 
 
 def set_standby_flag_if_active(seqs: Sequence[int]) -> OperationSteps[None]:

@@ -29,7 +29,7 @@ from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
 WAITING_COLUMNS: Final = "seq, queue_id, priority, concurrency, rate, per_ms, missed"
 _OVERRIDE_COLUMNS: Final = ", ".join(
     control_sql.override_column(column, ":key")
-    for column in ("concurrency", "rate", "per_ms", "paused_until")
+    for column in ("concurrency", "rate", "per_ms", "paused_until", "quota", "share_concurrency")
 )
 _DEFAULT_PERIOD_MS: Final = 60_000
 _FREE_WHILE_PAUSED: Final = -(2**62)
@@ -81,7 +81,7 @@ _NEXT_WAITING_JOB: Final = f"""
            (SELECT queue_id {_FROM_WAITING_JOBS} ORDER BY queue_id DESC LIMIT 1),
            (SELECT o.seq FROM mqlite_job_limits AS o WHERE o.limit_key BETWEEN :key AND :key AND o.counts_starts = 1
              ORDER BY o.limit_key LIMIT 1),
-           {control_sql.has_shares(":key")}
+           {control_sql.has_shares(":key")}, {control_sql.is_weighted(":key")}
       FROM (SELECT 1 AS one) AS always LEFT JOIN mqlite_jobs AS next_job
         ON next_job.seq = (SELECT seq {_FROM_WAITING_JOBS} ORDER BY priority DESC, seq LIMIT 1)
 """
@@ -94,8 +94,8 @@ SELECT_NEXT_WAITING_JOB: Final = Sql.no_lock(
     """,
 )
 """Selects a key's first waiting job, or NULLs. Two more columns hold the lowest and the highest queue id
-among all the key's waiting jobs, to show whether these are in several queues. The last two show
-whether any job of the key counts starts, and whether any has a share.
+among all the key's waiting jobs, to show whether these are in several queues. The last three show
+whether any job of the key counts starts, whether its jobs take turns, and whether it is weighted.
 
 To save round trips, the PostgreSQL version reads ahead if a job waits. It adds the columns of
 `SELECT_USAGE`, and the `seq` of the second waiting job.
@@ -190,16 +190,26 @@ class UnstartedJob(NamedTuple):
 
 
 class Override(NamedTuple):
-    """A row of `mqlite_limit_overrides`."""
+    """What `set_limit` has stored for a key."""
 
     concurrency: int = 0
     rate: int = 0
     per_ms: int = 0
     paused_until: int = 0
+    quota: int = 0
+    share_concurrency: int = 0
+
+    @property
+    def needs_period(self) -> bool:
+        return bool(self.rate or self.quota)
+
+    @property
+    def is_weighted(self) -> bool:
+        return bool(self.quota or self.share_concurrency)
 
     def period_ms(self, own_period_ms: int) -> int:
         """Returns the period that applies to a job."""
-        return self.per_ms or own_period_ms or (_DEFAULT_PERIOD_MS if self.rate else 0)
+        return self.per_ms or own_period_ms or (_DEFAULT_PERIOD_MS if self.needs_period else 0)
 
 
 class _NextWaiting(NamedTuple):
@@ -209,6 +219,7 @@ class _NextWaiting(NamedTuple):
     queue_ids: tuple[int | None, int | None]
     counts_starts: bool
     has_shares: bool
+    is_weighted: bool
     read_ahead: list[Any]
     """On PostgreSQL, the row of `SELECT_USAGE`, and the `seq` of a second waiting job."""
 
@@ -216,8 +227,9 @@ class _NextWaiting(NamedTuple):
     def from_row(cls, row: Row) -> _NextWaiting:
         values = iter(row)
         job = WaitingJob(*islice(values, len(WaitingJob._fields)))
-        lowest, highest, starts, shares, *ahead = values
-        return cls(job if job.seq else None, (lowest, highest), bool(starts), bool(shares), ahead)
+        lowest, highest, starts, shares, weighted, *ahead = values
+        flags = bool(starts), bool(shares), bool(weighted)
+        return cls(job if job.seq else None, (lowest, highest), *flags, ahead)
 
 
 class LimitKeyState:
@@ -234,7 +246,9 @@ class LimitKeyState:
         queue_ids = {min_queue_id, max_queue_id, *waiting.queue_ids} - {None}
         self.name = name
         self.override = None if None in override else Override(*override)
-        self._now = now
+        self.now = now
+        self.is_paused = self.override is not None and self.override.paused_until > now
+        self.is_weighted = waiting.is_weighted
         self.has_shares = waiting.has_shares
         self.counts_starts = waiting.counts_starts
         self.started_seqs: set[int] = set()
@@ -259,15 +273,17 @@ class LimitKeyState:
     def free_slot_count(self, job: WaitingJob) -> int:
         """Returns how many slots are free under this job's limit and the key's override. The
         result is negative if more slots are in use than that limit allows."""
+        return _FREE_WHILE_PAUSED if self.is_paused else min(self.free_slot_counts(job))
+
+    def free_slot_counts(self, job: WaitingJob) -> tuple[int, int]:
+        """Returns what the concurrency allows, and what the rate does."""
         concurrency, rate = job.concurrency, job.rate
         if override := self.override:
-            if override.paused_until > self._now:
-                return _FREE_WHILE_PAUSED
             concurrency, rate = override.concurrency or concurrency, override.rate or rate
         unlimited = MAX_CONCURRENCY_OR_RATE
         free_by_rate = rate - self.slots_in_rate_period if rate else unlimited
         free_by_concurrency = (concurrency or unlimited) - self.occupied_slots
-        return min(free_by_concurrency, free_by_rate)
+        return free_by_concurrency, free_by_rate
 
     def jobs_that_fit(self, jobs: Sequence[WaitingJob]) -> Sequence[WaitingJob]:
         """Returns the longest prefix of `jobs` for which there are free slots."""
@@ -299,11 +315,19 @@ def select_each(sql: Sql, parameters: Sequence[Row]) -> OperationSteps[list[list
     return rows_per_run
 
 
+def lock_and_expire(names: Sequence[str], now: int) -> ExecuteMany:
+    return ExecuteMany(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
+
+
 def lock_limit_keys(names: Sequence[str]) -> OperationSteps[tuple[list[LimitKeyState], set[str]]]:
     """Locks the keys, and deletes their expired slots. Returns the state of each key that has a
     waiting job, and the names of all keys with shares."""
+    yield lock_and_expire(names, (yield GET_TIME))
+    return (yield from read_limit_keys(names))
+
+
+def read_limit_keys(names: Sequence[str]) -> OperationSteps[tuple[list[LimitKeyState], set[str]]]:
     now: int = yield GET_TIME
-    yield ExecuteMany(DELETE_EXPIRED_SLOTS, [(json.dumps(names), now)])
     row_lists = yield tuple(bind(SELECT_NEXT_WAITING_JOB, key=name) for name in names)
     row_by_name = {
         name: _NextWaiting.from_row(row) for name, [row] in zip(names, row_lists, strict=True)

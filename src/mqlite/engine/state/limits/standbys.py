@@ -23,14 +23,32 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import follow_ups
-from mqlite.engine.state.limits import admission, shares, slot_changes, slot_queries
+from mqlite.engine.state.limits import (
+    admission,
+    shares,
+    slot_changes,
+    slot_queries,
+    weighted_admission,
+)
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.statements import Sql, in_list
-from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement
+from mqlite.engine.steps import (
+    GET_TIME,
+    ExecuteMany,
+    GetQueueById,
+    OperationSteps,
+    ResolveName,
+    Statement,
+)
 
 SELECT_LIMIT_KEYS: Final = Sql.no_lock(
     f"SELECT seq, limit_key, phase FROM mqlite_jobs WHERE {in_list('seq')}"
 )
+SELECT_KEYS_AND_EXPIRIES: Final = Sql.no_lock(f"""
+    SELECT limit_key, phase, (SELECT s.free_at FROM mqlite_slots AS s
+                               WHERE s.limit_key = j.limit_key AND s.free_at > 0 ORDER BY s.limit_key, s.free_at LIMIT 1)
+      FROM mqlite_jobs AS j WHERE {in_list("seq")}
+""")
 
 
 class Claimant(NamedTuple):
@@ -65,9 +83,20 @@ def reassign_slots(
     (hidden from claims). Other waiting jobs with the same limit keys may get slots too.
     """
     now: int = yield GET_TIME
-    keys, has_waiting_job = yield from _lock_limit_keys_of(flagged_seqs)
+    keys, has_waiting_job, freed = yield from _lock_limit_keys_of(flagged_seqs)
+    if weighted := [key for key in keys if key.is_weighted]:
+        claim = weighted_admission.Claim(
+            queue.id, max_messages, (yield from _rank(queue, claimant))
+        )
+        for key in weighted:
+            if has_waiting_job or key.name in freed or (key.spans_queues and claim.ranks):
+                yield from weighted_admission.assign(key, claim=claim)
+        skipping = [key.name for key in weighted if key.skipped_seqs]
+        yield from follow_ups.record_retry(follow_ups.ASSIGN_SLOTS, skipping)
+        keys = [key for key in keys if not key.is_weighted]
     # A job that counts starts has the flag even if no other queue competes with it.
-    if not has_waiting_job and all(key.counts_starts and not key.spans_queues for key in keys):
+    may_wait = has_waiting_job or any(key.spans_queues for key in weighted)
+    if not may_wait and all(key.counts_starts and not key.spans_queues for key in keys):
         yield slot_changes.set_standby_flag(json.dumps(flagged_seqs), on=False)
         return
     # Slots that time has just freed go to the shares in turn, not to the queue that asks first.
@@ -80,8 +109,10 @@ def reassign_slots(
         and key.free_slot_count(key.next_waiting_job) > 0
     ]:
         yield from admission.assign_slots(unassigned, claiming_queue_id=queue.id)
-        keys, _ = yield from _lock_limit_keys_of(flagged_seqs)
-    keys = [key for key in keys if key.spans_queues or not key.counts_starts]
+        keys, _, _ = yield from _lock_limit_keys_of(flagged_seqs)
+    keys = [
+        key for key in keys if not key.is_weighted and (key.spans_queues or not key.counts_starts)
+    ]
 
     # For each key, choose the queue whose jobs should get the slots. The first waiting jobs of that
     # queue are the *candidates*.
@@ -110,13 +141,27 @@ def reassign_slots(
     yield from _schedule_later_assignments(unstarted_by_key, key_names_still_waiting, now)
 
 
-def _lock_limit_keys_of(seqs: Sequence[int]) -> OperationSteps[tuple[list[LimitKeyState], bool]]:
-    """Locks the limit keys of these jobs. Returns the state of each key that has a waiting job, and
-    whether any of these jobs is waiting itself."""
-    rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
-    key_names = sorted({limit_key for _, limit_key, _ in rows})
-    keys, _ = yield from slot_queries.lock_limit_keys(key_names)
-    return keys, any(phase == "limited" for _, _, phase in rows)
+def _lock_limit_keys_of(
+    seqs: Sequence[int],
+) -> OperationSteps[tuple[list[LimitKeyState], bool, set[str]]]:
+    """Locks the limit keys of these jobs. Returns the state of each key that has a waiting job,
+    whether any of these jobs is waiting itself, and the keys whose expired slots this has freed."""
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_KEYS_AND_EXPIRIES, (json.dumps(seqs),))
+    keys, _ = yield from slot_queries.lock_limit_keys(sorted({name for name, _, _ in rows}))
+    freed = {name for name, _, free_at in rows if free_at and free_at <= now}
+    return keys, any(phase == "limited" for _, phase, _ in rows), freed
+
+
+def _rank(own_queue: Queue, claimant: Claimant) -> OperationSteps[dict[int, int]]:
+    """Returns `Claim.ranks`."""
+    ranks = {}
+    if claimant.strict_order and own_queue.name in claimant.queues:
+        for rank, name in enumerate(claimant.queues, -claimant.queues.index(own_queue.name)):
+            queue = yield ResolveName(name)
+            if rank and isinstance(queue, Queue) and not queue.is_delivery_paused:
+                ranks[queue.id] = rank
+    return ranks
 
 
 def _choose_target_queues(

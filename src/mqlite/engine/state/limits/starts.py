@@ -14,15 +14,16 @@ from collections.abc import Collection
 from typing import Final
 
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
-from mqlite.engine.state.limits import slot_changes, used_rates
-from mqlite.engine.statements import Sql, in_list
+from mqlite.engine.state import control_sql
+from mqlite.engine.state.limits import costs, slot_changes, used_rates
+from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 _OF_HOLDERS: Final = f"{in_list('seq')} AND seq IS NOT NULL"
 INSERT_STARTS: Final = Sql.write(f"""
     INSERT INTO mqlite_slots (limit_key, attempts, per_ms, free_at)
     SELECT limit_key, attempts, per_ms, ? + per_ms FROM mqlite_slots AS held WHERE {_OF_HOLDERS}
-    RETURNING {used_rates.COUNTED_COLUMNS}
+    RETURNING {used_rates.COUNTED_COLUMNS}, {control_sql.is_weighted(no_text_index("mqlite_slots.limit_key"))}
 """)
 CLEAR_PERIODS: Final = Sql.write(f"UPDATE mqlite_slots SET per_ms = 0 WHERE {_OF_HOLDERS}")
 MARK_STARTED: Final = Sql.write(f"""
@@ -39,7 +40,9 @@ def record(met: Collection[int], claimed: Collection[int]) -> OperationSteps[Non
         return
     seqs_json = json.dumps(seqs)
     if rows := (yield Statement(INSERT_STARTS, ((yield GET_TIME), seqs_json))):
+        if any(is_weighted for *_, is_weighted in rows):
+            yield from costs.move_to_starts(seqs_json, rows)
         yield ExecuteMany(CLEAR_PERIODS, [(seqs_json,)])
         yield ExecuteMany(MARK_STARTED, [(seqs_json,)])
         yield WorkDue(LIMIT_SLOT_DUE, min(free_at for free_at, *_ in rows))
-        yield from used_rates.remember_if_overridden(rows, seqs)
+        yield from used_rates.remember_if_overridden([row[:-1] for row in rows], seqs)

@@ -1,0 +1,299 @@
+"""Chooses the jobs that get the slots of a weighted key.
+
+The jobs are considered in turn. One that does not fit may displace unstarted jobs. Otherwise it is
+passed over if its share is at its cap, and else the others wait behind it, so that it cannot starve.
+
+With several queues, others must not wait for a job that no worker would start. So a job saves room,
+or takes it from another queue, only once a receiver has *asked* for it. To find that out, its queue
+gets a standby. That queue is then passed over until a claim meets the standby.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from mqlite.engine.state import follow_ups
+from mqlite.engine.state.limits import costs, shares, slot_changes, slot_queries
+from mqlite.engine.state.limits.costs import Candidate, Holder, Usage
+from mqlite.engine.state.limits.slot_changes import SLOT_RESERVATION_MS
+from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob
+from mqlite.engine.state.limits.weighted_turns import ReadAgain, Turns
+from mqlite.engine.statements import Sql, in_list, no_text_index
+from mqlite.engine.steps import OperationSteps, Statement, fetch
+
+_FIRST_PAGE_SIZE: Final = 16
+_MAX_RESERVATION_MS: Final = 60_000
+
+SELECT_QUEUES_OF_ACTIVE: Final = Sql.no_lock(
+    f"SELECT queue_id FROM mqlite_messages WHERE {in_list('seq')} AND {no_text_index('state')} = 'active'"
+)
+
+
+class Claim(NamedTuple):
+    queue_id: int = 0
+    max_messages: int = 0
+    ranks: Mapping[int, int] = {}
+    """For a worker with a strict order, each queue's place relative to the claimed one."""
+
+    def rank(self, queue_id: int) -> int:
+        return self.ranks.get(queue_id, 0)
+
+    def asks_for(self, queue_id: int) -> bool:
+        return queue_id == self.queue_id or self.rank(queue_id) < 0
+
+
+_NO_CLAIM: Final = Claim()
+
+
+class _Plan:
+    def __init__(
+        self, key: LimitKeyState, claim: Claim, holders: Sequence[Holder], page_size: int
+    ) -> None:
+        self._key = key
+        self._claim = claim
+        self._usage = Usage(key)
+        self._holders = dict.fromkeys(each for each in holders if each.seq not in key.skipped_seqs)
+        self._ready_counts = Counter(each.queue_id for each in holders)
+        self._busy_queues = {each.queue_id for each in holders if each.reserved_until_ms <= key.now}
+        """The queues that leave slots unused."""
+        self.turns = Turns(key, self._usage, page_size)
+        self.admitted: list[Candidate] = []
+        self.revoked: list[Holder] = []
+        self.still_wanted: list[Candidate] = []
+        """The jobs without a slot that a receiver has asked for."""
+        self.standby_queues: set[int] = set()
+        self.saving_queue = 0
+        """The queue of the job behind which all others wait."""
+
+    def make(self, queues: Collection[int], top_priority: int) -> OperationSteps[None]:
+        key, usage, turns = self._key, self._usage, self.turns
+        contested = {
+            each.share
+            for each in self._holders
+            if each.priority < top_priority or len(queues) > (each.queue_id in queues)
+        }
+        yield from turns.read({queue: self._claim.rank(queue) for queue in queues}, contested)
+        while candidate := (yield from turns.peek()):
+            if usage.find_bound(candidate):
+                for holder in usage.make_room(candidate, self._find_revocable(candidate)):
+                    del self._holders[holder]
+                    self._ready_counts[holder.queue_id] -= 1
+                    self.revoked.append(holder)
+            if not (bound := usage.find_bound(candidate)):
+                usage.count(candidate, 1)
+                self._ready_counts[candidate.job.queue_id] += 1
+                self.admitted.append(candidate)
+                turns.serve()
+            elif bound == "share_concurrency":
+                if key.spans_queues and self._is_capped_by_other_queue(candidate):
+                    self._wait_for_receiver(candidate)
+                turns.skip_line()
+            elif not (key.spans_queues and (bound == "quota" or self._ready_counts.total())):
+                return
+            elif self._wait_for_receiver(candidate):
+                self.saving_queue = candidate.job.queue_id
+                return
+            else:
+                turns.closed_queues.add(candidate.job.queue_id)
+
+    def _is_asked_for(self, candidate: Candidate) -> bool:
+        queue_id = candidate.job.queue_id
+        if self._claim.asks_for(queue_id):
+            return self._ready_counts[queue_id] < self._claim.max_messages
+        return candidate.job.missed_claim == 1 and queue_id not in self._busy_queues
+
+    def _wait_for_receiver(self, candidate: Candidate) -> bool:
+        """Returns whether one has asked for the job already."""
+        if is_asked_for := self._is_asked_for(candidate):
+            self.still_wanted.append(candidate)
+        else:
+            self.standby_queues.add(candidate.job.queue_id)
+        return is_asked_for
+
+    def _is_capped_by_other_queue(self, candidate: Candidate) -> bool:
+        queues = {each.queue_id for each in self._holders if each.share == candidate.share}
+        queues.update(each.job.queue_id for each in self.admitted if each.share == candidate.share)
+        return bool(queues - {candidate.job.queue_id})
+
+    def _find_revocable(self, candidate: Candidate) -> list[Holder]:
+        job, claim, is_asked_for = candidate.job, self._claim, self._is_asked_for(candidate)
+
+        def is_revocable(holder: Holder) -> bool:
+            if is_asked_for and holder.queue_id != job.queue_id:
+                if claim.rank(holder.queue_id) > claim.rank(job.queue_id):
+                    return True
+                if holder.reserved_until_ms <= self._key.now:
+                    return not claim.asks_for(holder.queue_id)
+            # A claim must not take the slots from the jobs that its worker is about to start.
+            return holder.priority < job.priority and not claim.queue_id
+
+        return [*filter(is_revocable, self._holders)]
+
+
+def assign(
+    key: LimitKeyState, newly_due_seqs: Collection[int] = (), claim: Claim = _NO_CLAIM
+) -> OperationSteps[None]:
+    """Takes a locked key that has a waiting job."""
+    if key.is_paused or not (first := key.next_waiting_job):
+        return
+    firsts, passed_over = [first], set()
+    if key.spans_queues:
+        firsts = [job for _, job in (yield from slot_queries.select_first_waiting_per_queue([key]))]
+        seqs = json.dumps([job.seq for job in firsts if not claim.asks_for(job.queue_id)])
+        passed_over = {*(yield from fetch(int, SELECT_QUEUES_OF_ACTIVE, seqs))}
+    yield from shares.update([key.name], [job.seq for job in firsts])
+    lowest = key.lowest_holder_priority
+    is_contested = lowest is not None and (key.spans_queues or first.priority > lowest)
+    holders = (yield from costs.read_holders(key)) if is_contested else []
+    queues, page_size = {job.queue_id for job in firsts} - passed_over, _FIRST_PAGE_SIZE
+    while True:
+        plan = _Plan(key, claim, holders, page_size)
+        try:
+            yield from plan.make(queues, first.priority)
+        except ReadAgain:
+            page_size = min(8 * page_size, 2**31)
+        else:
+            if (yield from _lock(key, plan.admitted, plan.revoked)):
+                break
+    yield from plan.turns.save()
+    asked_for = (each.job.seq for each in plan.admitted if claim.asks_for(each.job.queue_id))
+    yield from _move_slots(key, plan.admitted, plan.revoked, {*newly_due_seqs, *asked_for})
+    if plan.revoked:
+        yield from shares.give_turns_back([key.name], [each.seq for each in plan.revoked])
+    if key.spans_queues:
+        yield from _await_receivers(key, plan, claim)
+
+
+def _lock(
+    key: LimitKeyState, admitted: Sequence[Candidate], revoked: Sequence[Holder]
+) -> OperationSteps[bool]:
+    """The changes depend on each other, so none is made unless all messages can be locked."""
+    if not (seqs := {each.job.seq for each in admitted} | {each.seq for each in revoked}):
+        return True
+    rows = yield Statement(slot_queries.LOCK_DEFERRED_OR_ACTIVE, (json.dumps([*seqs]),))
+    states = {seq: state for seq, state, *_ in rows}
+    missing = seqs - states.keys() | {job.seq for job in revoked if states.get(job.seq) != "active"}
+    key.skipped_seqs |= missing
+    return not missing
+
+
+def _move_slots(
+    key: LimitKeyState,
+    admitted: Sequence[Candidate],
+    revoked: Sequence[Holder],
+    keep_position_seqs: Collection[int],
+) -> OperationSteps[None]:
+    if not admitted:
+        return
+    losers = [
+        (key, UnstartedJob(job.priority, -job.seq, job.queue_id, "", 0, 0)) for job in revoked
+    ]
+    yield from slot_changes.revoke_slots(losers, make_standbys=False)
+    reservations = {each.job.seq: _reservation_ms(each) for each in admitted}
+    chosen = [(key, each.job) for each in admitted]
+    yield from slot_changes.give_slots(chosen, keep_position_seqs, reservations)
+    yield from costs.charge(admitted)
+    yield from shares.update([key.name], [*reservations, *(each.seq for each in revoked)])
+    yield from shares.order_holders(key.name, [*reservations])
+
+
+def _reservation_ms(candidate: Candidate) -> int:
+    """Room that took long to save is not given away only because the job's worker is briefly busy."""
+    if candidate.job.missed_claim != 1:
+        return SLOT_RESERVATION_MS if candidate.share else 0
+    saved_ms = candidate.per_ms * candidate.cost // candidate.quota if candidate.quota else 0
+    return min(max(saved_ms, SLOT_RESERVATION_MS), _MAX_RESERVATION_MS)
+
+
+def _await_receivers(key: LimitKeyState, plan: _Plan, claim: Claim) -> OperationSteps[None]:
+    """Makes sure that each waiting queue is considered again: at a claim, or by a follow-up."""
+    if seqs := [each.job.seq for each in plan.still_wanted if each.job.missed_claim != 1]:
+        yield from slot_changes.mark_asked_for(key, seqs)
+    queues = (plan.standby_queues | {each.queue_id for each in plan.revoked}) - {plan.saving_queue}
+    firsts = [job for _, job in (yield from slot_queries.select_first_waiting_per_queue([key]))]
+    standbys = [(key, job) for job in firsts if job.queue_id in queues - {claim.queue_id}]
+    yield from slot_changes.activate_messages(standbys, (), as_standbys=True)
+    holders, waiting = (yield from costs.read_holders(key)), {job.queue_id for job in firsts}
+    # The flag lets a worker with a strict order notice a job in a queue that it prefers.
+    if seqs := [
+        each.seq
+        for each in holders
+        if waiting - {each.queue_id}
+        and not (each.has_standby_flag or claim.asks_for(each.queue_id))
+    ]:
+        yield from slot_changes.set_standby_flag_if_active(seqs)
+    due_times = set()
+    if claim.queue_id in queues:  # The claim itself would meet a standby that it made now.
+        due_times.add(key.now + (0 if plan.admitted else SLOT_RESERVATION_MS))
+    if plan.still_wanted:
+        due_times |= {
+            each.reserved_until_ms for each in holders if each.reserved_until_ms > key.now
+        }
+        # These jobs had no slots yet when the plan looked for slots to take.
+        if not all(map(_reservation_ms, plan.admitted)):
+            due_times.add(key.now + SLOT_RESERVATION_MS)
+    if due_times:
+        yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key.name], due_at_ms=min(due_times))
+
+
+def displace_for_arrivals(
+    key: LimitKeyState, priority: int, counts: Mapping[str, int], newly_due_seqs: Collection[int]
+) -> OperationSteps[bool]:
+    """Lets so many jobs of each share displace the unstarted jobs of the shares that have most, by
+    cost. Each frees at least its own cost, so it uses none of the room that a large job is saving.
+    Returns whether any has."""
+    if key.is_paused:
+        return False
+    holders, usage = defaultdict(list), Usage(key)
+    totals: Counter[str] = Counter()
+    for holder in (yield from costs.read_holders(key)):
+        if holder.priority == priority and holder.seq not in key.skipped_seqs:
+            holders[holder.share].append(holder)
+            totals[holder.share] += holder.cost
+    most = sum(map(len, holders.values()))
+    counts = {share: min(count, most) for share, count in counts.items()}
+    jobs = yield from shares.read_next_jobs(key.name, priority, counts)
+    lines: dict[str, list[Candidate]] = defaultdict(list)
+    found = yield from costs.read_candidates(key, (job.seq for job in jobs))
+    for candidate in sorted(found.values()):
+        lines[candidate.share].append(candidate)
+    admitted, revoked = [], []
+    while lines and (givers := [share for share, own in holders.items() if len(own) > 1]):
+        taker, giver = min(lines, key=totals.__getitem__), max(givers, key=totals.__getitem__)
+        candidate, *rest = lines.pop(taker)
+        yield from usage.read_for(candidate)
+        spare = totals[giver] - totals[taker] - candidate.cost
+        if losers := _exchange(usage, candidate, holders[giver], spare):
+            del holders[giver][: len(losers)]
+            totals[giver] -= sum(each.cost for each in losers)
+            totals[taker] += candidate.cost
+            admitted.append(candidate)
+            revoked += losers
+            if rest:
+                lines[taker] = rest
+    if not (admitted and (yield from _lock(key, admitted, revoked))):
+        return False
+    yield from _move_slots(key, admitted, revoked, newly_due_seqs)
+    return True
+
+
+def _exchange(
+    usage: Usage, candidate: Candidate, holders: Sequence[Holder], max_cost: int
+) -> Sequence[Holder]:
+    """Counts the job instead of the first holders, and returns those; or changes nothing."""
+    freed = count = 0
+    while freed < candidate.cost and count < len(holders):
+        freed, count = freed + holders[count].cost, count + 1
+    if not candidate.cost <= freed <= max_cost:
+        return ()
+    for holder in holders[:count]:
+        usage.count(holder, -1)
+    if not usage.find_bound(candidate):
+        usage.count(candidate, 1)
+        return holders[:count]
+    for holder in holders[:count]:
+        usage.count(holder, 1)
+    return ()
