@@ -94,6 +94,15 @@ def reassign_slots(
         skipping = [key.name for key in weighted if key.skipped_seqs]
         yield from follow_ups.record_retry(follow_ups.ASSIGN_SLOTS, skipping)
         keys = [key for key in keys if not key.is_weighted]
+    # Maintenance no longer finds the expired slots that the lock has deleted.
+    yield from admission.assign_slots(
+        (
+            key.name
+            for key in keys
+            if key.name in freed and key.counts_starts and not key.spans_queues
+        ),
+        claiming_queue_id=queue.id,
+    )
     # A job that counts starts has the flag even if no other queue competes with it.
     may_wait = has_waiting_job or any(key.spans_queues for key in weighted)
     if not may_wait and all(key.counts_starts and not key.spans_queues for key in keys):
