@@ -237,9 +237,8 @@ def _replace_override(
     yield ExecuteMany(DELETE_OVERRIDE, [(key,)])
     numbers = new._asdict()
     weights = numbers.pop("quota"), numbers.pop("share_concurrency")
-    if (
-        old.is_weighted or new.is_weighted or not any(old)
-    ):  # A reset by version 0.7 leaves this row.
+    # A reset by version 0.7 leaves this row behind, and a new override must not revive it.
+    if old.is_weighted or new.is_weighted or not any(old):
         yield ExecuteMany(DELETE_WEIGHTS, [(key,)])
     if new.is_weighted:
         yield ExecuteMany(INSERT_WEIGHTS, [(key, *weights)])

@@ -126,7 +126,7 @@ INSERT_LIMIT_OPTIONS: Final = Sql.write("""
 """)
 INSERT_COSTS: Final = Sql.write("""
     INSERT INTO mqlite_schedule_costs (id, quota, cost, share_concurrency)
-    SELECT id, ?, ?, ? FROM mqlite_schedules WHERE target = ? AND name = ?
+    SELECT id, :quota, :cost, :cap FROM mqlite_schedules WHERE target = :target AND name = :name
 """)
 DELETE_COSTS: Final = Sql.write("DELETE FROM mqlite_schedule_costs WHERE id = ?")
 DELETE_LIMIT_OPTIONS: Final = Sql.write("""
@@ -368,8 +368,11 @@ def _store_limit_options(target: str, config: ScheduleConfig) -> OperationSteps[
             target=target,
             name=config.name,
         )
-        if any(numbers := (config.limit_quota, config.limit_cost, config.limit_share_concurrency)):
-            yield Statement(INSERT_COSTS, (*numbers, target, config.name))
+        quota, cost, cap = config.limit_quota, config.limit_cost, config.limit_share_concurrency
+        if quota or cap:
+            yield bind(
+                INSERT_COSTS, quota=quota, cost=cost, cap=cap, target=target, name=config.name
+            )
 
 
 def row_id(schedule: Schedule) -> int:

@@ -6,13 +6,12 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from copy import copy
-from itertools import chain
 from typing import Final, NamedTuple
 
 from mqlite.engine import lookups, markers
 from mqlite.engine.state.limits import slot_queries
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, Override, WaitingJob
-from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
+from mqlite.engine.statements import Sql, dialects, in_list, no_index, no_text_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, Statement, bind, fetch
 
 _SHARE_OF_SLOT: Final = (
@@ -29,9 +28,13 @@ SUM_COSTS: Final = Sql.no_lock(f"""
     SELECT coalesce(sum({_COST_OF_SLOT}), 0) FROM mqlite_slots AS s
      WHERE s.limit_key = :key AND coalesce(s.free_at - :now, 1) > 0
 """)
-SELECT_SHARES_OF_SLOTS: Final = Sql.no_lock(
-    f"SELECT {_SHARE_OF_SLOT} FROM mqlite_slots AS s WHERE s.limit_key = ? AND {no_index('s.seq')} > 0"
-)
+_JOINED: Final = dialects("group_concat", postgres="string_agg")
+SELECT_SHARES_OF_SLOTS: Final = Sql.no_lock(f"""
+    SELECT {_JOINED}({_SHARE_OF_SLOT} || :separator, ''), {_JOINED}(CAST(coalesce(
+               (SELECT c.share_concurrency FROM mqlite_job_costs AS c WHERE c.seq = s.seq), 0) AS TEXT), ',')
+      FROM mqlite_slots AS s WHERE s.limit_key = :key AND {no_index("s.seq")} > 0
+""")
+"""Selects the holders' shares and caps as two texts, which is much faster than a row for each."""
 SELECT_HOLDERS: Final = Sql.no_lock(f"""
     SELECT m.seq, m.queue_id, m.priority, {_SHARE_OF_SLOT}, {_COST_OF_SLOT}, {markers.reserved_until_sql("s.")}, m.standby
       FROM mqlite_slots AS s {lookups.join("mqlite_messages AS m", "m.seq = s.seq")}
@@ -78,27 +81,32 @@ class Holder(NamedTuple):
 
 
 class Usage:
-    """A copy of a key's state, on which changes can be tried. It reads only what its jobs need."""
+    """A copy of a key's state, on which changes can be tried."""
 
     def __init__(self, key: LimitKeyState) -> None:
         self._key = copy(key)
         self.slots_by_share: Counter[str] = Counter()
         self.cost = 0
-        self._has_read_shares = self._has_read_cost = False
+        self._has_read_cost = False
 
-    def read(self, *, shares: bool, cost: bool = False) -> OperationSteps[None]:
-        """Adds what is stored to the changes that were tried so far."""
-        key = self._key
-        if shares and not self._has_read_shares:
-            self._has_read_shares = True
-            rows = yield Statement(SELECT_SHARES_OF_SLOTS, (key.name,))
-            self.slots_by_share.update(chain.from_iterable(rows))
-        if cost and not self._has_read_cost:
-            self._has_read_cost = True
-            self.cost += yield from sum_costs(key.name, key.now)
+    def read_shares(self) -> OperationSteps[set[str]]:
+        """Call this first. Returns the shares that have reached the cap of one of their holders."""
+        key, held = self._key, self.slots_by_share
+        if not key.occupied_slots:
+            return set()
+        [(names, caps)] = yield bind(SELECT_SHARES_OF_SLOTS, key=key.name, separator="\n")
+        if not caps:
+            return set()
+        held.update(shares := names.split("\n")[:-1])
+        common_cap = key.override and key.override.share_concurrency
+        pairs = zip(shares, json.loads(f"[{caps}]"), strict=True)
+        return {share for share, cap in pairs if 0 < (common_cap or cap) <= held[share]}
 
     def read_for(self, candidate: Candidate) -> OperationSteps[None]:
-        return self.read(shares=candidate.cap > 0, cost=candidate.quota > 0)
+        """Adds the stored cost to the changes that were tried so far, once a job needs it."""
+        if candidate.quota and not self._has_read_cost:
+            self._has_read_cost = True
+            self.cost += yield from sum_costs(self._key.name, self._key.now)
 
     def find_bound(self, candidate: Candidate) -> str:
         """Returns the option that keeps the job from a slot, or ""."""
@@ -187,5 +195,6 @@ def explain_wait(name: str, seq: int) -> OperationSteps[str]:
     if not keys or not (candidate := (yield from read_candidates(keys[0], [seq])).get(seq)):
         return ""
     usage = Usage(keys[0])
+    yield from usage.read_shares()
     yield from usage.read_for(candidate)
     return usage.find_bound(candidate) or "turn"

@@ -31,10 +31,11 @@ DELETE: Final = Sql.write(f"""
     RETURNING (SELECT c.seq FROM mqlite_job_costs AS c WHERE c.seq = {no_index("mqlite_job_limits.seq")})
 """)
 INSERT_COSTS: Final = Sql.insert(
-    "INSERT INTO mqlite_job_costs (seq, limit_key, quota, cost, share_concurrency) VALUES (?, ?, ?, ?, ?)"
+    "INSERT INTO mqlite_job_costs (seq, limit_key, quota, cost, share_concurrency)"
+    " VALUES (:seq, :key, :quota, :cost, :cap)"
 )
 REPLACE_COST: Final = Sql.write(
-    f"UPDATE mqlite_job_costs SET quota = ?, cost = ? WHERE seq = ? AND {no_text_index('limit_key')} = ? AND quota > 0"
+    f"UPDATE mqlite_job_costs SET quota = :quota, cost = :cost WHERE seq = :seq AND {no_text_index('limit_key')} = :key AND quota > 0"
 )
 MOVE_COSTS: Final = Sql.write("UPDATE mqlite_job_costs SET seq = ? WHERE seq = ?")
 DELETE_COSTS: Final = Sql.write(f"DELETE FROM mqlite_job_costs WHERE {in_list('seq')}")
@@ -60,7 +61,9 @@ def store(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
     ]:
         yield ExecuteMany(INSERT, rows)
     if rows := [
-        (seq, limit.key, limit.quota, limit.cost, limit.share_concurrency)
+        INSERT_COSTS.bind(
+            seq=seq, key=limit.key, quota=limit.quota, cost=limit.cost, cap=limit.share_concurrency
+        )
         for seq, job in jobs_by_seq.items()
         if (limit := job.limit) and limit._is_weighted
     ]:
@@ -70,7 +73,7 @@ def store(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
 def replace_costs(jobs_by_seq: Mapping[int, OutJob]) -> OperationSteps[None]:
     """Gives stored jobs the costs of their debounced duplicates."""
     if rows := [
-        (limit.quota, limit.cost, seq, limit.key)
+        REPLACE_COST.bind(quota=limit.quota, cost=limit.cost, seq=seq, key=limit.key)
         for seq, job in jobs_by_seq.items()
         if (limit := job.limit) and limit.quota
     ]:

@@ -45,4 +45,4 @@ def record(met: Collection[int], claimed: Collection[int]) -> OperationSteps[Non
         yield ExecuteMany(CLEAR_PERIODS, [(seqs_json,)])
         yield ExecuteMany(MARK_STARTED, [(seqs_json,)])
         yield WorkDue(LIMIT_SLOT_DUE, min(free_at for free_at, *_ in rows))
-        yield from used_rates.remember_if_overridden([row[:-1] for row in rows], seqs)
+        yield from used_rates.remember_if_overridden([tuple(slot) for *slot, _ in rows], seqs)

@@ -24,7 +24,7 @@ from mqlite.engine.state.limits.weighted_turns import ReadAgain, Turns
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import OperationSteps, Statement, fetch
 
-_FIRST_PAGE_SIZE: Final = 16
+_FIRST_PAGE_SIZE: Final = 8
 _MAX_RESERVATION_MS: Final = 60_000
 
 SELECT_QUEUES_OF_ACTIVE: Final = Sql.no_lock(
@@ -139,14 +139,19 @@ def assign(
     """Takes a locked key that has a waiting job."""
     if key.is_paused or not (first := key.next_waiting_job):
         return
+    lowest = key.lowest_holder_priority
+    is_contested = lowest is not None and (key.spans_queues or first.priority > lowest)
+    if not is_contested and key.free_slot_count(first) <= 0:
+        return
     firsts, passed_over = [first], set()
     if key.spans_queues:
         firsts = [job for _, job in (yield from slot_queries.select_first_waiting_per_queue([key]))]
         seqs = json.dumps([job.seq for job in firsts if not claim.asks_for(job.queue_id)])
         passed_over = {*(yield from fetch(int, SELECT_QUEUES_OF_ACTIVE, seqs))}
+        # Listings and the doctor rely on a key with waiting jobs having a slot.
+        if len(passed_over) == len(firsts) and not (key.occupied_slots or key.slots_in_rate_period):
+            passed_over.clear()
     yield from shares.update([key.name], [job.seq for job in firsts])
-    lowest = key.lowest_holder_priority
-    is_contested = lowest is not None and (key.spans_queues or first.priority > lowest)
     holders = (yield from costs.read_holders(key)) if is_contested else []
     queues, page_size = {job.queue_id for job in firsts} - passed_over, _FIRST_PAGE_SIZE
     while True:
@@ -260,7 +265,9 @@ def displace_for_arrivals(
     found = yield from costs.read_candidates(key, (job.seq for job in jobs))
     for candidate in sorted(found.values()):
         lines[candidate.share].append(candidate)
-    admitted, revoked = [], []
+    admitted: list[Candidate] = []
+    revoked: list[Holder] = []
+    yield from usage.read_shares()
     while lines and (givers := [share for share, own in holders.items() if len(own) > 1]):
         taker, giver = min(lines, key=totals.__getitem__), max(givers, key=totals.__getitem__)
         candidate, *rest = lines.pop(taker)

@@ -11,30 +11,31 @@ large one waiting for hours, although the quota has room for it.
 from __future__ import annotations
 
 import heapq
+import json
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from mqlite.engine import lookups
 from mqlite.engine.state.limits import costs, shares, slot_queries
 from mqlite.engine.state.limits.costs import Candidate, Usage
 from mqlite.engine.state.limits.shares import Share
 from mqlite.engine.state.limits.slot_queries import LimitKeyState
-from mqlite.engine.statements import Sql, no_index
+from mqlite.engine.statements import Sql, dialects, no_index
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, bind, operation
 from mqlite.types.limits import MAX_PRIORITY
 
-_OLDEST_ENTRY: Final = f"""(
-    SELECT e.seq FROM mqlite_share_jobs AS e WHERE {lookups.leads_order("e.limit_key", "t.limit_key", "text")}
-       AND e.queue_id = t.queue_id AND e.priority = t.priority AND e.share = t.share
-     {lookups.by_seq("e.", first="limit_key")} LIMIT 1)"""
+_MAX_CAPPED_TO_READ: Final = 4
+
+_LEFT_OUT: Final = dialects(
+    "SELECT value FROM json_each(:left_out)",
+    postgres="SELECT jsonb_array_elements_text(:left_out::text::jsonb)",
+)
+"""PostgreSQL hashes this, but would search the array of `in_list` again for each row."""
 SELECT_LINES: Final = Sql.no_lock(f"""
-    SELECT t.priority, t.turn, t.share,
-           (SELECT c.share_concurrency FROM mqlite_job_costs AS c WHERE c.seq = {_OLDEST_ENTRY})
-      FROM mqlite_share_turns AS t
-     WHERE t.limit_key = :key AND t.queue_id = :queue_id ORDER BY t.priority DESC, t.turn LIMIT :limit
+    SELECT priority, turn, share FROM mqlite_share_turns
+     WHERE limit_key = :key AND queue_id = :queue_id AND share NOT IN ({_LEFT_OUT})
+     ORDER BY priority DESC, turn LIMIT :limit
 """)
-"""Selects the next shares in a queue, each with the cap of its oldest job."""
 SELECT_OLDEST_JOBS: Final = Sql.no_lock("""
     SELECT seq, priority FROM mqlite_jobs
      WHERE limit_key = :key AND phase = 'limited' AND queue_id = :queue_id AND priority <= :priority
@@ -47,12 +48,13 @@ SELECT_CLOCKS: Final = Sql.no_lock("""
       FROM mqlite_share_clocks AS k WHERE k.limit_key = ?
 """)
 SET_CLOCK: Final = Sql.insert("""
-    INSERT INTO mqlite_share_clocks (limit_key, priority, turn, unused, per_ms, updated_at) VALUES (?, ?, ?, ?, ?, ?)
+    INSERT INTO mqlite_share_clocks (limit_key, priority, turn, unused, per_ms, updated_at)
+    VALUES (:key, :priority, :turn, :unused, :per_ms, :now)
     ON CONFLICT (limit_key, priority) DO UPDATE
     SET turn = excluded.turn, unused = excluded.unused, per_ms = excluded.per_ms, updated_at = excluded.updated_at
 """)
 SET_TURNS_OF_SHARE: Final = Sql.write(
-    f"UPDATE mqlite_share_turns SET turn = ? WHERE share = ? AND limit_key = ? AND {no_index('priority')} = ?"
+    f"UPDATE mqlite_share_turns SET turn = :turn WHERE share = :share AND limit_key = :key AND {no_index('priority')} = :priority"
 )
 _IS_IDLE: Final = """(SELECT t.turn FROM mqlite_share_turns AS t WHERE t.limit_key = mqlite_share_clocks.limit_key
     AND t.queue_id = 0 AND t.priority = mqlite_share_clocks.priority ORDER BY t.turn LIMIT 1) IS NULL"""
@@ -93,28 +95,30 @@ class Turns:
         """The queues whose further jobs the caller does not want."""
 
     def read(self, ranks: dict[int, int], contested: Collection[str]) -> OperationSteps[None]:
-        """Reads the lines of these queues; a lower rank goes first. It leaves out the shares at their
-        cap, unless they are `contested`."""
-        key, held = self._key, self._usage.slots_by_share
+        """Reads the lines of these queues; a lower rank goes first.
+
+        If many shares are at their cap, it leaves out those that are not `contested`. A job that
+        brings a higher cap then waits until one job of its share has ended.
+        """
+        key = self._key
         yield from self._read_clocks()
-        common_cap = key.override.share_concurrency if key.override else 0
+        capped = (yield from self._usage.read_shares()).difference(contested)
+        left_out = json.dumps(sorted(capped) if len(capped) > _MAX_CAPPED_TO_READ else [])
         for queue_id, rank in ranks.items():
             if not self._clocks:
                 yield from self._add_each_priority(queue_id)
-            # Only a share that holds a slot can be at its cap.
-            limit = self._page_size + key.occupied_slots
-            rows = yield bind(SELECT_LINES, key=key.name, queue_id=queue_id, limit=limit)
-            yield from self._usage.read(shares=bool(common_cap) or any(row[3] for row in rows))
-            usable = [
-                (priority, turn, share)
-                for priority, turn, share, cap in rows
-                if not 0 < (common_cap or cap or 0) <= held[share] or share in contested
-            ]
-            for priority, turn, share in usable[: self._page_size]:
+            rows = yield bind(
+                SELECT_LINES,
+                key=key.name,
+                queue_id=queue_id,
+                left_out=left_out,
+                limit=self._page_size,
+            )
+            for priority, turn, share in rows:
                 line = Share(key.name, queue_id, priority, share)
                 self._turns[priority, share] = min(turn, self._turns.get((priority, share), turn))
                 self._heap.append(((rank, -priority, turn, 0), line, False))
-            if len(usable) >= self._page_size:
+            if len(rows) == self._page_size:
                 self._heap.append(((rank, -priority, turn + 1, -1), line, True))
         heapq.heapify(self._heap)
 
@@ -213,10 +217,20 @@ class Turns:
 
     def save(self) -> OperationSteps[None]:
         name, now, used = self._key.name, self._key.now, self._usage.cost
-        if turns := [(self._turns[at, share], share, name, at) for at, share in self._served]:
+        if turns := [
+            SET_TURNS_OF_SHARE.bind(turn=self._turns[at, share], share=share, key=name, priority=at)
+            for at, share in self._served
+        ]:
             yield ExecuteMany(SET_TURNS_OF_SHARE, turns)
         if clocks := [
-            (name, at, self._clocks[at], job.quota and max(job.quota - used, 0), job.per_ms, now)
+            SET_CLOCK.bind(
+                key=name,
+                priority=at,
+                turn=self._clocks[at],
+                unused=job.quota and max(job.quota - used, 0),
+                per_ms=job.per_ms,
+                now=now,
+            )
             for at, job in self._last_seen.items()
         ]:
             yield ExecuteMany(SET_CLOCK, clocks)
@@ -230,4 +244,5 @@ def forget_idle_clocks(after_key: str) -> OperationSteps[str]:
     names = sorted({name for (name,) in rows})
     yield slot_queries.lock_and_expire(names, now=0)
     yield ExecuteMany(DELETE_IDLE_CLOCKS, [(name,) for name in names])
-    return str(rows[-1][0])
+    [last_name] = rows[-1]
+    return str(last_name)
