@@ -252,7 +252,10 @@ class JobModel:
         return True
 
     def let_time_pass(self, queue: str) -> None:
-        now = self.clock.advance(self.random.choice((1000, 1000, 2000, 6000)))
+        self._pass(self.random.choice((1000, 1000, 2000, 6000)))
+
+    def _pass(self, ms: int) -> None:
+        now = self.clock.advance(ms)
         for job in self._in("", "running"):
             if job.message.locked_until_ms <= now:
                 self._retry(job, 0)
@@ -262,7 +265,7 @@ class JobModel:
             if 0 < job.expires <= now:
                 self._finish(job, "canceled" if job.queue == "dropping" else "failed")
         self._maintain()
-        assert self.mq.examine() == []
+        assert not (problems := self.mq.examine()), problems
 
     def _maintain(self) -> None:
         self.mq.maintain()
@@ -491,7 +494,7 @@ class JobModel:
         if limit.count == "starts":
             counted -= len(self._under(limit, "running"))
         bounds = ((limit.concurrency, taken), (limit.rate, counted))
-        return min(bound - used for bound, used in bounds if bound)
+        return min((bound - used for bound, used in bounds if bound), default=1)
 
     def _overridden(self, limit: Limit) -> Limit:
         return limit
@@ -531,10 +534,13 @@ class JobModel:
             job.seq_number = real.seq_number
         self._compare_limits(found, held)
 
-    def _compare_limits(self, found: dict[str, mqlite.Job], held: set[str]) -> None:
+    def _forget_uses(self) -> None:
         for use in self.used:
             use.longest_ms = max(use.longest_ms, self._overridden(use.limit).per_ms)
         self.used = [use for use in self.used if use.at + use.longest_ms > self.clock.now()]
+
+    def _compare_limits(self, found: dict[str, mqlite.Job], held: set[str]) -> None:
+        self._forget_uses()
         for limit in self.limits:
             states = [
                 job.state

@@ -18,6 +18,7 @@ from .jobs import JobModel
 from .scheduled_jobs import ScheduledJobModel
 from .shared_jobs import QuotaJobModel
 from .waiting_jobs import WaitingJobModel
+from .weighted_jobs import WeightedJobModel
 
 SEEDS = [int(seed) for seed in os.environ.get("MQLITE_JOB_SEEDS", "1 2").split()]
 STEPS = int(os.environ.get("MQLITE_JOB_STEPS", "600"))
@@ -28,6 +29,8 @@ def run(database: str, seed: int, steps: int, kind: type[JobModel] = JobModel) -
     try:
         for _ in range(steps):
             model.step()
+        if isinstance(model, WeightedJobModel):
+            model.check_that_a_large_job_starts()
     finally:
         model.mq.close()
 
@@ -73,6 +76,17 @@ def test_shares_that_arrive_at_any_time_start_in_turns(tmp_path: Path, quota: in
         STEPS // 2,
         QuotaJobModel,
     )
+
+
+@pytest.mark.parametrize("seed", [3 * seed + offset for seed in SEEDS for offset in range(3)])
+def test_costs_and_caps_behave_as_the_model(tmp_path: Path, seed: int) -> None:
+    run(str(tmp_path / "mq.db"), seed, STEPS // 2, WeightedJobModel)
+
+
+def test_costs_and_caps_on_servers_behave_as_the_model(tmp_path: Path) -> None:
+    run(postgres.fresh_schema(), SEEDS[0], STEPS // 4, WeightedJobModel)
+    with libsql.turso_server(tmp_path / "mq.db") as server:
+        run(server.url, SEEDS[0], STEPS // 10, WeightedJobModel)
 
 
 def test_controlled_jobs_on_servers_behave_as_the_model(tmp_path: Path) -> None:
