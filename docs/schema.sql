@@ -309,6 +309,48 @@ CREATE TABLE mqlite_event_steps (
     step_name TEXT NOT NULL
 ) STRICT;
 
+-- One row for each job whose limit has a quota or a cap for its share.
+CREATE TABLE mqlite_job_costs (
+    seq               INTEGER PRIMARY KEY,
+    limit_key         TEXT NOT NULL,
+    quota             INTEGER NOT NULL,
+    cost              INTEGER NOT NULL,
+    share_concurrency INTEGER NOT NULL
+) STRICT;
+CREATE INDEX mqlite_job_costs_key ON mqlite_job_costs (limit_key);
+
+-- One row for each schedule of such jobs.
+CREATE TABLE mqlite_schedule_costs (
+    id                INTEGER PRIMARY KEY,
+    quota             INTEGER NOT NULL,
+    cost              INTEGER NOT NULL,
+    share_concurrency INTEGER NOT NULL
+) STRICT;
+
+-- One row for each slot that counts more than 1 against its quota.
+CREATE TABLE mqlite_slot_costs (
+    id   INTEGER PRIMARY KEY,
+    cost INTEGER NOT NULL
+) STRICT;
+
+-- One row for each override of a quota or cap.
+CREATE TABLE mqlite_quota_overrides (
+    limit_key         TEXT NOT NULL PRIMARY KEY,
+    quota             INTEGER NOT NULL,
+    share_concurrency INTEGER NOT NULL
+) STRICT, WITHOUT ROWID;
+
+-- One row for each key and priority whose shares take turns by cost.
+CREATE TABLE mqlite_share_clocks (
+    limit_key  TEXT NOT NULL,
+    priority   INTEGER NOT NULL,
+    turn       INTEGER NOT NULL,
+    unused     INTEGER NOT NULL,
+    per_ms     INTEGER NOT NULL,
+    updated_at INTEGER NOT NULL,
+    PRIMARY KEY (limit_key, priority)
+) STRICT, WITHOUT ROWID;
+
 -- One row for each link from a job to a predecessor or a child.
 CREATE TABLE mqlite_dependencies (
     job_id   TEXT NOT NULL,

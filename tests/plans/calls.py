@@ -179,6 +179,17 @@ def limits(mq, name):
     mq.cancel_job(debounced)
 
 
+def quotas(mq, name):
+    limit = mqlite.limit(
+        "tokens", quota=10**6, cost=9, count="starts", share=name, share_concurrency=1
+    )
+    jobs = [mq.enqueue("own", limit=limit, priority=priority) for priority in (0, 0, 1)]
+    mq.get_job(jobs[0])
+    mq.set_limit("tokens", quota=10**7)
+    mq.reset_limit("tokens")
+    finish(mq)
+
+
 def running_job(mq, name):
     job = mq.enqueue("own", "{}", subject="small", limit=mqlite.limit(name, concurrency=5))
     mq.update_job(job, priority=1)
@@ -421,5 +432,5 @@ FREQUENT = (messages, worker_claims, status)
 OTHERS = (
     *(settlements, delays, browsing, limits, running_job, workflows, rerunning, chains, job_lists),
     *(pauses, bulk_actions, erasure, values, cron, administration, regrouping, replaying),
-    *(searches, job_states, pausing_an_old_task, rest_deliveries, monitoring),
+    *(searches, job_states, pausing_an_old_task, rest_deliveries, quotas, monitoring),
 )

@@ -93,7 +93,7 @@ def jobs(mq, clock, analyze):
 
 def limited(mq, clock, analyze):
     """Nearly all jobs wait for one limit, in one tenant's share, or for a job that does."""
-    limit = mqlite.limit("provider", concurrency=2, share="large")
+    limit = mqlite.limit("provider", concurrency=2, share="large", quota=10**6, cost=9)
     mq.create_queue("slow")
     for batch in batches(ROWS // 2):
         options = {"subject": "slow", "properties": {"tenant": "large"}}

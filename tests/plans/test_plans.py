@@ -45,6 +45,7 @@ DIGESTS = {
     "0032_paused_properties.sql": "ce472bd55bbb9efbd7663a67ab6925fa407b5e3e5916b16d239edf871ca2f05d",
     "0033_replay_control.sql": "1c74a8c32b784df41d05bb71b0d2bd4b7b626a2a8d02fe3f0beddfef7df7c396",
     "0034_event_steps.sql": "98a1de7a11ec8346dff49b3eec7030f6682b4dbf8609594e74cc876a5b2ac078",
+    "0035_quotas.sql": "de3e8ab13661693ed28b20102169fd400cb904398cb9619d45b6d11573ec62ef",
 }
 
 
