@@ -87,6 +87,7 @@ class ControlledJobModel(WaitingJobModel):
             self._schedule(job, self.clock.now() + 1000 * priority)
             job.expires = job.expires and job.due + job.given.ttl_ms
         with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".* keeps its cost")
             if "kwargs" in changes and job.children:
                 warnings.filterwarnings("ignore", ".* old arguments")
             self.mq.update_job(job.given.id, **changes)
