@@ -1,6 +1,6 @@
 """The processor time of a job under a quota and caps, compared with one under plain shares.
 
-    python -m bench.quotas
+    python -m bench.capped_shares
 
 Each side has 1,000 shares with waiting jobs, of which 950 run one job that never ends.
 """
