@@ -159,6 +159,22 @@ def test_a_debounced_enqueue_replaces_the_body_of_the_waiting_job(ok: Ok, mq: Em
     assert [message.text for message in mq.peek("q")] == ["b"]
 
 
+def test_a_quota_is_given_shown_and_overridden(ok: Ok, mq: Embedded) -> None:
+    flags = ("--quota=10", "--cost=6", "--per=1h", "--share=t", "--share-concurrency=2")
+    for job_id in "ab":
+        ok("jobs", "enqueue", "q", "x", "--id", job_id, "--limit-key=k", *flags)
+    assert "limited-by quota cost 6" in " ".join(ok("jobs", "show", "b").split())
+    ok("limits", "set", "k", "--quota=20", "--share-concurrency=3")
+    assert (
+        "quota=10 per=3600s share-concurrency=2 quota-used=12 override-quota=20"
+        " override-share-concurrency=3"
+    ) in ok("limits", "list")
+    ok("limits", "set", "plain", "--rate=1")
+    with_quota, plain = json.loads(ok("limits", "list", "--output=json"))
+    assert with_quota["quota_used"] == 12
+    assert "quota" not in str(plain) + ok("limits", "list").splitlines()[1]
+
+
 def test_rate_retention_and_time_to_live(ok: Ok, mq: Embedded, clock: ManualClock) -> None:
     flags = ("--limit-key=k", "--rate=1", "--per=1h", "--retain=10m", "--ttl=2h")
     for job_id in "ab":
@@ -177,6 +193,9 @@ def test_rate_retention_and_time_to_live(ok: Ok, mq: Embedded, clock: ManualCloc
         (["--limit-key=k"], "--concurrency, --rate or both"),
         (["--limit-key=k", "--concurrency=1", "--per=1s"], "--per is the period of --rate"),
         (["--limit-key=k", "--rate=0"], "--rate must be 1 to 10000"),
+        (["--limit-key=k", "--rate=1", "--cost=0"], "--cost counts against --quota"),
+        (["--limit-key=k", "--quota=1", "--cost=2"], "cost 2 is above the quota"),
+        (["--limit-key=k", "--share-concurrency=1"], "needs --share"),
         (["--debounce=1s"], "debounce needs unique"),
         (["--after=nobody"], "job 'nobody' does not exist"),
     ],

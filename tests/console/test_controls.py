@@ -38,6 +38,35 @@ def test_a_task_is_paused_and_a_limit_overridden(tab, mq):
     assert (mq.get_job(job).state, mq.list_limits()[0].override) == ("queued", None)
 
 
+def test_a_quota_is_shown_overridden_and_kept_in_a_schedule(tab, mq):
+    mq.create_queue("q")
+    limit = mqlite.limit("llm", quota=100, per="1h", cost=61, share="a", share_concurrency=2)
+    for job_id in "ab":
+        mq.enqueue("q", id=job_id, limit=limit)
+    tab.go("#/jobs/b")
+    tab.see("Limited by")
+    tab.see("Cost")
+    tab.go("#/limits")
+    tab.see("Quota used: 61 of 100")
+    tab.click("Override llm")
+    tab.fill("Quota", "200")
+    tab.fill("Cap for each share", "3")
+    tab.check_looks()
+    tab.answer("Override")
+    tab.see("Quota used: 122 of 200")
+    tab.see("3 at a time for each share")
+    tab.check_looks()
+
+    mq.create_schedule("nightly", cron="0 3 * * *", job=mqlite.job("q", limit=limit))
+    tab.go("#/schedules/q/nightly")
+    tab.click("Edit")
+    tab.fill("Cron expression", "0 5 * * *")
+    tab.answer("Save")
+    tab.see("Saved")
+    [saved] = mq.list_schedules()
+    assert (saved.limit_quota, saved.limit_cost, saved.limit_share_concurrency) == (100, 61, 2)
+
+
 def test_jobs_are_updated(tab, mq):
     mq.create_queue("q")
     mq.enqueue("q", json={"kwargs": {"a": 1}}, id="j")

@@ -112,3 +112,11 @@ def test_jobs_are_listed_and_deleted_by_property(agent: Agent, mq: Embedded) -> 
     assert agent.ok("bulk_step", action="delete", properties={"tenant": "a"})["count"] == 1
     assert agent.ok("bulk_step", action="delete", job="b")["count"] == 1
     assert [job.id for job in mq.list_jobs()] == ["c"]
+
+
+def test_an_agent_sees_which_bound_holds_a_job(agent: Agent, mq: Embedded) -> None:
+    mq.create_queue("q")
+    for job_id in "ab":
+        mq.enqueue("q", id=job_id, limit=mqlite.limit("llm", quota=10, cost=6))
+    job = agent.ok("get_job", id="b")
+    assert (job["cost"], job["limited_by"]) == (6, "quota")

@@ -44,6 +44,7 @@ from mqlite.types.jobs import (
     JOB_STATES,
     MAX_CONCURRENCY_OR_RATE,
     MAX_JOBS_PER_PAGE,
+    MAX_QUOTA,
     Job,
     JobState,
     Limit,
@@ -102,9 +103,22 @@ are shown. A state that is not listed here has rank 0."""
     type=_CONCURRENCY_OR_RATE,
     help="how many attempts with the same --limit-key may start in each --per period",
 )
-@option("--per", type=DURATION, help="the period of --rate (default: 1m)")
+@option("--quota", type=Integer(1, MAX_QUOTA), help="the total --cost allowed in each --per period")
+@option(
+    "--cost", type=Integer(0, MAX_QUOTA), help="what each run counts against --quota (default: 1)"
+)
+@option("--per", type=DURATION, help="the period of --rate and --quota (default: 1m)")
 @option("--share", metavar="name", help="jobs of one --limit-key take turns by this name")
-@option("--count", type=OneOf("attempts", "starts"), help="what --rate bounds (default: attempts)")
+@option(
+    "--share-concurrency",
+    type=_CONCURRENCY_OR_RATE,
+    help="how many jobs with the same --share may run concurrently",
+)
+@option(
+    "--count",
+    type=OneOf("attempts", "starts"),
+    help="what --rate and --quota bound (default: attempts)",
+)
 @option(
     "--ttl",
     type=DURATION,
@@ -138,13 +152,29 @@ def enqueue(
 def _limit_from_options(option_values: dict[str, Any]) -> Limit | None:
     limit_options = {
         name: option_values[name]
-        for name in ("concurrency", "rate", "per", "share", "count")
+        for name in (
+            "concurrency",
+            "rate",
+            "quota",
+            "cost",
+            "per",
+            "share",
+            "share_concurrency",
+            "count",
+        )
         if option_values[name]
     }
-    if "per" in limit_options and "rate" not in limit_options:
-        raise CommandError("--per is the period of --rate, which is missing")
+    if option_values["cost"] is not None and "quota" not in limit_options:
+        raise CommandError("--cost counts against --quota, which is missing")
+    if "share_concurrency" in limit_options and "share" not in limit_options:
+        raise CommandError("--share-concurrency needs --share")
+    if "per" in limit_options and limit_options.keys().isdisjoint(("rate", "quota")):
+        raise CommandError("--per is the period of --rate or --quota, which is missing")
     if bool(limit_options) != bool(option_values["limit_key"]):
-        raise CommandError("a limit needs --limit-key, and --concurrency, --rate or both")
+        raise CommandError(
+            "a limit needs --limit-key, and --concurrency, --rate or both, or --quota or"
+            " --share-concurrency"
+        )
     return mqlite.limit(option_values["limit_key"], **limit_options) if limit_options else None
 
 
@@ -258,6 +288,8 @@ def _status_fields(job: Job) -> dict[str, str]:
         "due": format_time(job.due_at_ms) if job.due_at_ms else "",
         "waiting-for": str(job.waiting_for or ""),
         "limit-key": job.limit_key,
+        "limited-by": job.limited_by,
+        "cost": str(job.cost or ""),
         "attempts": str(job.attempts or ""),
         "progress": f"{job.progress:.0%}" if job.progress and job.state != "completed" else "",
         "note": job.note,

@@ -66,7 +66,8 @@ JOB_TOOLS: Final = (
         "state is completed, failed or canceled; otherwise call again to wait longer. A job in the "
         "state blocked waits for the jobs that it depends on, or for a step that list_steps shows. "
         "A job in the state limited is held back by a limit that it shares with the other jobs "
-        "that have the same limit_key. A finished job is kept for a day by default.",
+        "that have the same limit_key. If present, limited_by names the bound that holds it, and "
+        "cost is what each run counts against the quota. A finished job is kept for a day by default.",
         required=JOB_ID_ARGUMENT,
         optional={
             "wait_time_ms": "How long to wait for its end, in milliseconds: 0 (the default) to"

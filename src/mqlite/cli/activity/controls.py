@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+import msgspec
+
 from mqlite.api.operations import BaseMQ
 from mqlite.cli import streams
 from mqlite.cli.activity.tasks import get_declared_tasks
@@ -18,7 +20,7 @@ from mqlite.errors import PermissionDenied, Unsupported
 from mqlite.requests.checks import parse_json, to_positive_ms
 from mqlite.requests.controls import names_of
 from mqlite.types.controls import LimitInfo, LimitOverride, PausedProperty, PausedTask
-from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE
+from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, MAX_QUOTA
 from mqlite.types.limits import MAX_PRIORITY
 
 _task_or_property: Final = combine_parameters(
@@ -128,7 +130,17 @@ def _format_pause(paused: PausedTask | PausedProperty) -> str:
     type=Integer(1, MAX_CONCURRENCY_OR_RATE),
     help="how many attempts may start in each period",
 )
-@option("--per", type=DURATION, help="the period of --rate (default: the current one, or 1m)")
+@option("--quota", type=Integer(1, MAX_QUOTA), help="the total cost allowed in each period")
+@option(
+    "--per",
+    type=DURATION,
+    help="the period of --rate and --quota (default: the current one, or 1m)",
+)
+@option(
+    "--share-concurrency",
+    type=Integer(1, MAX_CONCURRENCY_OR_RATE),
+    help="how many jobs of one share may run concurrently",
+)
 @flag("--pause", help="start no job until --resume")
 @option("--pause-for", type=DURATION, help="start no job for at least this long")
 @flag("--resume", help="end the pause")
@@ -144,6 +156,8 @@ def set_limit(session: CommandSession, key: str, **given: Any) -> None:
             rate=given["rate"],
             per=given["per"],
             paused=paused,
+            quota=given["quota"],
+            share_concurrency=given["share_concurrency"],
         )
     session.out.print_confirmation(action="limits-set", key=key)
 
@@ -159,11 +173,32 @@ def reset_limit(session: CommandSession, key: str) -> None:
 @session_command("limits list", help="List the limit keys that are in use or overridden.")
 def list_limits(session: CommandSession) -> None:
     with session.connect_existing() as mq:
-        session.out.print_rows(mq.list_limits(), _format_limit, empty_text="(no limits)")
+        limits = mq.list_limits()
+    if session.out.is_json:
+        session.out.print_json([_without_unused_options(limit) for limit in limits])
+    else:
+        session.out.print_rows(limits, _format_limit, empty_text="(no limits)")
+
+
+def _has_quota(limit: LimitInfo) -> bool:
+    return bool(limit.quota or limit.quota_used or (limit.override and limit.override.quota))
+
+
+def _without_unused_options(limit: LimitInfo) -> dict[str, Any]:
+    """Keeps the JSON of a limit without a quota or cap as released scripts know it."""
+    fields: dict[str, Any] = msgspec.to_builtins(limit)
+    for numbers in filter(None, (fields, fields["override"])):
+        for name in ("quota", "share_concurrency"):
+            if not numbers[name]:
+                del numbers[name]
+    if not _has_quota(limit):
+        del fields["quota_used"]
+    return fields
 
 
 def _format_limit(limit: LimitInfo) -> str:
     fields = _number_fields(limit)
+    fields["quota-used"] = str(limit.quota_used) if _has_quota(limit) else ""
     if override := limit.override:
         fields |= {f"override-{name}": value for name, value in _number_fields(override).items()}
         fields["paused"] = "true" if override.paused else ""
@@ -180,7 +215,9 @@ def _number_fields(limit: LimitInfo | LimitOverride) -> dict[str, str]:
     return {
         "concurrency": str(limit.concurrency or ""),
         "rate": str(limit.rate or ""),
+        "quota": str(limit.quota or ""),
         "per": period,
+        "share-concurrency": str(limit.share_concurrency or ""),
     }
 
 

@@ -191,8 +191,8 @@ const COMMANDS = {
   ResumeTask: ({ name }) => ["tasks resume", [name]],
   PauseProperty: ({ name, value = "" }) => ["tasks pause", [], { prop: pairs({ [name]: value }) }],
   ResumeProperty: ({ name, value = "" }) => ["tasks resume", [], { prop: pairs({ [name]: value }) }],
-  SetLimit: ({ key, concurrency, rate, per_ms, paused, pause_ms }) =>
-    ["limits set", [key], { concurrency, rate, per: durationFlag(per_ms), pause: paused, resume: paused === false, "pause-for": durationFlag(pause_ms) }],
+  SetLimit: ({ key, concurrency, rate, quota, per_ms, share_concurrency, paused, pause_ms }) =>
+    ["limits set", [key], { concurrency, rate, quota, per: durationFlag(per_ms), "share-concurrency": share_concurrency, pause: paused, resume: paused === false, "pause-for": durationFlag(pause_ms) }],
   ResetLimit: ({ key }) => ["limits reset", [key]],
   UpdateJob: ({ id, kwargs, priority, scheduled_at_ms }) => ["jobs update", [id], { kwargs: JSON.stringify(kwargs), priority, at: moment(scheduled_at_ms) }],
   RetryJob: ({ id }) => ["jobs retry", [id]],

@@ -21,8 +21,15 @@ export const loadOverrides = (page) => page.call("QueueService/ListLimits", { on
 
 export const changeButton = (text, target, onclick) => h("button.changes", { type: "button", key: text, "aria-label": `${text} ${target}`, onclick }, text);
 
-export const numbersOf = ({ concurrency, rate, per_ms }) =>
-  [concurrency && `${count(concurrency)} at a time`, rate && `${count(rate)} per ${per_ms ? duration(per_ms) : "period"}`].filter(Boolean).join(", ");
+export function numbersOf({ concurrency, rate, quota, per_ms, share_concurrency }) {
+  const period = per_ms ? duration(per_ms) : "period";
+  return [
+    concurrency && `${count(concurrency)} at a time`,
+    rate && `${count(rate)} per ${period}`,
+    quota && `a quota of ${count(quota)} per ${period}`,
+    share_concurrency && `${count(share_concurrency)} at a time for each share`,
+  ].filter(Boolean).join(", ");
+}
 
 export const describeOverride = (override) => [
   [numbersOf(override), override.paused && "paused"].filter(Boolean).join(", "),
@@ -77,14 +84,16 @@ export const overrideLimit = (key = "", typed = key) =>
     form(part("limit"), {
       fields: [
         { name: "key", label: "Key", value: key, hint: "An empty field below stays as it is." },
-        { name: "concurrency", label: "Concurrency" },
+        { name: "concurrency", label: "Concurrency", half: true },
+        { name: "share_concurrency", label: "Cap for each share", half: true },
         { name: "rate", label: "Rate", half: true },
-        { name: "per_ms", label: "Per", half: true },
+        { name: "quota", label: "Quota", half: true },
+        { name: "per_ms", label: "Per" },
         { name: "paused", label: "Pause", kind: "choice", half: true, options: [["", "Unchanged"], ["yes", "Pause"], ["no", "Resume"]] },
         { name: "pause_ms", label: "Pause only for", half: true },
       ],
       request(values) {
-        const numbers = Object.fromEntries(["concurrency", "rate", "per_ms", "pause_ms"].map((name) => [name, optional(values, name, 1)]));
+        const numbers = Object.fromEntries(["concurrency", "share_concurrency", "rate", "quota", "per_ms", "pause_ms"].map((name) => [name, optional(values, name, 1)]));
         const paused = { yes: numbers.pause_ms ? undefined : true, no: false }[values.paused];
         return request("AdminService/SetLimit", { key: (typed = values.key), ...numbers, paused });
       },

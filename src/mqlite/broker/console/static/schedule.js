@@ -22,7 +22,8 @@ function edit(title, present) {
   runTrial(trial, present);
   const oninput = debounced(trial, (values) => runTrial(trial, values));
   return dialog(title, ({ part, close }) => {
-    const { id, name, queue, version, message, clock_change, job, limit_share, limit_count } = known.schedule;
+    const { id, name, queue, version, message, clock_change, job } = known.schedule;
+    const limitOptions = Object.fromEntries(Object.entries(known.schedule).filter(([field]) => field.startsWith("limit_")));
     return form(part("form"), {
       fields: [
         { name: "name", label: "Name", value: present.name, half: !id },
@@ -43,7 +44,7 @@ function edit(title, present) {
       ],
       request({ queue: target, name: called, cron, timezone, misfire_policy, misfire_grace_ms, overlap_policy, ...content }) {
         const grace = misfire_policy === "within" ? misfire_grace_ms : 0;
-        const schedule = { name: called, cron, timezone, misfire_policy, misfire_grace_ms: grace, overlap_policy, message: readContent(content, message), ...(clock_change && { clock_change }), ...(job && { job, limit_share, limit_count }) };
+        const schedule = { name: called, cron, timezone, misfire_policy, misfire_grace_ms: grace, overlap_policy, message: readContent(content, message), ...(clock_change && { clock_change }), ...(job && { job, ...limitOptions }) };
         return id
           ? request("AdminService/UpdateSchedule", { queue, name, version, schedule })
           : request("AdminService/CreateSchedule", { queue: target, schedule });

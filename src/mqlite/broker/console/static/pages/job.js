@@ -20,6 +20,7 @@ import { cancelingPredecessor, hasErrorOfWait } from "../texts.js";
 import { MAX_DRAWN } from "../timeline/related.js";
 import { jobTimeline } from "../timeline/view.js";
 
+const BOUNDS = { share_concurrency: "the cap for its share", turn: "the jobs ahead of it" };
 const MAX_NAMED = 3;
 const STACK_WAIT_MS = 15000;
 
@@ -140,6 +141,8 @@ const details = ({ job, workflow, message, attempts }) =>
     "Canceled by": job.canceled_by,
     "Updated by": job.updated_by,
     "Limit key": job.limit_key,
+    "Limited by": BOUNDS[job.limited_by] ?? job.limited_by,
+    Cost: job.cost && count(job.cost),
     "Last note": job.state === "running" ? undefined : job.note,
     After: job.after && [
       job.after.slice(0, MAX_NAMED).map((id) => h("div.named", linkAmong(workflow, id))),

@@ -36,13 +36,18 @@ const sharesOf = ({ key, shares = [] }) =>
   shares.length > 0 &&
   h("div.shares", h("small", "Largest shares"), shares.map(({ name, running, waiting }) => h("div", clipStart(name, shareLink(key, name)), h("small", `${count(waiting)} waiting, ${count(running)} running`))));
 
+function quotaUse({ quota, quota_used, override }) {
+  const allowed = override?.quota || quota;
+  return (allowed > 0 || quota_used > 0) && h("div", `Quota used: ${count(quota_used)}${allowed ? ` of ${count(allowed)}` : ""}`);
+}
+
 const COLUMNS = [
   {
     name: "key",
     label: "Limit",
     width: "45%",
     value: ({ key }) => key,
-    cell: (limit) => [clipStart(limit.key, h("a", { href: href("jobs", { limit_key: limit.key }) }, limit.key)), h("small", numbersOf(limit)), limit.override && h("div", badge("warn", "overridden"), " ", describeOverride(limit.override)), sharesOf(limit)],
+    cell: (limit) => [clipStart(limit.key, h("a", { href: href("jobs", { limit_key: limit.key }) }, limit.key)), h("small", numbersOf(limit)), limit.override && h("div", badge("warn", "overridden"), " ", describeOverride(limit.override)), quotaUse(limit), sharesOf(limit)],
   },
   number("running", "Running", true),
   number("waiting", "Waiting"),
