@@ -90,6 +90,12 @@ def be_canceled(context: Any) -> None:
         mq.cancel_job(context.task_result.id, "never mind")
 
 
+@base.task
+@task_options(unique=True, limit=lambda tokens: mqlite.limit("llm", quota=10, cost=tokens))
+def prompt(tokens: int) -> None:
+    pass
+
+
 @base.task(takes_context=True)
 @task_options(retries=2, retry_on=KeyError, backoff="1h", unique="{kind}", limit=1)
 def picky(context: Any, kind: str) -> None:
@@ -257,6 +263,18 @@ class Cases(SimpleTestCase):
         self.mq.enqueue_batch([first])
         testing.work(self.mq)
         assert len(self.mq.list_jobs(properties={"tenant": "heir"})) == 3
+
+    def test_a_duplicate_of_another_tenant_warns(self) -> None:
+        self.configure(INHERIT_PROPERTIES=["tenant"])
+        first = job(prompt, 1)
+        first.message.properties |= {"tenant": "a"}
+        self.mq.enqueue_batch([first])
+        with pytest.warns(UserWarning, match="differ in the property 'tenant'"):
+            assert prompt.enqueue(1).id == first.id
+
+    def test_a_quota_holds_a_task(self) -> None:
+        jobs = [self.mq.get_job(prompt.enqueue(tokens).id) for tokens in (6, 7)]
+        assert [(each.cost, each.limited_by) for each in jobs] == [(6, ""), (7, "quota")]
 
     def test_strict_steps_does_not_call_a_step_again(self) -> None:
         result = self.worked(pay.enqueue())

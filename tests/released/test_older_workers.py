@@ -1,9 +1,10 @@
 """Releases from 0.5.0 on run next to this version. Older ones are refused, except as clients."""
 
+import asyncio
 import os
 import subprocess
 import sys
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
@@ -131,3 +132,18 @@ def test_a_worker_of_0_5_stays_and_is_named_for_a_new_feature(tmp_path):
 def test_a_program_with_heartbeats_of_its_own_is_not_named():
     workers = [WorkerReport(id="plain"), WorkerReport(id="versioned", version="2.0")]
     assert name_workers_below(FEATURE_LEVEL, workers) == ""
+
+
+@pytest.mark.slow
+def test_a_broker_that_cannot_compare_properties_accepts_unique_jobs(tmp_path):
+    (tmp_path / "serve.py").write_text(
+        "import mqlite, sys\n"
+        "with mqlite.open('q.db') as mq, mq.serving(tokens=['mqk_admin']) as url:\n"
+        "    print(url, flush=True), sys.stdin.read()"
+    )
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with start("0.7.0", tmp_path, {}, "serve.py", **pipes) as broker:
+        address = broker.stdout.readline().strip()
+        with closing(mqlite.App(address, token="mqk_admin", inherit_properties=["tenant"])) as app:
+            rebuild = app.task(lambda: None, name="rebuild", unique=True)
+            assert rebuild.enqueue().id == asyncio.run(rebuild.aenqueue()).id

@@ -1,6 +1,9 @@
 """`inherit_properties` passes a tenant from a running job or handler to new jobs."""
 
+import asyncio
+import sqlite3
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from contextvars import copy_context
 
 import pytest
@@ -69,3 +72,64 @@ def test_a_thread_without_the_context_is_told_how_to_inherit(mq, caplog):
         testing.work(app)
     assert mq.get_job("copied").properties == {"tenant": "acme"}
     assert caplog.text.count("does not inherit the property 'tenant'") == 1
+
+
+def declare_rebuild(app, **options):
+    rebuild = app.task(lambda: None, name="rebuild", unique="index", **options)
+    return lambda tenant, **more: rebuild.using(properties={"tenant": tenant, **more})
+
+
+def warns_of_tenant():
+    return pytest.warns(UserWarning, match="differ in the property 'tenant' share one unique job")
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("options", [{}, {"debounce": "1m"}, {"keep_arguments": False}])
+def test_a_duplicate_of_another_tenant_warns(tmp_path, options):
+    with closing(mqlite.App(tmp_path / "q.db", inherit_properties=["tenant"])) as app:
+        rebuild = declare_rebuild(app, **options)
+        with warns_of_tenant():
+            app.enqueue_batch(rebuild(tenant).job() for tenant in "aba")
+        assert rebuild("a", request="not inherited").enqueue().duplicate
+        with warns_of_tenant():
+            assert rebuild("b").enqueue().duplicate
+        with warns_of_tenant():
+            asyncio.run(rebuild("c").aenqueue())
+        with warns_of_tenant():
+            asyncio.run(app.aenqueue_batch([rebuild(None).job()]))
+        with closing(sqlite3.connect(tmp_path / "q.db")) as connection, warns_of_tenant():
+            connection.execute("BEGIN IMMEDIATE")
+            asyncio.run(rebuild("d").using(on=connection).aenqueue())
+        assert declare_rebuild(mqlite.App(app.mq))("e").enqueue().duplicate
+
+
+@pytest.mark.costly
+@pytest.mark.filterwarnings("error")
+def test_a_broker_compares_properties_only_for_a_key_that_may_read_them(mq):
+    def enqueue_with(*permissions):
+        key = mq.create_key(mqlite.generate_key_id(), name="web", permissions=permissions)
+        with closing(mqlite.App(url, token=key.token, inherit_properties=["tenant"])) as app:
+            assert declare_rebuild(app)("b").enqueue().duplicate
+
+    declare_rebuild(mqlite.App(mq))("a").enqueue()
+    with mq.serving(tokens=["admin-token-0123456789"]) as url:
+        enqueue_with("send")
+        with warns_of_tenant():
+            enqueue_with("send", "listen")
+
+
+def test_none_leaves_a_property_out_except_for_a_child(mq):
+    defaults = {"tenant": "default", "region": None}
+    app = mqlite.App(mq, inherit_properties=["tenant", "region"], properties=lambda: defaults)
+    shared = app.task(lambda: None, name="shared").using(properties={"tenant": None})
+
+    @app.task(name="upload")
+    def upload():
+        shared.using(priority=1).enqueue()
+        app.enqueue_batch(mqlite.chain(shared.job(), shared.job()))
+        with pytest.raises(mqlite.InvalidArgument, match="none can be None"):
+            mqlite.current_task().gather("children", [shared.job()])
+
+    with testing.open_app(app, mq, raise_errors=True):
+        upload.using(properties={"tenant": "a", "region": "eu"}).enqueue().result()
+    assert [job.properties for job in mq.list_jobs(task="shared")] == [{"region": "eu"}] * 3

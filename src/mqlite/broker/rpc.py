@@ -38,6 +38,7 @@ from mqlite.errors import Closed, DedupConflict, MqliteError, PermissionDenied
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.bulk import BulkStep
+from mqlite.requests.jobs import Enqueue
 from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.merged_sends import SendsHeld
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
@@ -70,6 +71,9 @@ def _restrict(request: Request[Any], call: ServerCall) -> Request[Any]:
         return request
     if type(request) is Peek:
         return PeekAtQueue(**msgspec.structs.asdict(request))
+    if type(request) is Enqueue and "listen" not in call.permissions:
+        # The comparison would let the client guess the properties of another job.
+        request.inherited_properties = []
     if type(request) is SaveCheckpoint:
         return SaveCountedCheckpoint(**msgspec.structs.asdict(request))
     if isinstance(request, SetValue | AppendItem | DeleteValues):

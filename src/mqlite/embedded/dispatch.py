@@ -130,7 +130,9 @@ def dispatch(
     if type(request) is sending.Send:  # Checked first, for speed.
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
-        enqueue = job_enqueueing.enqueue(request.jobs, database.max_message_bytes, request.call_id)
+        enqueue = job_enqueueing.enqueue(
+            request.jobs, database.max_message_bytes, request.call_id, request.inherited_properties
+        )
         return store.run(enqueue)  # type: ignore[return-value]  # Jobs need no preparation.
     if isinstance(request, receiving.Receive):
         return database.claimer.receive(request, context.long_polls, deliver)
@@ -197,7 +199,9 @@ async def dispatch_async(
     elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
     elif type(request) is jobs.Enqueue:
-        enqueue = job_enqueueing.enqueue(request.jobs, database.max_message_bytes, request.call_id)
+        enqueue = job_enqueueing.enqueue(
+            request.jobs, database.max_message_bytes, request.call_id, request.inherited_properties
+        )
         return await store.run_async(enqueue)
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.long_polls)
@@ -260,7 +264,7 @@ def operation_for_transaction(
         return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
         enqueue: Operation[Any] = job_enqueueing.enqueue(
-            request.jobs, sender.max_message_bytes, request.call_id
+            request.jobs, sender.max_message_bytes, request.call_id, request.inherited_properties
         )
         return enqueue
     if isinstance(request, values.SetValue | values.AppendItem):

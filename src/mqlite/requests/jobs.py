@@ -98,10 +98,14 @@ P = ParamSpec("P")
 
 class Enqueue(Request[list[Job]]):
     """Enqueues jobs. A client that retries this request sends the same `call_id` again. The jobs
-    that its first try created are then not reported as duplicates."""
+    that its first try created are then not reported as duplicates.
+
+    A duplicate by unique key gets a `warning` if it differs from the earlier job in one of the
+    `inherited_properties`."""
 
     jobs: list[OutJob] = []
     call_id: Int64 = 0
+    inherited_properties: list[str] = []
 
 
 class GetJob(WatchRequest[Job]):

@@ -9,12 +9,12 @@ connection or an ORM session as the option `on=`. The methods here call that val
 from __future__ import annotations
 
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 import mqlite
 from mqlite.clock import Clock, SystemClock
-from mqlite.errors import InvalidArgument, NotFound
+from mqlite.errors import InvalidArgument, NotFound, Unsupported
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.body_limit import max_body_bytes
 from mqlite.requests import hooks, jobs
@@ -200,59 +200,69 @@ class AppConnection:
         return self._wait_hints.warn(self.mq, job)
 
     def enqueue(
-        self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+        self,
+        new_jobs: list[OutJob],
+        queue_names: Collection[str],
+        transaction: Any,
+        inherited_names: Sequence[str] = (),
     ) -> list[Job]:
         """Enqueues the jobs, inside `transaction` if one is given.
 
         `queue_names` names the app's queues. If a job's queue does not exist, this method creates
         all of the app's missing queues, and tries again.
         """
+        request = _build_enqueue(new_jobs, inherited_names)
         if transaction is None:
             handle = self._mq or self.mq
         else:
             refuse_async_connection(transaction)
             handle = self._handle_in_transaction(transaction)
         if not hooks.installed_hooks:
-            return self._enqueue_creating_queues(handle, new_jobs, queue_names, transaction)
+            return self._enqueue_creating_queues(handle, request, queue_names, transaction)
         # Both tries share one span, because a missing queue is no failure of the enqueue.
-        with hooks.request_hooks(jobs.Enqueue(jobs=new_jobs)) as call:
+        with hooks.request_hooks(request) as call:
             call.result = enqueued = self._enqueue_creating_queues(
-                handle, call.request.jobs, queue_names, transaction
+                handle, call.request, queue_names, transaction
             )
         return enqueued
 
     def _enqueue_creating_queues(
-        self, handle: MQ, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+        self, handle: MQ, request: jobs.Enqueue, queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
         try:
-            return handle.do(jobs.Enqueue(jobs=new_jobs))
+            return _send_enqueue(handle, request)
         except NotFound:
             # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, that
             # could block, because the user's transaction may hold the database's only write lock.
             creator = self.mq if is_postgres_connection(transaction) else handle
-            run_requests(creator, _create_queues_for_jobs(new_jobs, queue_names))
-        return handle.do(jobs.Enqueue(jobs=new_jobs))
+            run_requests(creator, _create_queues_for_jobs(request.jobs, queue_names))
+        return _send_enqueue(handle, request)
 
     async def enqueue_async(
-        self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+        self,
+        new_jobs: list[OutJob],
+        queue_names: Collection[str],
+        transaction: Any,
+        inherited_names: Sequence[str] = (),
     ) -> list[Job]:
+        request = _build_enqueue(new_jobs, inherited_names)
         queues = frozenset([job.queue for job in new_jobs])
         if transaction is not None or queues <= self._used_queues:
-            return await self._enqueue_async(new_jobs, queue_names, transaction)
+            return await self._enqueue_async(request, queue_names, transaction)
         # One call goes first, or each call of a burst would fail and then create the queue.
         key = asyncio.get_running_loop(), queues
         if first_has_ended := self._first_enqueues.get(key):
             await first_has_ended.wait()
-            return await self._enqueue_async(new_jobs, queue_names, None)
+            return await self._enqueue_async(request, queue_names, None)
         self._first_enqueues[key] = asyncio.Event()
         try:
-            return await self._enqueue_async(new_jobs, queue_names, None)
+            return await self._enqueue_async(request, queue_names, None)
         finally:
             self._used_queues |= queues
             self._first_enqueues.pop(key).set()
 
     async def _enqueue_async(
-        self, new_jobs: list[OutJob], queue_names: Collection[str], transaction: Any
+        self, request: jobs.Enqueue, queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
         if transaction is None:
             handle: Any = await self.async_handle()
@@ -262,30 +272,32 @@ class AppConnection:
             handle = self._handle_in_transaction(transaction)
         else:
             # A sync connection must stay on this thread, so use it here even if it blocks the loop.
-            return self.enqueue(new_jobs, queue_names, transaction)
+            return self.enqueue(
+                request.jobs, queue_names, transaction, request.inherited_properties
+            )
         if not hooks.installed_hooks:
             return await self._enqueue_creating_queues_async(
-                handle, new_jobs, queue_names, transaction
+                handle, request, queue_names, transaction
             )
-        with hooks.request_hooks(jobs.Enqueue(jobs=new_jobs)) as call:
+        with hooks.request_hooks(request) as call:
             call.result = enqueued = await self._enqueue_creating_queues_async(
-                handle, call.request.jobs, queue_names, transaction
+                handle, call.request, queue_names, transaction
             )
         return enqueued
 
     async def _enqueue_creating_queues_async(
         self,
         handle: AsyncMQ,
-        new_jobs: list[OutJob],
+        request: jobs.Enqueue,
         queue_names: Collection[str],
         transaction: Any,
     ) -> list[Job]:
         try:
-            return await handle.do(jobs.Enqueue(jobs=new_jobs))
+            return await _send_enqueue_async(handle, request)
         except NotFound:
             creator = await self.async_handle() if is_postgres_connection(transaction) else handle
-            await run_requests_async(creator, _create_queues_for_jobs(new_jobs, queue_names))
-        return await handle.do(jobs.Enqueue(jobs=new_jobs))
+            await run_requests_async(creator, _create_queues_for_jobs(request.jobs, queue_names))
+        return await _send_enqueue_async(handle, request)
 
     def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
         """Runs a request that sends a signal to a job, inside the user's transaction."""
@@ -341,6 +353,31 @@ async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
 def refuse_async_connection(transaction: Any) -> None:
     if transaction is not None and is_async_connection(transaction):
         raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
+
+
+def _build_enqueue(new_jobs: list[OutJob], inherited_names: Sequence[str]) -> jobs.Enqueue:
+    if inherited_names and any(job.unique for job in new_jobs):
+        return jobs.Enqueue(jobs=new_jobs, inherited_properties=[*inherited_names])
+    return jobs.Enqueue(jobs=new_jobs)
+
+
+def _send_enqueue(handle: MQ, request: jobs.Enqueue) -> list[Job]:
+    """Does without the comparison of properties if the broker is too old for it."""
+    try:
+        return handle.do(request)
+    except Unsupported:
+        if not request.inherited_properties:
+            raise
+    return handle.do(jobs.Enqueue(jobs=request.jobs))
+
+
+async def _send_enqueue_async(handle: AsyncMQ, request: jobs.Enqueue) -> list[Job]:
+    try:
+        return await handle.do(request)
+    except Unsupported:
+        if not request.inherited_properties:
+            raise
+    return await handle.do(jobs.Enqueue(jobs=request.jobs))
 
 
 def _create_queues_for_jobs(

@@ -94,4 +94,4 @@ class EnqueueOptions(TypedDict, total=False):
     after: str | HasId | Iterable[str | HasId]
     group_id: str
     correlation_id: str
-    properties: dict[str, str] | None
+    properties: dict[str, str] | dict[str, str | None] | None

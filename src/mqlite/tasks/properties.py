@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from mqlite.engine.state.jobs import job_properties
@@ -21,9 +21,13 @@ PropertiesFunction = Callable[[], Mapping[str, "str | int | UUID | None"] | None
 
 
 def add_properties(
-    job: OutJob, function: PropertiesFunction, *, may_be_child: bool = False
+    job: OutJob,
+    function: PropertiesFunction,
+    omitted: Container[str] = (),
+    *,
+    may_be_child: bool = False,
 ) -> None:
-    """Gives the job each of the function's properties that it has not set itself."""
+    """Gives the job each of the function's properties that it has not set or omitted."""
     returned = function()
     if returned is None:
         returned = {}
@@ -38,6 +42,8 @@ def add_properties(
         # A worker has no request, so the function returns a default there, or no names at all.
         names = returned or job_properties.indexed(running.properties)
         added |= {name: running.properties[name] for name in names if name in running.properties}
+    if omitted:
+        added = {name: value for name, value in added.items() if name not in omitted}
     job.message.properties = added | job.message.properties
 
 
@@ -51,11 +57,11 @@ def validate_inherited_names(names: Iterable[str], option: str) -> list[str]:
     return checked
 
 
-def inherit_properties(job: OutJob, names: Sequence[str]) -> None:
+def inherit_properties(job: OutJob, names: Sequence[str], omitted: Container[str] = ()) -> None:
     """Gives the job each of these properties of the running handler's message that it lacks."""
     for name in names:
         values = {message.properties.get(name) for message in current_messages.get()}
-        if name in job.message.properties:
+        if name in job.message.properties or name in omitted:
             continue
         if not values:
             # A pool's thread can work for any job, and a guess could erase another tenant's data.

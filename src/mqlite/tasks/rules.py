@@ -59,6 +59,8 @@ class JobTemplate(NamedTuple):
     """Whether the user has set `job.limit`, a concurrency or rate limit that several jobs share."""
     has_no_keys: bool
     """Whether no call can have a unique key or a limit."""
+    omitted_properties: frozenset[str]
+    """The names of the properties that the user has set to None."""
 
     def build_job(self, body: bytes, args: Sequence[Any], kwargs: Mapping[str, Any]) -> OutJob:
         """Returns the job for one call. `body` is the encoded form of `args` and `kwargs`."""
@@ -148,6 +150,14 @@ class TaskRules:
             # For a task, `ttl` (time to live) is a deadline for starting an attempt. An attempt
             # that has started in time may finish after the deadline.
             options["expire_running"] = False
+        omitted: frozenset[str] = frozenset()
+        if isinstance(given := options.get("properties"), dict):
+            omitted = frozenset(
+                checks.validate_text(name, "a property's name")
+                for name in given
+                if given[name] is None
+            )
+            options["properties"] = {name: given[name] for name in given if name not in omitted}
         job = jobs.job(
             options.pop("queue"), subject=self.name, content_type=_JSON_CONTENT_TYPE, **options
         )
@@ -158,6 +168,7 @@ class TaskRules:
             has_unique="unique" in options,
             has_limit="limit" in options,
             has_no_keys=not (self._declares_keys or job.unique or job.limit or job.debounce_ms),
+            omitted_properties=omitted,
         )
 
     def build_schedule(self, priority: int, body: bytes = b"{}") -> ScheduleConfig:

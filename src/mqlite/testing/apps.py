@@ -8,7 +8,7 @@ queue. It also advances the test's clock to skip over delays.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection, Generator, Iterator
+from collections.abc import AsyncIterator, Collection, Generator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from contextvars import ContextVar
 from typing import Any, Final
@@ -108,17 +108,27 @@ class InlineConnection(AppConnection):
         """The job id of the message that ran last. It is "" if that message was not a job, or if
         nothing has run yet."""
 
-    def enqueue(self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any) -> list[Job]:
+    def enqueue(
+        self,
+        new_jobs: list[OutJob],
+        queue_names: Collection[str],
+        on: Any,
+        inherited_names: Sequence[str] = (),
+    ) -> list[Job]:
         if not self.held_jobs.should_hold(on):
-            return super().enqueue(new_jobs, queue_names, on)
+            return super().enqueue(new_jobs, queue_names, on, inherited_names)
         refuse_async_connection(on)
         return self._hold_until_commit(new_jobs, on)
 
     async def enqueue_async(
-        self, new_jobs: list[OutJob], queue_names: Collection[str], on: Any
+        self,
+        new_jobs: list[OutJob],
+        queue_names: Collection[str],
+        on: Any,
+        inherited_names: Sequence[str] = (),
     ) -> list[Job]:
         if not self.held_jobs.should_hold(on):
-            return await super().enqueue_async(new_jobs, queue_names, on)
+            return await super().enqueue_async(new_jobs, queue_names, on, inherited_names)
         return self._hold_until_commit(new_jobs, on)
 
     def signal_in_transaction(self, request: Request[Job], on: Any) -> Job:

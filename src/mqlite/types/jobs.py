@@ -158,6 +158,10 @@ class PreparedJob(OutJob, Generic[V_co]):
     _is_task_call = True
 
 
+class JobWithOmittedProperties(PreparedJob[V_co]):
+    """A call from which `using` has left out a property, so it must inherit nothing more."""
+
+
 class CancelCall(msgspec.Struct, forbid_unknown_fields=True):
     """A `job` to enqueue if one of the `steps`, ids of jobs in the same request, is canceled."""
 

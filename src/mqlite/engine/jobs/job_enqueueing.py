@@ -56,7 +56,9 @@ SELECT_CALL_IDS: Final = Sql.no_lock(
 )
 
 
-def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operation[list[Job]]:
+def enqueue(
+    jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0, inherited_names: Sequence[str] = ()
+) -> Operation[list[Job]]:
     """Returns an operation that enqueues the jobs in one transaction. For each job, the result has
     the new job, or the stored job that it duplicates.
 
@@ -67,7 +69,7 @@ def enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0) -> Operati
     The operation raises InvalidArgument, MessageTooLarge, NotFound or GroupRequired.
     """
     call_id = markers.INDEXED_SIGN * min(abs(call_id or new_call_id()), MAX_INT64)
-    create_steps = partial(_enqueue, jobs, max_bytes, call_id)
+    create_steps = partial(_enqueue, jobs, max_bytes, call_id, inherited_names)
     if (
         len(jobs) != 1
         or (job := jobs[0]).unique
@@ -96,7 +98,9 @@ def estimate_bytes(jobs: Sequence[OutJob]) -> int:
     return send.estimate_bytes([job.message for job in jobs]) + copies
 
 
-def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationSteps[list[Job]]:
+def _enqueue(
+    jobs: Sequence[OutJob], max_bytes: int, call_id: int, inherited_names: Sequence[str]
+) -> OperationSteps[list[Job]]:
     check_jobs(jobs, max_bytes)
     now: int = yield GET_TIME
     if all(map(_get_id, jobs)):
@@ -129,7 +133,9 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     queues: dict[str, Queue] = {}
     for name in dict.fromkeys(job.queue for job in jobs_with_new_ids):
         queues[name] = yield from require_queue(name)
-    deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now)
+    deduplicated = yield from unique_jobs.deduplicate_jobs(
+        jobs_with_new_ids, queues, now, inherited_names
+    )
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
     if any(job.on_cancel for job in jobs):
         new_ids = {job.id for job in deduplicated.new_jobs}
@@ -165,6 +171,8 @@ def _enqueue(jobs: Sequence[OutJob], max_bytes: int, call_id: int) -> OperationS
     }
     duplicate_ids = original_id_by_duplicate_id.keys() | ids_from_other_requests
     return [
-        replace(stored_jobs[id_], duplicate=True) if job.id in duplicate_ids else stored_jobs[id_]
+        replace(stored_jobs[id_], duplicate=True, warning=deduplicated.warnings.get(job.id, ""))
+        if job.id in duplicate_ids
+        else stored_jobs[id_]
         for job, id_ in zip(jobs, result_ids, strict=True)
     ]

@@ -19,6 +19,7 @@ from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs import debouncing
 from mqlite.engine.jobs.key_holders import KeyHolderLookup
 from mqlite.engine.jobs.unique_keys import KeyHolder, UniqueKey, key_with_job_id
+from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.steps import OperationSteps
 from mqlite.types.jobs import OutJob
 
@@ -37,15 +38,22 @@ class DeduplicatedJobs(NamedTuple):
     For example, job A is already running when the debounced job B arrives with the same key. B
     cannot be merged into A, so B is inserted. A retry of A could then overwrite B's work.
     """
+    warnings: dict[str, str]
+    """By the id of each duplicate that differs from its original in an inherited property."""
 
 
 def deduplicate_jobs(
-    jobs: Sequence[OutJob], queues: Mapping[str, Queue], now: int
+    jobs: Sequence[OutJob],
+    queues: Mapping[str, Queue],
+    now: int,
+    inherited_names: Sequence[str] = (),
 ) -> OperationSteps[DeduplicatedJobs]:
     """Separates new jobs from duplicates, and merges debounced duplicates into their originals. The
     ids of `jobs` must all be new to the database."""
     if not any(job.unique for job in jobs):
-        return DeduplicatedJobs([*jobs], original_id_by_duplicate_id={}, supersedable_ids=set())
+        return DeduplicatedJobs(
+            [*jobs], original_id_by_duplicate_id={}, supersedable_ids=set(), warnings={}
+        )
     # Load the holders: the stored jobs that already have one of the batch's unique keys.
     holders = KeyHolderLookup(queues, now)
     yield from holders.load(jobs)
@@ -53,6 +61,7 @@ def deduplicate_jobs(
     new_jobs_by_id: dict[str, OutJob] = {}
     new_id_by_key: dict[UniqueKey, str] = {}
     original_id_by_duplicate_id: dict[str, str] = {}
+    original_seqs: set[int] = set()
     last_debounced_duplicates: dict[KeyHolder, OutJob] = {}
     for job in jobs:
         predecessor_ids = [original_id_by_duplicate_id.get(id_, id_) for id_ in job.after]
@@ -70,6 +79,7 @@ def deduplicate_jobs(
         elif original := holders.original_of(job, key):
             # The job duplicates a stored job.
             original_id_by_duplicate_id[job.id] = original.id
+            original_seqs.add(original.seq)
             if job.debounce_ms:
                 last_debounced_duplicates[original] = job
         else:
@@ -86,6 +96,10 @@ def deduplicate_jobs(
     for job in jobs:
         if job.id in original_id_by_duplicate_id:
             yield CountMessageEvent("deduplicated", queues[job.queue].id)
+    # This comes before the merge, which replaces the properties of a debounced original.
+    warnings = yield from _compare_properties(
+        jobs, original_id_by_duplicate_id, original_seqs, inherited_names
+    )
     yield from debouncing.merge_into_stored_jobs(
         last_debounced_duplicates, holders.payload_id_by_unstarted_seq, now
     )
@@ -94,5 +108,32 @@ def deduplicate_jobs(
     ]
     supersedable_ids = yield from holders.find_supersedable_ids(new_debounced_keys)
     return DeduplicatedJobs(
-        [*new_jobs_by_id.values()], original_id_by_duplicate_id, supersedable_ids
+        [*new_jobs_by_id.values()], original_id_by_duplicate_id, supersedable_ids, warnings
     )
+
+
+def _compare_properties(
+    jobs: Sequence[OutJob],
+    original_ids: Mapping[str, str],
+    stored_seqs: set[int],
+    names: Sequence[str],
+) -> OperationSteps[dict[str, str]]:
+    """Returns warnings by duplicate id. They contain no values, which may be another tenant's."""
+    if not (names and original_ids):
+        return {}
+    properties = {job.id: job.message.properties for job in jobs}
+    if stored_seqs:
+        properties |= yield from job_properties.read_from_messages(stored_seqs)
+    compared, warnings = set(names), {}
+    for job in jobs:
+        original = properties.get(original_ids.get(job.id, ""))
+        if original is None:
+            continue
+        differing = {name for name, _ in original.items() ^ job.message.properties.items()}
+        if name := min(differing & compared, default=""):
+            warnings[job.id] = (
+                f"calls that differ in the property {name!r} share one unique job of"
+                f" {job.message.subject or job.queue!r}, so pausing or erasing one value affects them all;"
+                f" put the value in the unique key, or enqueue with using(properties={{{name!r}: None}})"
+            )
+    return warnings

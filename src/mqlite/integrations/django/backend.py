@@ -53,6 +53,7 @@ from mqlite.integrations.django.task_class import BackportTask, DjangoTask, is_t
 from mqlite.receiver.routes import Route
 from mqlite.requests import task_facts
 from mqlite.requests.base import RequestGenerator
+from mqlite.requests.jobs import Enqueue, flatten_jobs, issue_warnings
 from mqlite.requests.settings import to_stored_settings
 from mqlite.tasks import periodic
 from mqlite.tasks.connection import AppConnection
@@ -124,7 +125,12 @@ class MqliteBackend(BaseTaskBackend):
         arguments that are not JSON."""
         new_job, call = self._build_job(task, args, kwargs)
         with self._open_outbox() as outbox:
-            [job] = outbox.enqueue_batch([new_job])
+            [job] = outbox.do(
+                Enqueue(
+                    flatten_jobs([new_job]), inherited_properties=self.config.inherit_properties
+                )
+            )
+        issue_warnings([job])
         result = results.build_task_result(self.alias, job, TaskRecord(call))
         send_signal("task_enqueued", self, result, robust=False)
         return result

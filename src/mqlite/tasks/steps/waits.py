@@ -36,7 +36,14 @@ from mqlite.requests.resumable import Gather, Park
 from mqlite.tasks.steps.resumable import JobRun
 from mqlite.tasks.steps.step_calls import decode_stored_value
 from mqlite.types.job_steps import JobStep, StepKind
-from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR, MAX_JOBS_PER_ENQUEUE, Job, OutJob
+from mqlite.types.jobs import (
+    HANDLER_NOT_NEEDED_ERROR,
+    MAX_JOBS_PER_ENQUEUE,
+    Job,
+    JobWithOmittedProperties,
+    OutJob,
+    with_cancel_jobs,
+)
 from mqlite.types.times import Duration
 
 _NO_DEADLINE: Final = 0
@@ -213,6 +220,11 @@ def _validate_children(name: str, calls: Iterable[OutJob]) -> list[OutJob]:
         raise MessageTooLarge(
             f"gather {name!r} has {len(new_jobs)} children or more, the limit is"
             f" {MAX_JOBS_PER_ENQUEUE}; split them over several calls"
+        )
+    if any(isinstance(job, JobWithOmittedProperties) for job in with_cancel_jobs(new_jobs)):
+        raise InvalidArgument(
+            f"a child of gather {name!r} has all of its parent's properties, so none can be None;"
+            " enqueue that job instead"
         )
     return new_jobs
 

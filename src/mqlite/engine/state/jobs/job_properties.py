@@ -137,6 +137,12 @@ def read_of_unfinished(job_id: str) -> OperationSteps[tuple[dict[str, str], dict
     return properties, _without(properties, decode(shown))
 
 
+def read_from_messages(seqs: Iterable[int]) -> OperationSteps[dict[str, dict[str, str]]]:
+    """Returns the properties, hidden or not, of those jobs that still have a message, by job id."""
+    rows = yield Statement(SELECT_TO_COPY, (json.dumps([*seqs]),))
+    return {job_id: decode(stored) for _, job_id, _, _, stored in rows if stored is not None}
+
+
 def find_unknown_digests(job_id: str, known: Mapping[str, str]) -> OperationSteps[set[str]]:
     stored = {digest for (digest,) in (yield Statement(SELECT_DIGESTS, (job_id,)))}
     return stored.difference(digests(known))
