@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -504,7 +505,44 @@ def test_the_django_worker_names_the_backends(start: Start) -> None:
 def test_the_guide_to_tenants_shows_the_translator_as_it_is() -> None:
     source = "\n".join(file.read_text() for file in (EXAMPLES / "translator").glob("*.py"))
     shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tenants.md"), re.M | re.S)
-    assert [part in source for part in shown] == [True] * 7
+    assert [part in source for part in shown] == [True] * 8
+
+
+def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, monkeypatch) -> None:
+    def urlopen(url, data, timeout):
+        if is_down or data == b"refused":
+            raise urllib.error.HTTPError(url, 429, "", {"Retry-After": "20"}, None)
+        return io.BytesIO(data.upper())
+
+    def upload(tenant, *texts):
+        (tmp_path / "uploads" / tenant).write_text(json.dumps(texts))
+        example["start"](tenant, tenant)
+        testing.work(app)
+        return app.get_job(tenant)
+
+    def work_for(minutes):
+        for _ in range(minutes // 2):
+            testing.later(app, "2m")
+            testing.work(app)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(urllib.request, "urlopen", urlopen)
+    (tmp_path / "uploads").mkdir()
+    example = runpy.run_path(str(EXAMPLES / "translator/jobs.py"), run_name="translator")
+    app, is_down = example["app"], True
+    with testing.open_app(app):
+        innocent = upload("innocent", "a", "b")
+        work_for(60)
+        is_down = False
+        assert innocent.result() == ["A", "B"]
+
+        refused = upload("refused", "refused")
+        work_for(4)
+        assert upload("other", "c").status().result == ["C"]
+        with pytest.raises(mqlite.JobFailed, match="keeps refusing a page"):
+            refused.result()
+        huge = upload("huge", "word " * 10_000).status()
+        assert (huge.state, "above the quota" in huge.error) == ("failed", True)
 
 
 def test_the_translator_serves_tenants_with_real_workers(start: Start, tmp_path: Path) -> None:
@@ -534,7 +572,6 @@ def test_the_translator_serves_tenants_with_real_workers(start: Start, tmp_path:
     large = upload("large", ["page"] * 600)
     eventually(lambda: fetched(large)["done"])
     assert ended(upload("small", [*"abcdef"]))["result"] == [*"ABCDEF"]
-    until_said(mock, '" 429')
     rejected = ended(upload("small", ["", *["page"] * 300]))
     assert (rejected["state"], "rejected a page" in rejected["error"]) == ("failed", True)
     assert rejected["done"] < 150

@@ -14,15 +14,27 @@ UPLOADS = Path("uploads")
 app = mqlite.App("translator.db", concurrency=16, inherit_properties=["tenant"])
 
 
-@app.task(limit=mqlite.limit("api", rate=5, per="1s", count="starts", share="{tenant}"))
+def api_limit(tenant: str, document_id: str, number: int, text: str) -> mqlite.Limit:
+    return mqlite.limit(
+        "api",
+        rate=190,
+        quota=9_500,
+        per="10s",
+        count="starts",
+        cost=len(text.split()),
+        share=tenant,
+        share_concurrency=3,
+    )
+
+
+@app.task(limit=api_limit)
 def page(tenant: str, document_id: str, number: int, text: str) -> str:
     task = mqlite.current_task()
     try:
         return task.step("translate", translate, number, text)
     except HTTPError as error:
         if error.code == 429:
-            task.pause_limit(int(error.headers["Retry-After"]))
-            raise mqlite.Snooze(0) from None
+            raise back_off(document_id, int(error.headers["Retry-After"])) from None
         if error.code == 422:
             raise reject(document_id, "the API has rejected a page") from None
         raise
@@ -35,6 +47,17 @@ def translate(number: int, text: str) -> str:
             lines.append(line.decode())
             mqlite.current_task().emit({"page": number, "text": lines[-1]})
     return "".join(lines)
+
+
+def back_off(document_id: str, seconds: int) -> mqlite.Snooze | mqlite.Reject:
+    task = mqlite.current_task()
+    refusals = task.restore("refusals", 0) + 1
+    task.checkpoint("refusals", refusals)
+    if refusals > 12:
+        return reject(document_id, "the API keeps refusing a page")
+    if refusals <= 2:
+        task.pause_limit(seconds)
+    return mqlite.Snooze(max(seconds, 2**refusals))
 
 
 def reject(document_id: str, reason: str) -> mqlite.Reject:
@@ -52,6 +75,8 @@ def document(tenant: str, upload_id: str) -> list[str]:
         return task.gather("pages", calls)
     except FileNotFoundError:
         raise mqlite.Reject("the upload was removed") from None
+    except mqlite.InvalidArgument as error:  # A page costs more than the whole quota.
+        raise mqlite.Reject(str(error)) from None
     except mqlite.JobFailed as error:
         raise mqlite.Reject(error.job.error) from None
 
