@@ -211,7 +211,9 @@ class AppConnection:
         `queue_names` names the app's queues. If a job's queue does not exist, this method creates
         all of the app's missing queues, and tries again.
         """
-        request = _build_enqueue(new_jobs, inherited_names)
+        request = jobs.Enqueue(jobs=new_jobs)
+        if inherited_names and any(job.unique for job in new_jobs):
+            request.inherited_properties = [*inherited_names]
         if transaction is None:
             handle = self._mq or self.mq
         else:
@@ -230,13 +232,18 @@ class AppConnection:
         self, handle: MQ, request: jobs.Enqueue, queue_names: Collection[str], transaction: Any
     ) -> list[Job]:
         try:
-            return _send_enqueue(handle, request)
+            return handle.do(request)
+        except Unsupported:  # An older broker cannot compare properties.
+            if not request.inherited_properties:
+                raise
+            plain = jobs.Enqueue(jobs=request.jobs)
+            return self._enqueue_creating_queues(handle, plain, queue_names, transaction)
         except NotFound:
             # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, that
             # could block, because the user's transaction may hold the database's only write lock.
             creator = self.mq if is_postgres_connection(transaction) else handle
             run_requests(creator, _create_queues_for_jobs(request.jobs, queue_names))
-        return _send_enqueue(handle, request)
+        return handle.do(request)
 
     async def enqueue_async(
         self,
@@ -245,7 +252,9 @@ class AppConnection:
         transaction: Any,
         inherited_names: Sequence[str] = (),
     ) -> list[Job]:
-        request = _build_enqueue(new_jobs, inherited_names)
+        request = jobs.Enqueue(jobs=new_jobs)
+        if inherited_names and any(job.unique for job in new_jobs):
+            request.inherited_properties = [*inherited_names]
         queues = frozenset([job.queue for job in new_jobs])
         if transaction is not None or queues <= self._used_queues:
             return await self._enqueue_async(request, queue_names, transaction)
@@ -293,11 +302,18 @@ class AppConnection:
         transaction: Any,
     ) -> list[Job]:
         try:
-            return await _send_enqueue_async(handle, request)
+            return await handle.do(request)
+        except Unsupported:
+            if not request.inherited_properties:
+                raise
+            plain = jobs.Enqueue(jobs=request.jobs)
+            return await self._enqueue_creating_queues_async(
+                handle, plain, queue_names, transaction
+            )
         except NotFound:
             creator = await self.async_handle() if is_postgres_connection(transaction) else handle
             await run_requests_async(creator, _create_queues_for_jobs(request.jobs, queue_names))
-        return await _send_enqueue_async(handle, request)
+        return await handle.do(request)
 
     def signal_in_transaction(self, request: Request[Job], transaction: Any) -> Job:
         """Runs a request that sends a signal to a job, inside the user's transaction."""
@@ -353,31 +369,6 @@ async def _close_with_loop(client: AsyncMQ) -> AsyncGenerator[None]:
 def refuse_async_connection(transaction: Any) -> None:
     if transaction is not None and is_async_connection(transaction):
         raise InvalidArgument("on= is an async connection or transaction; await aenqueue")
-
-
-def _build_enqueue(new_jobs: list[OutJob], inherited_names: Sequence[str]) -> jobs.Enqueue:
-    if inherited_names and any(job.unique for job in new_jobs):
-        return jobs.Enqueue(jobs=new_jobs, inherited_properties=[*inherited_names])
-    return jobs.Enqueue(jobs=new_jobs)
-
-
-def _send_enqueue(handle: MQ, request: jobs.Enqueue) -> list[Job]:
-    """Does without the comparison of properties if the broker is too old for it."""
-    try:
-        return handle.do(request)
-    except Unsupported:
-        if not request.inherited_properties:
-            raise
-    return handle.do(jobs.Enqueue(jobs=request.jobs))
-
-
-async def _send_enqueue_async(handle: AsyncMQ, request: jobs.Enqueue) -> list[Job]:
-    try:
-        return await handle.do(request)
-    except Unsupported:
-        if not request.inherited_properties:
-            raise
-    return await handle.do(jobs.Enqueue(jobs=request.jobs))
 
 
 def _create_queues_for_jobs(
