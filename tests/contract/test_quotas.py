@@ -304,3 +304,9 @@ def test_errors_show_what_to_write(mq):
         mqlite.limit("k", rate="60/m")
     with pytest.raises(TypeError, match="write quota="):
         mqlite.limit("k", tokens=5)
+
+
+def test_many_equal_turns_go_by_arrival(mq):
+    names = " ".join(f"{share}1" for share in "zyxwvutsrqponm")
+    add(mq, names, 10, concurrency=1, quota=500)
+    assert drain(mq) == names

@@ -35,6 +35,7 @@ T = TypeVar("T")
 
 _OPTIONAL_FIELD_DEFAULTS: Final[dict[str, Any]] = {
     "call_id": 0,
+    "inherited_properties": [],
     "merged": False,
     "only_record": False,
     "served_queues": [],

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import mqlite
 from mqlite.clock import Clock, SystemClock
-from mqlite.errors import InvalidArgument, NotFound, Unsupported
+from mqlite.errors import InvalidArgument, NotFound
 from mqlite.queue import MQ, AsyncMQ
 from mqlite.receiver.body_limit import max_body_bytes
 from mqlite.requests import hooks, jobs
@@ -233,11 +233,6 @@ class AppConnection:
     ) -> list[Job]:
         try:
             return handle.do(request)
-        except Unsupported:  # An older broker cannot compare properties.
-            if not request.inherited_properties:
-                raise
-            plain = jobs.Enqueue(jobs=request.jobs)
-            return self._enqueue_creating_queues(handle, plain, queue_names, transaction)
         except NotFound:
             # On PostgreSQL, create the queues outside of the user's transaction. On SQLite, that
             # could block, because the user's transaction may hold the database's only write lock.
@@ -303,13 +298,6 @@ class AppConnection:
     ) -> list[Job]:
         try:
             return await handle.do(request)
-        except Unsupported:
-            if not request.inherited_properties:
-                raise
-            plain = jobs.Enqueue(jobs=request.jobs)
-            return await self._enqueue_creating_queues_async(
-                handle, plain, queue_names, transaction
-            )
         except NotFound:
             creator = await self.async_handle() if is_postgres_connection(transaction) else handle
             await run_requests_async(creator, _create_queues_for_jobs(request.jobs, queue_names))

@@ -57,7 +57,7 @@ SELECT_HELD: Final = Sql.no_lock(
 MOVE_CHARGE: Final = Sql.write("UPDATE mqlite_slot_costs SET id = ? WHERE id = ?")
 
 
-class Candidate(NamedTuple):
+class WeightedJob(NamedTuple):
     """A waiting job, with the numbers that apply to it under its key's override."""
 
     job: WaitingJob
@@ -68,7 +68,7 @@ class Candidate(NamedTuple):
     per_ms: int
 
 
-class Holder(NamedTuple):
+class WeightedHolder(NamedTuple):
     """An unstarted job."""
 
     seq: int
@@ -102,13 +102,13 @@ class Usage:
         pairs = zip(shares, json.loads(f"[{caps}]"), strict=True)
         return {share for share, cap in pairs if 0 < (common_cap or cap) <= held[share]}
 
-    def read_for(self, candidate: Candidate) -> OperationSteps[None]:
+    def read_for(self, candidate: WeightedJob) -> OperationSteps[None]:
         """Adds the stored cost to the changes that were tried so far, once a job needs it."""
         if candidate.quota and not self._has_read_cost:
             self._has_read_cost = True
             self.cost += yield from sum_costs(self._key.name, self._key.now)
 
-    def find_bound(self, candidate: Candidate) -> str:
+    def find_bound(self, candidate: WeightedJob) -> str:
         """Returns the option that keeps the job from a slot, or ""."""
         job, share, cost, quota, cap, _ = candidate
         if 0 < cap <= self.slots_by_share[share]:
@@ -119,16 +119,18 @@ class Usage:
         by_concurrency, by_rate = self._key.free_slot_counts(job)
         return "concurrency" if by_concurrency <= 0 else "rate" if by_rate <= 0 else ""
 
-    def count(self, job: Candidate | Holder, sign: int) -> None:
+    def count(self, job: WeightedJob | WeightedHolder, sign: int) -> None:
         self.slots_by_share[job.share] += sign
         self.cost += sign * job.cost
         self._key.occupied_slots += sign
         self._key.slots_in_rate_period += sign * bool(job.cost)
 
-    def make_room(self, candidate: Candidate, holders: Sequence[Holder]) -> list[Holder]:
+    def make_room(
+        self, candidate: WeightedJob, holders: Sequence[WeightedHolder]
+    ) -> list[WeightedHolder]:
         """Removes as many of these holders as the job needs, and returns them. If all are too few,
         it removes none."""
-        removed: dict[Holder, None] = {}
+        removed: dict[WeightedHolder, None] = {}
         for holder in holders:
             if holder.share == candidate.share and self.is_capped(candidate):
                 removed[holder] = None
@@ -145,7 +147,7 @@ class Usage:
             self.count(holder, 1)
         return []
 
-    def is_capped(self, candidate: Candidate) -> bool:
+    def is_capped(self, candidate: WeightedJob) -> bool:
         return self.find_bound(candidate) == "share_concurrency"
 
 
@@ -154,28 +156,28 @@ def sum_costs(key: str, now: int) -> OperationSteps[int]:
     return int(total)
 
 
-def read_holders(key: LimitKeyState) -> OperationSteps[list[Holder]]:
+def read_holders(key: LimitKeyState) -> OperationSteps[list[WeightedHolder]]:
     """Returns the unstarted jobs, in the order in which they lose their slots."""
-    holders = yield from fetch(Holder, SELECT_HOLDERS, key.name)
+    holders = yield from fetch(WeightedHolder, SELECT_HOLDERS, key.name)
     return sorted(holders, key=lambda each: (each.priority, -each.seq))
 
 
 def read_candidates(
     key: LimitKeyState, seqs: Iterable[int]
-) -> OperationSteps[dict[int, Candidate]]:
+) -> OperationSteps[dict[int, WeightedJob]]:
     """Returns those of the jobs that wait for a slot."""
     override, found = key.override or Override(), {}
     rows = yield Statement(SELECT_CANDIDATES, (json.dumps([*seqs]),))
     for *columns, share, quota, cost, cap in rows:
         job = WaitingJob(*columns)
         numbers = override.quota or quota or 0, override.share_concurrency or cap or 0
-        found[job.seq] = Candidate(
+        found[job.seq] = WeightedJob(
             job, share or "", cost or 1, *numbers, override.period_ms(job.per_ms)
         )
     return found
 
 
-def charge(admitted: Iterable[Candidate]) -> OperationSteps[None]:
+def charge(admitted: Iterable[WeightedJob]) -> OperationSteps[None]:
     if rows := [(each.cost, each.job.seq) for each in admitted if each.cost > 1]:
         yield ExecuteMany(CHARGE, rows)
 

@@ -85,7 +85,7 @@ def reassign_slots(
     now: int = yield GET_TIME
     keys, has_waiting_job, freed = yield from _lock_limit_keys_of(flagged_seqs)
     if weighted := [key for key in keys if key.is_weighted]:
-        claim = weighted_admission.Claim(
+        claim = weighted_admission.Demand(
             queue.id, max_messages, (yield from _rank(queue, claimant))
         )
         for key in weighted:
@@ -163,7 +163,7 @@ def _lock_limit_keys_of(
 
 
 def _rank(own_queue: Queue, claimant: Claimant) -> OperationSteps[dict[int, int]]:
-    """Returns `Claim.ranks`."""
+    """Returns `Demand.ranks`."""
     ranks = {}
     if claimant.strict_order and own_queue.name in claimant.queues:
         for rank, name in enumerate(claimant.queues, -claimant.queues.index(own_queue.name)):

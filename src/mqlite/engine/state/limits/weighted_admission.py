@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.limits import costs, shares, slot_changes, slot_queries
-from mqlite.engine.state.limits.costs import Candidate, Holder, Usage
+from mqlite.engine.state.limits.costs import Usage, WeightedHolder, WeightedJob
 from mqlite.engine.state.limits.slot_changes import SLOT_RESERVATION_MS
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob
 from mqlite.engine.state.limits.weighted_turns import ReadAgain, Turns
@@ -32,7 +32,7 @@ SELECT_QUEUES_OF_ACTIVE: Final = Sql.no_lock(
 )
 
 
-class Claim(NamedTuple):
+class Demand(NamedTuple):
     queue_id: int = 0
     max_messages: int = 0
     ranks: Mapping[int, int] = {}
@@ -45,12 +45,12 @@ class Claim(NamedTuple):
         return queue_id == self.queue_id or self.rank(queue_id) < 0
 
 
-_NO_CLAIM: Final = Claim()
+_NO_DEMAND: Final = Demand()
 
 
 class _Plan:
     def __init__(
-        self, key: LimitKeyState, claim: Claim, holders: Sequence[Holder], page_size: int
+        self, key: LimitKeyState, claim: Demand, holders: Sequence[WeightedHolder], page_size: int
     ) -> None:
         self._key = key
         self._claim = claim
@@ -60,9 +60,9 @@ class _Plan:
         self._busy_queues = {each.queue_id for each in holders if each.reserved_until_ms <= key.now}
         """The queues that leave slots unused."""
         self.turns = Turns(key, self._usage, page_size)
-        self.admitted: list[Candidate] = []
-        self.revoked: list[Holder] = []
-        self.still_wanted: list[Candidate] = []
+        self.admitted: list[WeightedJob] = []
+        self.revoked: list[WeightedHolder] = []
+        self.still_wanted: list[WeightedJob] = []
         """The jobs without a slot that a receiver has asked for."""
         self.standby_queues: set[int] = set()
         self.saving_queue = 0
@@ -99,13 +99,13 @@ class _Plan:
             else:
                 turns.closed_queues.add(candidate.job.queue_id)
 
-    def _is_asked_for(self, candidate: Candidate) -> bool:
+    def _is_asked_for(self, candidate: WeightedJob) -> bool:
         queue_id = candidate.job.queue_id
         if self._claim.asks_for(queue_id):
             return self._ready_counts[queue_id] < self._claim.max_messages
         return candidate.job.missed_claim == 1 and queue_id not in self._busy_queues
 
-    def _wait_for_receiver(self, candidate: Candidate) -> bool:
+    def _wait_for_receiver(self, candidate: WeightedJob) -> bool:
         """Returns whether one has asked for the job already."""
         if is_asked_for := self._is_asked_for(candidate):
             self.still_wanted.append(candidate)
@@ -113,15 +113,15 @@ class _Plan:
             self.standby_queues.add(candidate.job.queue_id)
         return is_asked_for
 
-    def _is_capped_by_other_queue(self, candidate: Candidate) -> bool:
+    def _is_capped_by_other_queue(self, candidate: WeightedJob) -> bool:
         queues = {each.queue_id for each in self._holders if each.share == candidate.share}
         queues.update(each.job.queue_id for each in self.admitted if each.share == candidate.share)
         return bool(queues - {candidate.job.queue_id})
 
-    def _find_revocable(self, candidate: Candidate) -> list[Holder]:
+    def _find_revocable(self, candidate: WeightedJob) -> list[WeightedHolder]:
         job, claim, is_asked_for = candidate.job, self._claim, self._is_asked_for(candidate)
 
-        def is_revocable(holder: Holder) -> bool:
+        def is_revocable(holder: WeightedHolder) -> bool:
             if is_asked_for and holder.queue_id != job.queue_id:
                 if claim.rank(holder.queue_id) > claim.rank(job.queue_id):
                     return True
@@ -134,7 +134,7 @@ class _Plan:
 
 
 def assign(
-    key: LimitKeyState, newly_due_seqs: Collection[int] = (), claim: Claim = _NO_CLAIM
+    key: LimitKeyState, newly_due_seqs: Collection[int] = (), claim: Demand = _NO_DEMAND
 ) -> OperationSteps[None]:
     """Takes a locked key that has a waiting job."""
     if key.is_paused or not (first := key.next_waiting_job):
@@ -173,7 +173,7 @@ def assign(
 
 
 def _lock(
-    key: LimitKeyState, admitted: Sequence[Candidate], revoked: Sequence[Holder]
+    key: LimitKeyState, admitted: Sequence[WeightedJob], revoked: Sequence[WeightedHolder]
 ) -> OperationSteps[bool]:
     """The changes depend on each other, so none is made unless all messages can be locked."""
     if not (seqs := {each.job.seq for each in admitted} | {each.seq for each in revoked}):
@@ -187,8 +187,8 @@ def _lock(
 
 def _move_slots(
     key: LimitKeyState,
-    admitted: Sequence[Candidate],
-    revoked: Sequence[Holder],
+    admitted: Sequence[WeightedJob],
+    revoked: Sequence[WeightedHolder],
     keep_position_seqs: Collection[int],
 ) -> OperationSteps[None]:
     if not admitted:
@@ -205,7 +205,7 @@ def _move_slots(
     yield from shares.order_holders(key.name, [*reservations])
 
 
-def _reservation_ms(candidate: Candidate) -> int:
+def _reservation_ms(candidate: WeightedJob) -> int:
     """Room that took long to save is not given away only because the job's worker is briefly busy."""
     if candidate.job.missed_claim != 1:
         return SLOT_RESERVATION_MS if candidate.share else 0
@@ -213,7 +213,7 @@ def _reservation_ms(candidate: Candidate) -> int:
     return min(max(saved_ms, SLOT_RESERVATION_MS), _MAX_RESERVATION_MS)
 
 
-def _await_receivers(key: LimitKeyState, plan: _Plan, claim: Claim) -> OperationSteps[None]:
+def _await_receivers(key: LimitKeyState, plan: _Plan, claim: Demand) -> OperationSteps[None]:
     """Makes sure that each waiting queue is considered again: at a claim, or by a follow-up."""
     if seqs := [each.job.seq for each in plan.still_wanted if each.job.missed_claim != 1]:
         yield from slot_changes.mark_asked_for(key, seqs)
@@ -261,12 +261,12 @@ def displace_for_arrivals(
     most = sum(map(len, holders.values()))
     counts = {share: min(count, most) for share, count in counts.items()}
     jobs = yield from shares.read_next_jobs(key.name, priority, counts)
-    lines: dict[str, list[Candidate]] = defaultdict(list)
+    lines: dict[str, list[WeightedJob]] = defaultdict(list)
     found = yield from costs.read_candidates(key, (job.seq for job in jobs))
     for candidate in sorted(found.values()):
         lines[candidate.share].append(candidate)
-    admitted: list[Candidate] = []
-    revoked: list[Holder] = []
+    admitted: list[WeightedJob] = []
+    revoked: list[WeightedHolder] = []
     yield from usage.read_shares()
     while lines and (givers := [share for share, own in holders.items() if len(own) > 1]):
         taker, giver = min(lines, key=totals.__getitem__), max(givers, key=totals.__getitem__)
@@ -288,8 +288,8 @@ def displace_for_arrivals(
 
 
 def _exchange(
-    usage: Usage, candidate: Candidate, holders: Sequence[Holder], max_cost: int
-) -> Sequence[Holder]:
+    usage: Usage, candidate: WeightedJob, holders: Sequence[WeightedHolder], max_cost: int
+) -> Sequence[WeightedHolder]:
     """Counts the job instead of the first holders, and returns those; or changes nothing."""
     freed = count = 0
     while freed < candidate.cost and count < len(holders):

@@ -16,8 +16,9 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
 from typing import Final
 
+from mqlite.engine import lookups
 from mqlite.engine.state.limits import costs, shares, slot_queries
-from mqlite.engine.state.limits.costs import Candidate, Usage
+from mqlite.engine.state.limits.costs import Usage, WeightedJob
 from mqlite.engine.state.limits.shares import Share
 from mqlite.engine.state.limits.slot_queries import LimitKeyState
 from mqlite.engine.statements import Sql, dialects, no_index
@@ -25,6 +26,8 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, bind, op
 from mqlite.types.limits import MAX_PRIORITY
 
 _MAX_CAPPED_TO_READ: Final = 4
+_COMPARED_SHARES: Final = 100
+"""Among so many shares, equal turns go by arrival. No index has that order."""
 
 _LEFT_OUT: Final = dialects(
     "SELECT value FROM json_each(:left_out)",
@@ -32,9 +35,14 @@ _LEFT_OUT: Final = dialects(
 )
 """PostgreSQL hashes this, but would search the array of `in_list` again for each row."""
 SELECT_LINES: Final = Sql.no_lock(f"""
-    SELECT priority, turn, share FROM mqlite_share_turns
-     WHERE limit_key = :key AND queue_id = :queue_id AND share NOT IN ({_LEFT_OUT})
-     ORDER BY priority DESC, turn LIMIT :limit
+    SELECT priority, turn, share FROM (
+        SELECT priority, turn, share FROM mqlite_share_turns
+         WHERE limit_key = :key AND queue_id = :queue_id AND share NOT IN ({_LEFT_OUT})
+         ORDER BY priority DESC, turn LIMIT :compared) AS t
+     ORDER BY priority DESC, turn, (
+        SELECT e.seq FROM mqlite_share_jobs AS e WHERE {lookups.leads_order("e.limit_key", ":key", "text")}
+           AND e.queue_id = :queue_id AND e.priority = t.priority AND e.share = t.share
+         {lookups.by_seq("e.", first="limit_key")} LIMIT 1) LIMIT :limit
 """)
 SELECT_OLDEST_JOBS: Final = Sql.no_lock("""
     SELECT seq, priority FROM mqlite_jobs
@@ -84,11 +92,11 @@ class Turns:
         self._turns: dict[tuple[int, str], int] = {}
         """By priority and share."""
         self._served: set[tuple[int, str]] = set()
-        self._last_seen: dict[int, Candidate] = {}
+        self._last_seen: dict[int, WeightedJob] = {}
         """By priority, the job whose numbers the clock follows."""
         self._heap: list[tuple[_Order, Share, bool]] = []
         """The lines. An item with True instead marks the place where a queue's page ends."""
-        self._jobs: dict[Share, deque[Candidate]] = defaultdict(deque)
+        self._jobs: dict[Share, deque[WeightedJob]] = defaultdict(deque)
         self._read_counts: dict[Share, int] = {}
         self._complete: set[Share] = set()
         self.closed_queues: set[int] = set()
@@ -112,6 +120,7 @@ class Turns:
                 key=key.name,
                 queue_id=queue_id,
                 left_out=left_out,
+                compared=max(self._page_size, _COMPARED_SHARES),
                 limit=self._page_size,
             )
             for priority, turn, share in rows:
@@ -142,7 +151,7 @@ class Turns:
         yield from shares.update([name], [seq for seq, _ in rows])
         return [priority for _, priority in rows]
 
-    def peek(self) -> OperationSteps[Candidate | None]:
+    def peek(self) -> OperationSteps[WeightedJob | None]:
         """Returns the job whose turn it is. Raises ReadAgain."""
         while self._heap:
             order, line, ends_page = self._heap[0]
