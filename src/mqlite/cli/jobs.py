@@ -436,21 +436,29 @@ def signal(session: CommandSession, job_id: str, name: str, value: str | None) -
     if job.state == "completed" and not job.duplicate:
         raise CommandError(f"job {job.id} is already completed, so the signal has no effect")
     _print_outcome(session, "jobs-signal", job)
-    if job.finished and not job.duplicate:
+    if job.warning:
+        streams.print_note(job.warning)
+    elif job.finished and not job.duplicate:
+        other = (
+            ", or without keep_workflow 'jobs rerun --resume'" if job.state == "canceled" else ""
+        )
         streams.print_note(
-            f"the signal is stored, but the job is {job.state}: it needs a retry to run"
+            f"the signal is stored, but the job is {job.state}: it needs a retry to run{other}"
         )
 
 
 @session_command(
     "jobs retry",
-    help="Retry a failed job, and restore the dependents that its failure has canceled.",
+    help="Retry a failed job, and restore the dependents that its failure has canceled."
+    " A canceled job with keep_workflow continues where it stopped.",
 )
 @_job_id_argument
 def retry(session: CommandSession, job_id: str) -> None:
     with session.connect() as mq:
         job = mq.retry_job(job_id)
     _print_outcome(session, "jobs-retry", job)
+    if job.reruns and job.warning:
+        streams.print_note(job.warning)
     print_still_canceled_note(job.still_canceled, "'mqlite jobs show' lists their workflow")
 
 
@@ -466,7 +474,9 @@ def retry(session: CommandSession, job_id: str) -> None:
 @option(
     "--keep", multiple=True, metavar="name", help="also keep this completed step; may be repeated"
 )
-@flag("--resume", help="continue a canceled job, and keep all that it had finished")
+@flag(
+    "--resume", help="continue a canceled job as a new one; with keep_workflow, prefer 'jobs retry'"
+)
 @flag("--dry-run", help="only show which steps would be kept and repeated")
 @option("--kwargs", metavar="json", help="an object with the arguments to replace or add")
 @option(

@@ -73,6 +73,7 @@ def superseded_error(successor_id: str) -> str:
     return f"superseded by job {successor_id}, a later call with its debounce key"
 
 
+SUPERSEDED: Final = lazy_regex(superseded_error(".+"))
 CANCELED_PREDECESSOR: Final = lazy_regex(predecessor_error("(.+)", has_failed=False))
 AUTOMATIC_REASON: Final = lazy_regex(
     f"{HANDLER_NOT_NEEDED_ERROR}|TTLExpired|its queue was deleted"
@@ -120,7 +121,8 @@ LAST_WRITE_COLUMN: Final = "call_id"
 
 # `mqlite_finished.queue_id` is no queue's for the message of a canceled job that a retry may restore.
 # Older versions look only in this table before they delete a payload as unused. A child has an id
-# of its own, so that the retry of a predecessor does not restore it.
+# of its own, so that the retry of a predecessor does not restore it. A top-level job with
+# `keep_workflow` uses that id too.
 KEPT_DEPENDENT_QUEUE_ID: Final = 0
 KEPT_CHILD_QUEUE_ID: Final = -1
 IS_KEPT_DEPENDENT: Final = f"queue_id = {KEPT_DEPENDENT_QUEUE_ID}"

@@ -101,14 +101,15 @@ JOB_TOOLS: Final = (
         jobs.RetryJob,
         "Retry a failed job, and restore the dependent jobs that its failure has canceled. Use it"
         " after the cause is fixed. The response lists the ids that are restored, and those that "
-        "are still_canceled, usually because of another failed job. Needs a manage credential.",
+        "are still_canceled, usually because of another failed job. It also continues a canceled "
+        "job that has keep_workflow. Needs a manage credential.",
         required=JOB_ID_ARGUMENT,
     ),
     define_tool(
         jobs.CancelJob,
-        "Cancel a job permanently, even a running one, and every job that depends on it. "
+        "Cancel a job, even a running one, and every job that depends on it. "
         "Check the state in the response: a job that has already completed or failed keeps "
-        "that state. Safe to retry.",
+        "that state. Without keep_workflow, the cancel is permanent. Safe to retry.",
         required=JOB_ID_ARGUMENT,
         optional={"reason": "The reason, stored as the error of the job."},
         hints=DESTRUCTIVE_IDEMPOTENT,

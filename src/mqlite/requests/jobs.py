@@ -20,10 +20,11 @@ from mqlite.requests.base import Request, RequestGenerator, WatchRequest
 from mqlite.requests.current_messages import noting_own_cancel
 from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.runtime.uuids import new_uuid
+from mqlite.runtime.uuids import looks_generated, new_uuid
 from mqlite.serialization.decoders import describe_mismatch, make_decoder
 from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.jobs import (
+    CLEANUP_WARNING,
     DEFAULT_JOBS_PER_PAGE,
     MAX_CONCURRENCY_OR_RATE,
     MAX_JOBS_PER_PAGE,
@@ -33,6 +34,7 @@ from mqlite.types.jobs import (
     JobList,
     JobPage,
     JobState,
+    JobWithOwnId,
     Limit,
     OutJob,
 )
@@ -237,6 +239,8 @@ def job(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> OutJob:
     new_job = OutJob(queue=checks.validate_text(queue, "queue"), message=_PLACEHOLDER_MESSAGE)
     if not _JOB_OPTION_NAMES.isdisjoint(fields):
         _move_options_to_job(new_job, fields)
+        if new_job.id and looks_generated(new_job.id):
+            new_job = JobWithOwnId(**msgspec.structs.asdict(new_job))
     new_job.id = new_job.id or new_uuid(time_ns() // 1_000_000)
     new_job.message = checks.build_out_message(body, fields)
     return new_job
@@ -538,7 +542,7 @@ def cancel_job(job: JobRef, reason: str = "") -> RequestGenerator[Job]:
     return (yield from noting_own_cancel(request, lambda message: message.job_id == request.id))
 
 
-def retry_job(job: JobRef) -> Request[Job]:
+def retry_job(job: JobRef) -> RequestGenerator[Job]:
     """Retry a failed job with a fresh set of attempts, and restore the dependents that its failure
     canceled. Returns the job, whose `restored` and `still_canceled` list the ids of those
     dependents.
@@ -550,10 +554,16 @@ def retry_job(job: JobRef) -> Request[Job]:
     retries the failed children of a parent that still waits, and revives a canceled child of a job
     that can still run.
 
+    A canceled top-level job with `keep_workflow` continues where it stopped, with its unfinished
+    children. That warns if a cleanup job may have run, and is refused until its runs have stopped.
+
     Raises InvalidArgument for any other job. Raises NotFound if the job does not exist, or if its
     message or queue was deleted.
     """
-    return RetryJob(id=resolve_job_id(job, "job"))
+    retried: Job = yield RetryJob(id=resolve_job_id(job, "job"))
+    if CLEANUP_WARNING in retried.warning:  # The job's other warnings may be old ones.
+        warn_at_user_code(CLEANUP_WARNING)
+    return retried
 
 
 def report_progress(

@@ -109,6 +109,8 @@ class Gather(Release):
 
     name: str = ""
     jobs: list[OutJob] = []
+    own_ids: list[str] = []
+    """The ids in `jobs` that the task chose, although they have the form of generated ones."""
 
 
 class SignalJob(Request[Job]):

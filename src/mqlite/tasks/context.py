@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
 
 from mqlite.durations import to_ms
 from mqlite.engine.names import check_name
-from mqlite.errors import InvalidArgument, LockLost, MqliteError
+from mqlite.errors import InvalidArgument, JobFailed, LockLost, MqliteError
 from mqlite.receiver.deliveries import AsyncDelivery, Delivery
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks, controls, events, jobs
@@ -299,7 +299,7 @@ class TaskContext:
         Raises JobFailed if a child failed or was canceled.
         """
         children = self._wait(name, waits.gather(self._job_run_for_wait("gather"), name, calls))
-        return [self._result_of(child) for child in children]
+        return self._results_of_children(name, children)
 
     @overload
     async def agather(self, name: str, calls: Iterable[PreparedJob[T]]) -> list[T]: ...
@@ -311,7 +311,7 @@ class TaskContext:
         children = await self._wait_async(
             name, waits.gather(self._job_run_for_wait("gather"), name, calls)
         )
-        return [self._result_of(child) for child in children]
+        return self._results_of_children(name, children)
 
     def using(self, *, on: Any) -> TaskContext:
         """Return a copy of this context that stores steps and checkpoints in the transaction `on`.
@@ -465,6 +465,13 @@ class TaskContext:
             predecessor = yield from jobs.get_job(predecessor_id)
             results.append(self._result_of(predecessor))
         return results
+
+    def _results_of_children(self, name: str, children: list[Job]) -> list[Any]:
+        try:
+            return [self._result_of(child) for child in children]
+        except JobFailed as error:
+            self._job_run.warn_on_job("unfitting child", name, error.job.id)
+            raise
 
     def _result_of(self, job: Job) -> Any:
         """Returns another job's decoded result, or None if that job has not completed."""

@@ -46,6 +46,11 @@ _FOREIGN_ATTRIBUTES: Final = {
         **dict.fromkeys(("successful", "failed"), "status().state"),
         **dict.fromkeys(("info", "refresh"), "status()"),
         **dict.fromkeys(("revoke", "abort"), "cancel()"),
+        **dict.fromkeys(
+            ("resume", "aresume"),
+            "retry() if it has failed, or was canceled with keep_workflow=True; for another canceled"
+            " job, use job.rerun(resume=True)",
+        ),
         "traceback": "status().error",
     },
     RUNNING_TASK: {"request": "id", "retries": "attempt", "update_state": "report_progress(...)"},

@@ -39,6 +39,10 @@ JOB_STATE_BY_MESSAGE_STATE: Final = {
 NULL_RESULT_NOTE: Final = " (JSON has only null for NaN and infinity)"
 """Part of a job's warning if its result has a null that may not fit. Version 0.7 has no
 `Job.result_mismatch`, and distinguishes a result of NaN from none by these words."""
+CLEANUP_WARNING: Final = (
+    "the job continues after a cancel, but an on_cancel cleanup job may have run, or may still run,"
+    " and undo what its completed steps did"
+)
 WRONG_RESULT_CAUSE: Final = "wrong result"
 """The key under which a worker sends the warning that a result does not fit its return type."""
 INVALID_RESULT_REASON: Final = "InvalidResult"
@@ -162,6 +166,15 @@ class JobWithOmittedProperties(PreparedJob[V_co]):
     """A call from which `using` has left out a property, so it must inherit nothing more."""
 
 
+class JobWithOwnId(OutJob):
+    """A job whose caller chose an id that has the form of a generated one. Older brokers would
+    refuse a field for this fact."""
+
+
+class PreparedJobWithOwnId(PreparedJob[V_co], JobWithOwnId):
+    pass
+
+
 class CancelCall(msgspec.Struct, forbid_unknown_fields=True):
     """A `job` to enqueue if one of the `steps`, ids of jobs in the same request, is canceled."""
 
@@ -244,8 +257,9 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The names of up to 1,000 signals. Only `update_job` returns them."""
     warning: str = ""
     """Set if the job's steps may not have behaved as in plain Python, if a worker is too old for
-    its options, if it keeps pausing its limit, or if a queue has refused its `on_cancel` job.
-    Listings omit it."""
+    its options, if it keeps pausing its limit, or if a queue has refused its `on_cancel` job. It
+    also reports a signal or retry after a rerun, a retry after a cleanup, and a child's result that
+    does not fit its type. Listings omit it."""
     kept_children: int = 0
     """How many children `update_job` has left with their old arguments."""
     rerun_of: str = ""

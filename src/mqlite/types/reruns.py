@@ -33,3 +33,5 @@ class RerunSteps(msgspec.Struct):
 
     from_step: list[str]
     keep: list[str]
+    can_continue: bool = False
+    """Whether it is a canceled workflow that a retry can continue, once its runs have stopped."""

@@ -20,6 +20,7 @@ from mqlite.engine.jobs import (
     job_tracking,
     job_updates,
     unique_keys,
+    workflow_continuing,
 )
 from mqlite.engine.jobs.job_insertion import check_queue_accepts
 from mqlite.engine.jobs.job_validation import check_jobs
@@ -27,7 +28,7 @@ from mqlite.engine.jobs.key_holders import KeyHolderLookup
 from mqlite.engine.names import check_name
 from mqlite.engine.state import job_states
 from mqlite.engine.state.jobs import held_jobs, job_notes, job_properties, kept_workflows, waits
-from mqlite.engine.statements import Sql
+from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
@@ -55,9 +56,11 @@ SELECT_MESSAGE: Final = Sql.no_lock(
     f"""
     SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_messages WHERE seq = :seq
     UNION ALL
-    SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_finished WHERE seq = :seq
+    SELECT {columns.OUT_MESSAGE_COLUMNS} FROM mqlite_finished WHERE seq = :seq AND (
+        {no_index("queue_id")} <> {markers.KEPT_CHILD_QUEUE_ID} OR 0 < (SELECT j.awaited FROM mqlite_jobs AS j WHERE j.seq = :seq))
 """
 )
+"""A canceled workflow keeps its message only for a retry, so a rerun must still supply the secrets."""
 SELECT_LIMIT_OPTIONS: Final = Sql.no_lock(f"""
     SELECT o.share, o.counts_starts, coalesce(c.quota, 0), coalesce(c.cost, 0), coalesce(c.share_concurrency, 0)
       FROM mqlite_job_limits AS o {lookups.join("mqlite_job_costs AS c", "c.seq = o.seq", left=True)} WHERE o.seq = ?
@@ -106,6 +109,7 @@ class _Decision(NamedTuple):
     kept: list[rerun_records.Record]
     rerun: OutJob
     plan: RerunPlan
+    children: rerun_warnings.RepeatedChildren
 
 
 @operation()
@@ -118,7 +122,7 @@ def rerun_job(request: RerunRequest, max_bytes: int) -> OperationSteps[Job]:
         if earlier := (yield from _find_earlier_rerun(job_id, new_id, call_id)):
             return earlier
     yield Statement(PROTECT_ORIGINAL, (job_id,))
-    stored, kept, rerun, plan = yield from _decide(request, max_bytes)
+    stored, kept, rerun, plan, _ = yield from _decide(request, max_bytes)
     yield from rerun_records.protect_linked(stored, kept)
     yield from waits.delete_orphaned_checkpoints([rerun.id])
     [enqueued] = yield from job_enqueueing.enqueue([rerun], max_bytes, call_id).create_steps()
@@ -145,8 +149,10 @@ def preview_rerun(request: RerunRequest, max_bytes: int) -> OperationSteps[Rerun
         return RerunPlan(
             warnings=[f"the rerun {request.new_id!r} already exists, so nothing is enqueued"]
         )
-    stored, _, rerun, plan = yield from _decide(request, max_bytes)
+    stored, _, rerun, plan, children = yield from _decide(request, max_bytes)
     # These are usually what the caller wants, so the rerun itself does not warn of them.
+    can_retry = request.resume and (yield from workflow_continuing.can_continue(stored.job))
+    plan.warnings += children.describe_count(can_retry=can_retry)
     if request.kwargs:
         plan.warnings += rerun_warnings.describe_unchanged(rerun)
     if not request.resume:
@@ -171,7 +177,9 @@ def list_rerun_steps(job_id: str) -> OperationSteps[RerunSteps]:
     check_name(job_id, "id")
     original, options = yield from _read_original(job_id)
     stored = yield from rerun_records.read(original)
-    return RecordChoice(stored, was_running=options.lease_until > 0).list_accepted()
+    steps = RecordChoice(stored, was_running=options.lease_until > 0).list_accepted()
+    steps.can_continue = yield from workflow_continuing.can_continue(original)
+    return steps
 
 
 def _check_request(request: RerunRequest) -> None:
@@ -198,7 +206,7 @@ def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
     whole = yield from kept_workflows.read_body(original.seq_number)
     message, warnings = yield from _build_message(original, options, whole, request)
     stored = yield from rerun_records.read(original)
-    kept, plan = yield from _choose_records(stored, options, request)
+    kept, plan, children = yield from _choose_records(stored, options, request)
     new_id = request.new_id or new_uuid((yield GET_TIME))
     rerun = yield from _build_job(original, options, new_id, message)
     rerun.keep_workflow = whole is not None
@@ -216,18 +224,19 @@ def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
             " none, so an erasure misses those"
         )
     plan.warnings += warnings
-    return _Decision(stored, kept, rerun, plan)
+    return _Decision(stored, kept, rerun, plan, children)
 
 
 def _choose_records(
     stored: rerun_records.JobRecords, options: _Options, request: RerunRequest
-) -> OperationSteps[tuple[list[rerun_records.Record], RerunPlan]]:
+) -> OperationSteps[tuple[list[rerun_records.Record], RerunPlan, rerun_warnings.RepeatedChildren]]:
     original = stored.job
     choice = RecordChoice(stored, was_running=options.lease_until > 0)
     if request.resume:
         choice.keep_progress()
     elif request.from_step:
-        choice.keep_before(request.from_step)
+        can_continue = yield from workflow_continuing.can_continue(original)
+        choice.keep_before(request.from_step, can_continue=can_continue)
     choice.keep_named({*request.keep}, request.from_step)
     attempts = yield from timeline.timed_attempts(original.id)
     # A run that has ended in a wait has stored all that it did.
@@ -247,8 +256,9 @@ def _choose_records(
             may_be_running=options.lease_until > (yield GET_TIME),
             is_followed=bool(options.is_followed),
         )
-    plan.warnings += yield from rerun_warnings.describe_own_ids(child_ids)
-    return kept, plan
+    children = yield from rerun_warnings.read_repeated_children(child_ids)
+    plan.warnings += children.describe_own_id()
+    return kept, plan, children
 
 
 def _check_enqueue(request: RerunRequest, rerun: OutJob, max_bytes: int) -> OperationSteps[None]:

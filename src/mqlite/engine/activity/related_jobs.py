@@ -30,11 +30,6 @@ SELECT_RELATED: Final = Sql.no_lock(f"""
                SELECT f.attempt FROM mqlite_failures AS f WHERE f.seq = j.seq ORDER BY f.id DESC LIMIT 1) END
       FROM {job_tracking.JOBS_WITH_MESSAGES} WHERE {in_list("j.job_id")}
 """)
-SELECT_CLEANUP_NOTES: Final = Sql.no_lock(f"""
-    SELECT note.data FROM mqlite_jobs AS j
-     CROSS JOIN mqlite_job_notes AS note ON note.seq = j.seq AND note.kind = 'cleanup'
-     WHERE {in_list("j.job_id")}
-""")
 SELECT_CLEANUPS: Final = Sql.no_lock(f"""
     SELECT {job_tracking.JOB_COLUMNS} FROM {job_tracking.JOBS_WITH_MESSAGES}
      WHERE {in_list("j.seq")} AND j.{markers.IS_NOT_ERASED}
@@ -92,7 +87,7 @@ def _read_related(ids: Sequence[str]) -> OperationSteps[dict[str, RelatedJob]]:
 
 
 def _read_cleanups(ids: Sequence[str]) -> OperationSteps[list[Job]]:
-    notes = yield Statement(SELECT_CLEANUP_NOTES, (json.dumps(ids),))
+    notes = yield Statement(cancel_calls.SELECT_CLEANUP_NOTES, (json.dumps(ids),))
     seqs = sorted({msgspec.json.decode(data) for (data,) in notes})[-_MAX_CLEANUPS:]
     rows = (yield Statement(SELECT_CLEANUPS, (json.dumps(seqs),))) if seqs else []
     return sorted(map(job_tracking.job_from_row, rows), key=lambda job: job.seq_number)

@@ -28,6 +28,7 @@ _ADVICE_BY_STATE: Final = {
     "failed": f"; {RETRY_ADVICE}",
     "canceled": "; to continue where it was canceled, use resume=True (--resume)",
 }
+_CONTINUE_ADVICE: Final = "; to continue where it was canceled, use retry"
 _INTERRUPTIONS: Final = ("", "LockLost", "CancelledError")
 """The `error_type` of a step that was running when its job was canceled."""
 _VALUE_KINDS: Final = ("checkpoint", "signal")
@@ -55,13 +56,14 @@ class RecordChoice:
     def records(self) -> list[Record]:
         return sorted(self._kept.values(), key=lambda each: each.position)
 
-    def keep_before(self, from_step: str) -> None:
+    def keep_before(self, from_step: str, *, can_continue: bool) -> None:
         """Raises InvalidArgument if the job has no such step, or lacks an error before it."""
         cuts = self._find_cuts()
         if from_step not in cuts:
+            advice = _CONTINUE_ADVICE if can_continue else _ADVICE_BY_STATE.get(self._job.state, "")
             raise InvalidArgument(
                 f"job {self._job.id!r} has no stored step {from_step!r}; it has {quote_names(cuts)}"
-                f"{_ADVICE_BY_STATE.get(self._job.state, '')}"
+                f"{advice}"
             )
         records, cut = self._stored.records, cuts[from_step]
         self._refuse_lost_errors(cut, from_step)

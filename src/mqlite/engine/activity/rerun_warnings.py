@@ -4,44 +4,72 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine import markers
-from mqlite.engine.activity import related_jobs
 from mqlite.engine.activity.rerun_choice import quote_names
 from mqlite.engine.jobs.child_jobs import OWN_ID_ADVICE
-from mqlite.engine.state.jobs import cancel_calls, job_properties, waits
+from mqlite.engine.state.jobs import cancel_calls, job_notes, job_properties, waits
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import OperationSteps, Statement
 from mqlite.runtime.uuids import looks_generated
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, Job, Limit, OutJob
 from mqlite.types.reruns import RerunPlan
 
-SELECT_CREATED: Final = Sql.no_lock(f"""
-    SELECT job_id, parent_id FROM mqlite_jobs
-     WHERE {in_list("job_id")} AND parent_id <> '' AND {markers.IS_NOT_ERASED}
+SELECT_CHILDREN: Final = Sql.no_lock(f"""
+    SELECT j.job_id, j.parent_id, j.phase, j.parked_in, {job_notes.exists_sql("own_id", "j")}
+      FROM mqlite_jobs AS j WHERE {in_list("j.job_id")} AND j.{markers.IS_NOT_ERASED}
 """)
 
 
-def describe_own_ids(child_ids: Sequence[str]) -> OperationSteps[list[str]]:
-    """Warns if the new job may find one of these children, or their descendants, by its id.
+class RepeatedChildren(NamedTuple):
+    """The children of the gathers that a rerun repeats, with their descendants."""
 
-    The client generates ids, so no release has stored whether the task chose one. This is therefore
-    a prediction from the id's form. `child_jobs` warns for certain once the new job finds a child.
-    """
-    level, seen = {*child_ids[:MAX_JOBS_PER_ENQUEUE]}, set[str]()
-    while level and len(seen) < MAX_JOBS_PER_ENQUEUE:
-        rows = sorted((yield Statement(SELECT_CREATED, (json.dumps([*level]),))))
-        for id_, parent_id in rows:
+    completed: int
+    deleted: int
+    own_id: str
+    """An id by which the new job may find one of them, instead of running it again."""
+
+    def describe_own_id(self) -> list[str]:
+        """`child_jobs` warns for certain once the new job finds a child."""
+        if not self.own_id:
+            return []
+        return [
+            f"the child {self.own_id!r} has an id of its own, and if the new job passes that id again,"
+            f" it gets the old outcome; {OWN_ID_ADVICE}"
+        ]
+
+    def describe_count(self, *, can_retry: bool) -> list[str]:
+        counts = {"completed": self.completed, "no longer retained": self.deleted}
+        jobs = " and ".join(
+            f"{count} {kind} child job{'s' * (count > 1)}"
+            for kind, count in counts.items()
+            if count
+        )
+        bound = "up to " if self.own_id else ""
+        advice = "; to run only the others, use retry" if can_retry else ""
+        return [f"{bound}{jobs} would run again{advice}"] if jobs else []
+
+
+def read_repeated_children(child_ids: Sequence[str]) -> OperationSteps[RepeatedChildren]:
+    completed, deleted, own_id = 0, 0, ""
+    seen = {*child_ids}
+    pending = sorted(seen)
+    while batch := pending[:MAX_JOBS_PER_ENQUEUE]:
+        rows = sorted((yield Statement(SELECT_CHILDREN, (json.dumps(batch),))))
+        deleted += len(batch) - len(rows)
+        for id_, parent_id, phase, _, has_note in rows:
+            completed += phase == "completed"
+            # An id that mqlite cannot have generated needs no note.
+            was_chosen = has_note or not looks_generated(id_)
             changes_with_parent = looks_generated(parent_id) and parent_id in id_
-            if not (looks_generated(id_) or changes_with_parent):
-                return [
-                    f"the child {id_!r} has an id of its own, and if the new job passes that id again,"
-                    f" it gets the old outcome; {OWN_ID_ADVICE}"
-                ]
-        seen |= level
-        level = (yield from waits.select_child_ids([id_ for id_, _ in rows])) - seen
-    return []
+            if parent_id and was_chosen and not changes_with_parent:
+                own_id = own_id or id_
+        parent_ids = [id_ for id_, _, _, has_parked, _ in rows if has_parked]
+        found = (yield from waits.select_child_ids(parent_ids)) - seen
+        seen |= found
+        pending = pending[len(batch) :] + sorted(found)
+    return RepeatedChildren(completed, deleted, own_id)
 
 
 def describe_resume(
@@ -63,7 +91,7 @@ def describe_resume(
         f" have taken effect{' or still be running' if may_be_running else ''}"
     ]
     ids = [*(yield from waits.select_with_ancestors(job.id)), *child_ids]
-    was_enqueued = yield Statement(related_jobs.SELECT_CLEANUP_NOTES, (json.dumps(ids),))
+    was_enqueued = yield Statement(cancel_calls.SELECT_CLEANUP_NOTES, (json.dumps(ids),))
     if was_enqueued or (yield from cancel_calls.find_keys(ids)):
         warnings.append(
             f"the on_cancel cleanup of job {job.id!r} may have run, or may still run, and undo what the kept steps did"

@@ -79,7 +79,7 @@ SELECT_WAITING_AHEAD: Final = Sql.no_lock(f"""
 
 
 def enqueue_children(
-    parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int
+    parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int, own_ids: set[str]
 ) -> OperationSteps[bool]:
     """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
     have to wait for another job. Raises the errors of an ordinary enqueue."""
@@ -108,6 +108,9 @@ def enqueue_children(
     }
     if (yield from job_properties.pass_on_digests(parent_id, inherited, created)):
         yield from held_jobs.apply_controls([*created])
+    if own_ids:
+        notes = [(seq, True) for seq, job in created.items() if job.id in own_ids]
+        yield from job_notes.add("own_id", notes)
     # If a job with a child's id or unique key already exists, the enqueue returns the existing job
     # with `duplicate` set. The parent then waits for the existing job.
     if new_ids := [child.id for child in children if not child.duplicate]:

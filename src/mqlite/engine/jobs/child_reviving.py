@@ -1,19 +1,20 @@
-"""Revives a canceled child job, so that its parent's gather can still succeed.
+"""Revives a canceled child job, so that its parent's gather can still succeed, or a whole workflow.
 
-The child's message comes from the copy that `canceled_dependents.keep_messages_of_children` made,
+A job's message comes from the copy that `canceled_dependents.keep_messages_for_revival` made,
 or that its queue has retained.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine import columns, lookups, markers
 from mqlite.engine.effects import CountMessageEvent
+from mqlite.engine.jobs import dependent_restoring
 from mqlite.engine.messages import redriving
-from mqlite.engine.state.jobs import canceled_dependents, job_ending
+from mqlite.engine.state.jobs import canceled_dependents, job_ending, waits
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
@@ -26,7 +27,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument
 
 _LINKED_PHASE: Final = "(SELECT a.phase FROM mqlite_jobs AS a WHERE a.job_id = d.after_id)"
-LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
+_SELECT_CANCELED: Final = f"""
     SELECT job_id, seq, queue_id,
            (SELECT f.queue_id FROM mqlite_finished AS f WHERE f.seq = j.seq),
            (SELECT d.after_id FROM mqlite_dependencies AS d
@@ -34,21 +35,33 @@ LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""
            (SELECT d.after_id FROM mqlite_dependencies AS d
              WHERE {lookups.rarely_equal("d.job_id", "j.job_id")} AND d.{markers.IS_PREDECESSOR}
                AND (j.if_failed = 1 OR {_LINKED_PHASE} <> 'completed') LIMIT 1),
-           (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL)
+           (SELECT s.id FROM mqlite_slots AS s WHERE s.seq = j.seq AND s.seq IS NOT NULL), parked_in
       FROM mqlite_jobs AS j
-     WHERE {in_list("job_id")} AND {no_text_index("phase")} = 'canceled' AND (
+     WHERE {in_list("job_id")} AND {no_text_index("phase")} = 'canceled'"""
+SELECT_CANCELED: Final = Sql.no_lock(_SELECT_CANCELED)
+LOCK_CANCELED_CHILDREN: Final = Sql.for_update(f"""{_SELECT_CANCELED} AND (
         SELECT m.seq FROM mqlite_dependencies AS d
          {lookups.join("mqlite_jobs AS parent", "parent.job_id = d.job_id")}
          {lookups.join("mqlite_messages AS m", "m.seq = parent.seq")}
          WHERE {lookups.rarely_equal("d.after_id", "j.job_id")} AND d.{markers.without_index(markers.IS_CHILD)} LIMIT 1) IS NOT NULL
 """)
-"""Selects a `_CanceledChild` for each given job that has a parent which can still run."""
+"""Selects a `CanceledJob` for each given job that has a parent which can still run."""
 SELECT_CANCELED_WITH_PARENT: Final = Sql.no_lock(f"""
     SELECT child.job_id FROM mqlite_dependencies AS d
      {lookups.join("mqlite_jobs AS child", "child.job_id = d.after_id")}
      WHERE {in_list("d.job_id")}{lookups.expect_few("d.place")} AND d.{markers.IS_CHILD}
        AND child.error = '{canceled_dependents.PARENT_CANCELED_ERROR}'
 """)
+SELECT_CANCELED_WITH_WORKFLOW: Final = Sql.no_lock(f"""
+    SELECT child.job_id FROM mqlite_jobs AS j
+     {lookups.join("mqlite_checkpoints AS c", "c.id = j.parked_in")}
+     {lookups.join("mqlite_dependencies AS link", f"{lookups.rarely_equal('link.job_id', 'j.job_id')} AND {waits.IS_LINK_OF_WAIT_SQL}")}
+     {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
+     WHERE {in_list("j.job_id")} AND (c.state = 'waiting' OR c.fatal = 1)
+       AND child.error IN ('{canceled_dependents.PARENT_CANCELED_ERROR}', nullif(?, ''))
+""")
+"""A bulk cancel can reach a child before its parent, and then gives both the same reason. A gather
+whose failure the task has handled needs no children."""
 KEEP_AS_DEPENDENTS: Final = Sql.write(
     f"UPDATE mqlite_finished SET queue_id = {markers.KEPT_DEPENDENT_QUEUE_ID} WHERE {in_list('seq')}"
 )
@@ -65,7 +78,7 @@ INSERT_DEAD_LETTERS: Final = Sql.write(f"""
 """)
 
 
-class _CanceledChild(NamedTuple):
+class CanceledJob(NamedTuple):
     id: str
     seq: int
     queue_id: int
@@ -76,23 +89,47 @@ class _CanceledChild(NamedTuple):
     undecided_predecessor_id: str | None
     """A predecessor that may keep the job from running."""
     held_slot_id: int | None
+    has_parked: int
+
+    @property
+    def is_dependent(self) -> bool:
+        return self.copy_queue_id == markers.KEPT_DEPENDENT_QUEUE_ID
+
+    def describe_deleted_input(self) -> str:
+        if not self.deleted_input_id:
+            return ""
+        return f"it needs the result of job {self.deleted_input_id!r}, which is no longer retained"
 
 
-def revive(job_id: str) -> OperationSteps[dict[str, int]]:
+def read(job_ids: Collection[str]) -> OperationSteps[list[CanceledJob]]:
+    return (yield from fetch(CanceledJob, SELECT_CANCELED, json.dumps([*job_ids])))
+
+
+def find_canceled_with(
+    parent_ids: Collection[str], workflow_reason: str | None
+) -> OperationSteps[list[str]]:
+    ids = json.dumps([*parent_ids])
+    if workflow_reason is None:
+        return (yield from fetch(str, SELECT_CANCELED_WITH_PARENT, ids))
+    return (yield from fetch(str, SELECT_CANCELED_WITH_WORKFLOW, ids, workflow_reason))
+
+
+def revive(job_id: str, *, workflow_reason: str | None = None) -> OperationSteps[dict[str, int]]:
     """Revives a canceled child, and the descendants that were canceled with it. Returns their
     sequence numbers by id, which the caller must pass to `restore_dependents`.
 
+    To revive a top-level job, the caller locks it, and passes its error as `workflow_reason`.
     Does nothing for another job. Raises InvalidArgument if one of the jobs cannot run again.
     """
     seq_by_job_id: dict[str, int] = {}
     generation = [job_id]
+    is_workflow = workflow_reason is not None
     while generation:
-        children = yield from fetch(_CanceledChild, LOCK_CANCELED_CHILDREN, json.dumps(generation))
+        sql = SELECT_CANCELED if is_workflow and not seq_by_job_id else LOCK_CANCELED_CHILDREN
+        children = yield from fetch(CanceledJob, sql, json.dumps(generation))
         children = [child for child in children if child.id not in seq_by_job_id]
         seq_by_job_id |= {child.id: child.seq for child in children}
-        children = [
-            child for child in children if child.copy_queue_id != markers.KEPT_DEPENDENT_QUEUE_ID
-        ]
+        children = [child for child in children if not child.is_dependent]
         if not children:
             break
         for child in children:
@@ -107,25 +144,28 @@ def revive(job_id: str) -> OperationSteps[dict[str, int]]:
             yield job_ending.running_job_canceled_signal(queue_name)
         # `restore_dependents` decides about the children that depend on a predecessor's outcome.
         yield ExecuteMany(KEEP_AS_DEPENDENTS, [(seqs_json,)])
-        yield from _requeue([child for child in children if not child.undecided_predecessor_id])
-        parent_ids = json.dumps([child.id for child in children])
-        generation = [
-            id_ for (id_,) in (yield Statement(SELECT_CANCELED_WITH_PARENT, (parent_ids,)))
-        ]
+        ready = {child.seq: child for child in children if not child.undecided_predecessor_id}
+        if is_workflow:
+            # A failure handler that has started needs its message now, or its children stay canceled.
+            ready |= {child.seq: child for child in children if child.has_parked}
+            for seq in (yield from dependent_restoring.restore_delayed([*ready])):
+                del ready[seq]
+        yield from _requeue([*ready.values()])
+        generation = yield from find_canceled_with([each.id for each in children], workflow_reason)
     return seq_by_job_id
 
 
-def _find_obstacle(child: _CanceledChild) -> str:
+def _find_obstacle(child: CanceledJob) -> str:
     if child.copy_queue_id is None:
         return "its arguments are gone; enqueue its parent again"
     if child.deleted_input_id:
-        return f"it needs the result of job {child.deleted_input_id!r}, which is no longer retained"
+        return child.describe_deleted_input()
     if child.held_slot_id:
         return "it holds a slot of its limit until its worker has stopped it; try again shortly"
     return ""
 
 
-def _requeue(children: Sequence[_CanceledChild]) -> OperationSteps[None]:
+def _requeue(children: Sequence[CanceledJob]) -> OperationSteps[None]:
     """Puts the messages back by way of a redrive, which applies FIFO groups and limits."""
     now: int = yield GET_TIME
     for queue_id in sorted({child.queue_id for child in children}):

@@ -16,7 +16,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
-from mqlite.engine import columns
+from mqlite.engine import columns, lookups
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, WorkDue
 from mqlite.engine.jobs import job_predecessors
@@ -25,6 +25,7 @@ from mqlite.engine.messages import dependents
 from mqlite.engine.messages.dependents import CanceledDependent, RestoreOutcome
 from mqlite.engine.state import fifo, job_transitions, removal
 from mqlite.engine.state.jobs import canceled_dependents, job_propagation
+from mqlite.engine.state.limits import job_limits
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, GetQueueById, OperationSteps, Statement, bind
 
@@ -66,6 +67,13 @@ RESTORE_MESSAGES: Final = Sql.write(f"""
     RETURNING state, visible_at
 """)
 """Copies kept messages back into their queue."""
+SELECT_DELAYED: Final = Sql.no_lock(f"""
+    SELECT j.step, j.seq, j.job_id, j.queue_id, j.if_failed, j.limit_key, j.former_key,
+           coalesce(kept.group_id, ''), kept.redriven_after
+      FROM mqlite_jobs AS j {lookups.join("mqlite_finished AS kept", "kept.seq = j.seq")}
+     WHERE {in_list("j.seq")} AND kept.visible_at > ? AND j.attempts + j.parked_in = 0 AND j.debounce_key = ''
+""")
+"""Selects a `CanceledDependent` for each given job whose first run is not due yet."""
 
 
 def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[RestoreOutcome]:
@@ -103,6 +111,20 @@ def restore_dependents(retried_seq_by_id: dict[str, int]) -> OperationSteps[Rest
         yield ExecuteMany(RETAKE_KEYS, [(json.dumps(owner_seqs),)])
     yield from _update_blocked_jobs(restorable)
     return _summarize(canceled, restorable)
+
+
+def restore_delayed(seqs: Sequence[int]) -> OperationSteps[list[int]]:
+    """Restores and returns those of the locked jobs that a redrive would start too early."""
+    rows = yield Statement(SELECT_DELAYED, (json.dumps(seqs), (yield GET_TIME)))
+    delayed = [CanceledDependent(*row) for row in rows]
+    queues = yield from _lock_fifo_groups(delayed)
+    delayed = [job for job in delayed if job.queue_id in queues]
+    yield from _restore_messages_and_jobs(delayed, queues)
+    yield from _update_blocked_jobs(delayed)
+    for queue in queues.values():
+        if queue.is_strict_fifo:
+            yield from job_limits.check_no_limited_jobs(queue)
+    return [job.seq for job in delayed]
 
 
 class _KeyOwners:

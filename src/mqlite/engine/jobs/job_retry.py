@@ -16,7 +16,7 @@ from collections.abc import Collection
 from typing import Final
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.jobs import child_reviving, job_tracking
+from mqlite.engine.jobs import child_reviving, job_tracking, workflow_continuing
 from mqlite.engine.jobs.dependent_restoring import restore_dependents
 from mqlite.engine.jobs.fatal_waits import (
     find_failed_descendants,
@@ -27,6 +27,7 @@ from mqlite.engine.messages import redriving
 from mqlite.engine.messages.dependents import RestoreOutcome
 from mqlite.engine.names import check_name
 from mqlite.engine.state import delayed, follow_up_runner, superseded
+from mqlite.engine.state.jobs import job_notes
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GetQueueById,
@@ -49,6 +50,7 @@ def retry_job(job_id: str) -> TransactionPlan[Job]:
     - a job that a wait has failed, and that waits for its next attempt;
     - a parent that still waits, although some of its children have failed;
     - a canceled child of a job that can still run;
+    - a canceled top-level job with `keep_workflow`;
     - a canceled dependent, if the failed jobs that it depends on have been redriven.
 
     Raises InvalidArgument for any other job. Raises NotFound if the job or its dead letter does not
@@ -78,10 +80,13 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
         raise job_tracking.job_not_found_error(job_id)
     [(seq, phase, queue_id)] = rows
     seq_by_job_id = {job_id: seq}
+    continued: dict[str, int] = {}
     if phase == "failed":
         can_restore = yield from _try_redrive(job_id, seq, queue_id)
     elif phase == "canceled":
-        seq_by_job_id |= yield from child_reviving.revive(job_id)
+        if not (revived := (yield from child_reviving.revive(job_id))):
+            revived = continued = yield from workflow_continuing.revive(job_id)
+        seq_by_job_id |= revived
         can_restore = True
     else:
         seq_by_job_id = (yield from start_next_attempts([seq])) or (
@@ -91,13 +96,33 @@ def _retry_job(job_id: str) -> OperationSteps[Job]:
     if not can_restore:
         raise _cannot_retry_error((yield from _read_job(job_id)))
     outcome = yield from restore_dependents_and_waits(seq_by_job_id)
+    if continued:
+        yield from workflow_continuing.warn_of_cleanup(seq, continued)
+    yield from _warn_of_rerun(seq)
     job = yield from _read_job(job_id)
     if job.state == "canceled":  # it was not a dependent that could be restored
-        raise _cannot_retry_error(job)
+        raise _cannot_retry_error(job, (yield from workflow_continuing.advise_for_child(job)))
     restored = dict.fromkeys([*seq_by_job_id, *outcome.restored])
     job.restored = [id_ for id_ in restored if id_ != job_id][:MAX_JOBS_PER_PAGE]
     job.still_canceled = outcome.still_canceled[:MAX_JOBS_PER_PAGE]
     return job
+
+
+def _warn_of_rerun(seq: int) -> OperationSteps[None]:
+    """A failed or canceled rerun has not taken over the work, but its own rerun may have."""
+    originals, seen = [seq], set[str]()
+    while originals:
+        ids = [
+            id_ for id_ in (yield from job_notes.read_reruns(originals.pop())) if id_ not in seen
+        ]
+        seen.update(ids)
+        reruns = (yield from job_tracking.find_jobs(ids)) if ids else {}
+        for id_ in reversed(ids):
+            if id_ not in reruns or reruns[id_].state not in ("failed", "canceled"):
+                warning = f"it was retried although the rerun {id_!r} has taken over its work, which may be done twice"
+                yield from job_notes.add_warnings([seq], [warning])
+                return
+            originals.append(reruns[id_].seq_number)
 
 
 def _read_job(job_id: str) -> OperationSteps[Job]:
@@ -119,13 +144,12 @@ def _try_redrive(job_id: str, seq: int, queue_id: int) -> OperationSteps[bool]:
     return bool(redriven_seqs)
 
 
-def _cannot_retry_error(job: Job) -> InvalidArgument | NotFound:
+def _cannot_retry_error(job: Job, advice: str = "") -> InvalidArgument | NotFound:
     if job.state == "failed":
         return NotFound(
             f"job {job.id!r} cannot be retried: its dead letter or its queue was deleted"
         )
-    reason = f" ({job.error[:300]})" if job.state == "canceled" and job.error else ""
-    return InvalidArgument(f"job {job.id!r} is {job.state}{reason}; only a failed job is retried")
+    return workflow_continuing.refusal(job, f"only a failed job is retried{advice}")
 
 
 def repair_waiting_jobs(seqs: Collection[int]) -> OperationSteps[RestoreOutcome]:

@@ -14,7 +14,7 @@ from typing import Final
 
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name
-from mqlite.engine.state.jobs import hidden_records, job_phases
+from mqlite.engine.state.jobs import hidden_records, job_notes, job_phases
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
@@ -84,6 +84,10 @@ def signal(job_id: str, name: str, value: bytes | None, call_id: int) -> Operati
         was_stored = yield from _try_store_signal(job_id, name, value, call_id, now)
     if not was_stored:
         job.duplicate = yield from _was_sent_by_another_request(job_id, name, call_id)
+    if job.finished and (reruns := (yield from job_notes.read_reruns(job.seq_number))):
+        job.warning = f"a signal was sent to this job after it was rerun as {reruns[-1]!r}; the rerun gets only signals to its own id"
+        yield from job_notes.add_warnings([job.seq_number], [job.warning])
+    if not was_stored:
         return job
 
     # `MAX_STEPS` also limits the number of signals for each job. Raising the error rolls back the

@@ -195,8 +195,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
         yield from job_notes.load_result_mismatches([job])
     job.rerun_of = msgspec.json.decode(rerun_of) if rerun_of else ""
     if has_reruns:
-        notes = yield from job_notes.read(job.seq_number, "rerun")
-        job.reruns = [*map(msgspec.json.decode, notes)]
+        job.reruns = yield from job_notes.read_reruns(job.seq_number)
     job_arguments.set_arguments(job, arguments)
     job.properties = job_properties.decode(properties)
     if result is not None:
@@ -236,6 +235,9 @@ def cancel_job(job_id: str, reason: str) -> OperationSteps[Job]:
     job = yield from get_job(job_id).create_steps()
     has_predecessors = job.step > 0
     if had_ended and has_predecessors and job.state == "canceled":
+        seqs = json.dumps([job.seq_number])
+        if (yield Statement(canceled_dependents.SELECT_KEPT_WORKFLOWS, (seqs,))):
+            return job  # This only repeats a request, and no predecessor's retry restores the job.
         # Lock the job before deleting its kept message, because a concurrent retry of a predecessor
         # may be restoring the job. If the job is no longer canceled, start over.
         is_still_canceled = yield Statement(LOCK_CANCELED_AND_CLEAR_KEY, (job.seq_number,))

@@ -105,6 +105,7 @@ class _WaitRequest(NamedTuple):
     children: Sequence[OutJob] = ()
     max_child_bytes: int = 0
     digests: bytes = b""
+    own_ids: Sequence[str] = ()
 
 
 class _PendingWait(NamedTuple):
@@ -135,13 +136,25 @@ def park(
 
 
 def gather(
-    queue_name: str, seq: int, token: str, name: str, children: Sequence[OutJob], max_bytes: int
+    queue_name: str,
+    seq: int,
+    token: str,
+    name: str,
+    children: Sequence[OutJob],
+    max_bytes: int,
+    *,
+    own_ids: Sequence[str] = (),
 ) -> Operation[None]:
     """Enqueues a job's children, unless an earlier run did, and parks the job until they have
     ended. Raises LockLost, and the errors of an enqueue."""
     digests = json.dumps(call_digests.digest_calls(children)).encode()
     request = _WaitRequest(
-        "gather", name, children=children, max_child_bytes=max_bytes, digests=digests
+        "gather",
+        name,
+        children=children,
+        max_child_bytes=max_bytes,
+        digests=digests,
+        own_ids=own_ids,
     )
     create_steps = partial(_park, queue_name, seq, token, request)
     estimated_bytes = job_enqueueing.estimate_bytes(children)
@@ -195,7 +208,7 @@ def _store_wait(
 ) -> OperationSteps[_PendingWait | None]:
     """Stores the wait and enqueues any children, unless an earlier run of the job did. Returns the
     wait, or None if it is already over."""
-    kind, name, duration_ms, children, max_child_bytes, digests = request
+    kind, name, duration_ms, children, max_child_bytes, digests, own_ids = request
     has_deadline = kind == "sleep" or duration_ms != 0
     new_due_at = now + duration_ms if has_deadline else 0
     started_rows = yield bind(
@@ -213,7 +226,7 @@ def _store_wait(
     if started_rows and children:
         [(gather_id,)] = started_rows
         may_close_cycle = yield from child_jobs.enqueue_children(
-            job_id, gather_id, children, max_child_bytes
+            job_id, gather_id, children, max_child_bytes, {*own_ids}
         )
         yield from hidden_records.write(job_id, hidden_records.CALL_DIGESTS, {name: digests})
     elif kind == "gather":

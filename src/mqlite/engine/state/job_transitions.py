@@ -123,16 +123,17 @@ _END_JOBS_SET_CLAUSE: Final = end_job_set_clause(
 )
 HAS_CANCEL_CALL_SQL: Final = f"""(
     SELECT s.step_id FROM mqlite_cancel_steps AS s WHERE s.step_id = {no_text_index("mqlite_jobs.job_id")} LIMIT 1) IS NOT NULL"""
-_MAY_CONCERN_CANCEL_CALL: Final = f"""CASE WHEN phase <> 'canceled' THEN 0 WHEN {HAS_CANCEL_CALL_SQL} THEN 1
-    WHEN lease_until > 0 AND awaited > 0 AND (
-        SELECT call_key FROM mqlite_cancel_calls WHERE call_key > '' ORDER BY call_key LIMIT 1) IS NOT NULL THEN 1
+_IS_WATCHED: Final = f"""CASE WHEN phase <> 'canceled' THEN 0 WHEN {HAS_CANCEL_CALL_SQL} THEN 1
+    WHEN lease_until > 0 AND (awaited > 0 OR (
+        SELECT note.id FROM mqlite_job_notes AS note
+         WHERE note.seq = {no_index("mqlite_jobs.seq")} AND note.kind = 'workflow' LIMIT 1) IS NOT NULL) THEN 1
     ELSE 0 END"""
 END_JOBS: Final = Sql.write(
     f"""
     UPDATE mqlite_jobs SET {_END_JOBS_SET_CLAUSE}
      WHERE {in_list("seq", ":seqs")} AND forget_at = 0
     RETURNING seq, job_id, queue_name, limit_key, followed, lease_until, parked_in, awaited,
-              keep_arguments, {markers.LACKS_INDEXED_PROPERTIES}, {_MAY_CONCERN_CANCEL_CALL}
+              keep_arguments, {markers.LACKS_INDEXED_PROPERTIES}, {_IS_WATCHED}
     """,
     stores_error_text=True,
 )

@@ -17,7 +17,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Final, Literal
 
-from mqlite.engine import content
+from mqlite.engine import content, markers
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.state import failure_history, fifo, finished, text_truncation, topic_history
@@ -120,8 +120,9 @@ def finish_messages(
         queue, refs, outcome, reason, only_with_idempotency_key=retain_only_with_idempotency_key
     )
     if outcome == "canceled" and not retain_only_with_idempotency_key:
-        yield from canceled_dependents.keep_messages_of_children(
-            [ref.seq for ref in refs if ref.job_id]
+        yield from canceled_dependents.keep_messages_for_revival(
+            [ref.seq for ref in refs if ref.job_id],
+            workflows=not markers.SUPERSEDED.fullmatch(reason),
         )
     yield from end_jobs(refs, outcome, reason, reports, results)
     yield delete_rows_step(refs)
@@ -168,7 +169,7 @@ def delete_canceled_job_messages(
     """
     seqs = [ref.seq for refs in refs_by_queue.values() for ref in refs]
     yield from canceled_dependents.keep_messages_for_retry(seqs)
-    yield from canceled_dependents.keep_messages_of_children(seqs)
+    yield from canceled_dependents.keep_messages_for_revival(seqs)
     for queue_id, refs in refs_by_queue.items():
         yield from delete_and_clean_up(queue_id, refs)
         yield CountMessageEvent("canceled", queue_id, len(refs))

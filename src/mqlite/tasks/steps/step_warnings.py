@@ -26,6 +26,10 @@ _TEXT_BY_CAUSE: Final = {
         " %r has completed since its error; to poll, catch the error inside the step, and use sleep"
     ),
     WRONG_RESULT_CAUSE: "%s",
+    "unfitting child": (
+        "gather %r raised JobFailed although its child %r has completed, because the result does not"
+        " fit the return type; a fallback may repeat that child's work, so correct the type"
+    ),
     "unawaited call": "%s was called without await, so it had no effect",
     "unstored error": (
         "step %r runs again, because the task needs a part of its error that cannot be stored (%s);"

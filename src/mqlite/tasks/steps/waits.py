@@ -41,6 +41,7 @@ from mqlite.types.jobs import (
     MAX_JOBS_PER_ENQUEUE,
     Job,
     JobWithOmittedProperties,
+    JobWithOwnId,
     OutJob,
     with_cancel_jobs,
 )
@@ -180,7 +181,8 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
     if record is None:
         if not new_jobs:
             return []
-        request = Gather(**run.lease_fields, name=name, jobs=new_jobs)
+        own_ids = [job.id for job in new_jobs if isinstance(job, JobWithOwnId)]
+        request = Gather(**run.lease_fields, name=name, jobs=new_jobs, own_ids=own_ids)
         run.park(request, waiting_for=f"children {name!r}")
 
     # `run.park` always raises. So at this point, an earlier run has enqueued the children.

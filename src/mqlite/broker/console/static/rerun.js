@@ -36,7 +36,8 @@ export const rerunButton = (data, step) =>
 
 export const rerunAs = ({ reruns }) => reruns && ["This job was rerun as ", jobLink(reruns.at(-1)), reruns.length > 1 ? `, and ${count(reruns.length - 1)} more. ` : ". "];
 
-export function rerun({ job, rerunSteps }, step) {
+export function rerun({ job, rerunSteps, saved }, step) {
+  const hasChildren = saved.next_after || saved.steps?.some(({ kind }) => kind === "gather");
   const canResume = job.state === "canceled" && rerunSteps.keep.length > 0;
   const keepable = new Set(rerunSteps.keep);
   const first = JSON.stringify(canResume && !step ? { resume: true } : { from_step: step });
@@ -86,7 +87,7 @@ export function rerun({ job, rerunSteps }, step) {
       "div.plan",
       { "aria-live": "polite" },
       problem && problem.message !== shownByForm?.text && notice("warn", isOlderBroker(problem) ? "This broker is too old to say which steps run again." : problem.message),
-      plan && (completed(plan).length ? notice("warn", listed("Completed steps that run again", completed(plan))) : h("p", "No completed step runs again.")),
+      plan && (completed(plan).length ? notice("warn", listed("Completed steps that run again", completed(plan))) : h("p", hasChildren && plan.unfinished.length ? "Of this job's own steps, only unfinished ones run again." : "No completed step runs again.")),
       plan && [listed("Unfinished steps that run again", plan.unfinished), listed("Kept steps", plan.kept), plan.warnings.map((text) => notice("warn", text))],
       offered.length > 0 && h("div.names", { key: "keep" }, offered.map(checkbox)),
     );
@@ -95,6 +96,7 @@ export function rerun({ job, rerunSteps }, step) {
   preview({ from_step: first });
   return dialog("Rerun this job", ({ part, close }) => [
     h("p.lede", rerunAs(job), "A new job is enqueued, and this one stays as it is. Whatever runs again has its effects again."),
+    rerunSteps.can_continue && notice("info", "To continue this job with its id and its completed child jobs, use Retry instead."),
     form(part("rerun"), {
       fields: [
         options.length > 1 && { name: "from_step", label: "From", kind: "choice", options, value: first, hint: "The new job keeps what was saved before this step.", attributes: { onchange: chooseStep } },

@@ -56,6 +56,11 @@ SELECT_RUNS: Final = Sql.no_lock(f"""
            coalesce((SELECT r.runs_until FROM mqlite_canceled_runs AS r WHERE r.id = j.seq), j.lease_until)
       FROM mqlite_jobs AS j WHERE {in_list("j.job_id")} AND {no_index("j.forget_at")} > 0
 """)
+SELECT_CLEANUP_NOTES: Final = Sql.no_lock(f"""
+    SELECT note.data FROM mqlite_jobs AS j
+     CROSS JOIN mqlite_job_notes AS note ON note.seq = j.seq AND note.kind = 'cleanup'
+     WHERE {in_list("j.job_id")}
+""")
 SET_CANCELED_AT: Final = Sql.write(
     "UPDATE mqlite_cancel_steps SET canceled_at = ? WHERE call_key = ? AND step_id = ?"
 )
@@ -171,7 +176,7 @@ def _review_one(
     if not times:
         return "stored" if any(step.can_run for step in steps) else ""
     now: int = yield GET_TIME
-    stopped_at = yield from _find_stop_time({step.id for step in canceled}, now)
+    stopped_at = yield from find_stop_time({step.id for step in canceled}, now)
     if stopped_at <= now:
         return "ready"
     yield from follow_ups.record(follow_ups.REVIEW_CANCEL_CALLS, [min(times)], due_at_ms=stopped_at)
@@ -208,7 +213,7 @@ def _find_requested(job_ids: set[str]) -> OperationSteps[set[str]]:
     return reachable(requested, effects)
 
 
-def _find_stop_time(job_ids: set[str], now: int) -> OperationSteps[int]:
+def find_stop_time(job_ids: set[str], now: int) -> OperationSteps[int]:
     """Returns until when these jobs or their canceled descendants may run, as far as is known."""
     stopped_at = 0
     seen: set[str] = set()

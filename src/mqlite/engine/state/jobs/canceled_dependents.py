@@ -10,7 +10,8 @@ A kept message has the queue id 0, which no real queue has. This hides the copy 
 each queue, and from the cleanup of each queue's old messages.
 
 The message of a canceled child is kept under the queue id -1, so that the retry of a predecessor
-does not restore it. Only a retry of the child itself does.
+does not restore it. Only a retry of the child itself does. The same holds for a canceled top-level job
+with `keep_workflow`, whose retry also revives its children.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from mqlite.engine import columns, content, lookups, markers
-from mqlite.engine.state.jobs import job_ending
+from mqlite.engine.state.jobs import job_ending, job_notes
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, operation
 from mqlite.runtime.graphs import reachable
@@ -43,10 +44,14 @@ def _is_kept_sql(job_alias: str) -> str:
 """
 
 
-_IS_REVIVABLE_CHILD: Final = f"""({no_text_index("a.phase")} = 'canceled' AND a.awaited > 0
+def _is_kept_workflow_sql(job: str) -> str:
+    return f"({job}.parent_id = '' AND {job}.keep_arguments = 1 AND {job_notes.exists_sql('workflow', job)})"
+
+
+_IS_REVIVABLE: Final = f"""({no_text_index("a.phase")} = 'canceled' AND (a.awaited > 0 OR {_is_kept_workflow_sql("a")})
     AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq) IS NOT NULL)"""
 SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
-    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE_CHILD} THEN 1 ELSE 0 END
+    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE} THEN 1 ELSE 0 END
       FROM mqlite_jobs AS j
      {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
@@ -56,7 +61,7 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
 The last column is 1 if `a` has failed, or was itself canceled by a failure (its message is kept).
-It is 0 if, for example, the user canceled `a`, unless `a` is a child that can be revived.
+It is 0 if, for example, the user canceled `a`, unless `a` can be revived.
 """
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
@@ -70,15 +75,25 @@ KEEP_MESSAGES: Final = Sql.write(f"""
 The copies have no table of their own, because older versions of mqlite may share the database. They
 would not look in a new table, and so would delete a copy's separately stored large body as unused.
 """
-SELECT_NEEDED_CHILDREN: Final = Sql.no_lock(f"""
+SELECT_REVIVABLE: Final = Sql.no_lock(f"""
     SELECT j.seq FROM mqlite_jobs AS j
-     WHERE {in_list("j.seq")} AND j.awaited > 0 AND j.keep_arguments = ?
+     WHERE {in_list("j.seq")} AND j.keep_arguments = ?
        AND ({no_index("j.forget_at")} = 0 OR j.error = '{PARENT_CANCELED_ERROR}')
        AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = j.seq) IS NULL
-       AND (SELECT a.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.job_id")}
+       AND ((? = 1 AND {_is_kept_workflow_sql("j")}) OR j.awaited > 0 AND (
+            SELECT a.seq FROM mqlite_dependencies AS d {lookups.join("mqlite_jobs AS a", "a.job_id = d.job_id")}
              WHERE {lookups.rarely_equal("d.after_id", "j.job_id")} AND d.{markers.without_index(markers.IS_CHILD)}
-               AND ({no_text_index("a.phase")} NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE_CHILD}) LIMIT 1) IS NOT NULL
+               AND ({no_text_index("a.phase")} NOT IN ('completed', 'canceled') OR {_IS_REVIVABLE}) LIMIT 1) IS NOT NULL)
 """)
+_IS_OF_KEPT_WORKFLOW: Final = f"""{in_list("seq")} AND {no_text_index("outcome")} = 'canceled' AND (
+    SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = mqlite_finished.seq AND {_is_kept_workflow_sql("j")}) IS NOT NULL"""
+KEEP_RETAINED: Final = Sql.write(
+    f"UPDATE mqlite_finished SET queue_id = {markers.KEPT_CHILD_QUEUE_ID} WHERE {_IS_OF_KEPT_WORKFLOW} RETURNING seq"
+)
+"""Lets the messages of canceled workflows outlast their queue's `retain_completed`."""
+SELECT_KEPT_WORKFLOWS: Final = Sql.no_lock(
+    f"SELECT seq FROM mqlite_finished WHERE {_IS_OF_KEPT_WORKFLOW} AND NOT {markers.without_index(markers.IS_KEPT_DEPENDENT)}"
+)
 DELETE_KEPT_MESSAGES: Final = Sql.write(
     f"DELETE FROM mqlite_finished"
     f" WHERE {in_list('seq')} AND {markers.without_index(markers.IS_IN_NO_QUEUE)} RETURNING payload_id"
@@ -128,14 +143,19 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
         )
 
 
-def keep_messages_of_children(seqs: Sequence[int]) -> OperationSteps[None]:
-    """Keeps the message of each of these jobs that a parent may still need. The jobs are about to
-    be canceled, or were canceled with their parents."""
+def keep_messages_for_revival(
+    seqs: Sequence[int], *, workflows: bool = False
+) -> OperationSteps[None]:
+    """Keeps the message of each of these jobs that a parent may still need, and with `workflows`
+    of each top-level job with `keep_workflow`. The jobs are about to be canceled,
+    or were canceled with their parents."""
     remaining = {*seqs}
     # Each round keeps one generation, which makes the next one needed.
     while remaining:
         keep_arguments = yield from job_ending.keep_arguments_parameter(len(remaining))
-        rows = yield Statement(SELECT_NEEDED_CHILDREN, (json.dumps([*remaining]), keep_arguments))
+        rows = yield Statement(
+            SELECT_REVIVABLE, (json.dumps([*remaining]), keep_arguments, int(workflows))
+        )
         if not (needed := [seq for (seq,) in rows]):
             return
         now: int = yield GET_TIME

@@ -1,4 +1,4 @@
-"""Tracks whether a worker still runs a canceled job, so that a cancel call can wait for it.
+"""Tracks whether a worker still runs a canceled job, so that a cancel call or retry can wait for it.
 
 The worker keeps renewing the lost lease while the handler runs, and releases it afterwards. If the
 worker dies, the run counts as stopped when that lease would have expired.

@@ -77,8 +77,9 @@ class EndedJob(NamedTuple):
     keeps_arguments: int
     is_unindexed: bool
     """Whether only its message has its properties; see `job_properties`."""
-    may_concern_cancel_call: int
-    """1 for a canceled step of a chain with `on_cancel`, or a running child that may descend from one."""
+    is_watched: int
+    """1 for a canceled step of a chain with `on_cancel`, or a canceled run that such a cleanup or
+    the retry of a workflow may have to wait for."""
 
 
 def job_ended_signal(job_id: str) -> WakeWaiters:
@@ -149,7 +150,7 @@ def mark_ended(
     private = {job.job_id: job.seq for job in ended if not job.keeps_arguments}
     if private and ending != "failed":  # A failed job keeps them for a retry, like its message.
         yield from hidden_records.delete_all(private)
-    if canceled and (watched := [job for job in ended if job.may_concern_cancel_call]):
+    if canceled and (watched := [job for job in ended if job.is_watched]):
         yield from canceled_runs.record([job.seq for job in watched if job.lease_until])
         yield from follow_ups.record(
             follow_ups.REVIEW_CANCEL_CALLS, [job.job_id for job in watched]

@@ -35,6 +35,7 @@ NoteKind = Literal[
     "deleted_errors",
     "result_mismatch",
     "limit_pauses",
+    "own_id",
     OperatorNoteKind,
     LinkKind,
 ]
@@ -74,7 +75,7 @@ SELECT_OF_JOBS: Final = Sql.no_lock(
     f"SELECT seq, data FROM mqlite_job_notes WHERE kind = ? AND {in_list('seq')}"
 )
 MOVE_LASTING: Final = Sql.write(
-    "UPDATE mqlite_job_notes SET seq = ? WHERE seq = ? AND kind IN ('rerun', 'rerun_of', 'workflow', 'warning')"
+    "UPDATE mqlite_job_notes SET seq = ? WHERE seq = ? AND kind IN ('rerun', 'rerun_of', 'workflow', 'warning', 'own_id')"
 )
 """The other notes describe a history that a redrive to another queue leaves behind."""
 
@@ -108,6 +109,10 @@ def add_warnings(seqs: Sequence[int], texts: Sequence[str]) -> OperationSteps[No
 def read(seq: int, kind: NoteKind) -> OperationSteps[list[bytes]]:
     """Returns a job's encoded notes of this kind, oldest first."""
     return (yield from fetch(bytes, SELECT_OF_KIND, seq, kind))
+
+
+def read_reruns(seq: int) -> OperationSteps[list[str]]:
+    return [*map(msgspec.json.decode, (yield from read(seq, "rerun")))]
 
 
 def load_result_mismatches(jobs: Iterable[Job]) -> OperationSteps[None]:

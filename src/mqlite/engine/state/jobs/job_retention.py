@@ -78,7 +78,7 @@ COPY_OUTCOMES_TO_RUNS: Final = Sql.write(f"""
 A job's error is not copied, because deleting the job must erase it."""
 DELETE_JOB_ROWS: Final = (
     Sql.write(
-        f"DELETE FROM mqlite_jobs WHERE {in_list('job_id')} RETURNING seq, step + awaited, limit_key"
+        f"DELETE FROM mqlite_jobs WHERE {in_list('job_id')} RETURNING seq, phase = 'canceled', limit_key"
     ),
     Sql.write(
         f"DELETE FROM mqlite_dependencies WHERE {in_list('job_id')}{lookups.expect_few('place')}"
@@ -86,7 +86,7 @@ DELETE_JOB_ROWS: Final = (
     DELETE_CHECKPOINTS,
 )
 """Deletes jobs, their dependencies and their checkpoints (saved progress). The second returned
-column is above 0 for a dependent or a child."""
+column is true for a canceled job."""
 ERASE_CANCELED: Final = Sql.write(f"""
     UPDATE mqlite_jobs
        SET retain_ms = {markers.ERASED_RETAIN_MS}, forget_at = lease_until + {MAX_WAIT_MS}, keep_arguments = 0,
@@ -204,9 +204,9 @@ def _delete_jobs(job_ids: set[str]) -> OperationSteps[list[int]]:
     yield ExecuteMany(COPY_OUTCOMES_TO_RUNS, [(ids_json,)])
     yield from stored_events.delete([*job_ids])
     deleted_jobs, _, _ = yield tuple(Statement(sql, (ids_json,)) for sql in DELETE_JOB_ROWS)
-    linked_seqs = [seq for seq, is_linked, _ in deleted_jobs if is_linked]
-    # A canceled dependent or child may have a copy of its message, for a retry.
-    yield from canceled_dependents.delete_kept_messages(linked_seqs)
+    canceled_seqs = [seq for seq, is_canceled, _ in deleted_jobs if is_canceled]
+    # A canceled job may have a copy of its message, for a retry.
+    yield from canceled_dependents.delete_kept_messages(canceled_seqs)
     yield from failure_history.delete_history([seq for seq, *_ in deleted_jobs])
     yield from job_properties.delete(seq for seq, *_ in deleted_jobs)
     yield from job_notes.delete(seq for seq, *_ in deleted_jobs)

@@ -56,7 +56,7 @@ export const job = {
     // Only the job's message shows that its queue is paused, or that an earlier message blocks it.
     const held = job.state === "queued" && message?.state === "active" && message.hold.reason !== "ready";
     const waiting = ["scheduled", "blocked"].includes(job.state) && saved.waiting;
-    const retryButton = (tone) => canRetry(page.data) && h("button.changes", { type: "button", class: tone, onclick: () => retry(job, workflow) }, "Retry");
+    const retryButton = (tone) => canRetry(page.data) && h("button.changes", { type: "button", class: tone, onclick: () => retry(page.data) }, "Retry");
     return [
       heading(
         job.subject ?? job.id,
@@ -150,23 +150,26 @@ const details = ({ job, workflow, message, attempts }) =>
     ],
   });
 
-/** Whether the job can be retried. That includes a canceled child, a job that a wait keeps failing, and a step
+/** Whether the job can be retried. That includes a canceled child or workflow, a job that a wait keeps failing, and a step
  * that another job's failure has canceled, once that job was retried. */
-function canRetry({ job, workflow, message, saved }) {
+function canRetry({ job, workflow, message, saved, rerunSteps }) {
   const failedInWait = saved.steps?.some(({ fatal }) => fatal) || (saved.next_after && hasErrorOfWait(job));
   if (["scheduled", "queued", "limited"].includes(job.state)) return Boolean(failedInWait) && !saved.waiting;
   if (job.state === "failed") return Boolean(message);
   const before = workflow.filter(({ id }) => job.after?.includes(id));
-  return job.state === "canceled" && (isCanceledStep(job) || Boolean(job.parent_id)) && before.every(({ state }) => state !== "failed" && state !== "canceled");
+  return job.state === "canceled" && (isCanceledStep(job) || Boolean(job.parent_id || rerunSteps.can_continue)) && before.every(({ state }) => state !== "failed" && state !== "canceled");
 }
 
 const isCanceledStep = (job) => job.state === "canceled" && Boolean(cancelingPredecessor(job));
 
-function retry({ id, step = 0, reruns }, workflow) {
+function retry({ job: { id, step = 0, reruns }, workflow, rerunSteps }) {
   const followed = workflow.some((each) => each.step > step && isCanceledStep(each));
+  const effect = rerunSteps.can_continue
+    ? "It continues where it was canceled, with the same id. Completed steps and child jobs do not run again."
+    : `It is retried now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`;
   return act({
     title: "Retry this job",
-    text: [rerunAs({ reruns }), `It is retried now.${followed ? " The steps that its failure canceled are restored, and run after it." : ""}`],
+    text: [rerunAs({ reruns }), effect],
     button: "Retry",
     request: request("AdminService/RetryJob", { id }),
     done: ({ restored = [], still_canceled = [] }) => `Retried${outcomeOfRetry(restored.length, still_canceled.length)}`,
@@ -175,7 +178,7 @@ function retry({ id, step = 0, reruns }, workflow) {
 
 function cancel({ id, step = 0 }, workflow) {
   const followed = workflow.some((each) => each.step > step && !each.finished_at_ms);
-  const hint = `This cannot be undone. A worker that is running it is notified.${followed ? " Every job that depends on it is canceled, too." : ""}`;
+  const hint = `This cannot be undone, unless the job has keep_workflow. A worker that is running it is notified.${followed ? " Every job that depends on it is canceled, too." : ""}`;
   return dialog("Cancel this job", ({ part, close }) =>
     form(part("cancel"), {
       fields: [{ name: "reason", label: "Reason", hint }],
