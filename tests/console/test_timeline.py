@@ -256,6 +256,27 @@ def test_a_canceled_job_is_resumed(tab: Tab, mq: Embedded) -> None:
     expect(bar(tab, "charge")).to_have_attribute("aria-label", "charge, kept")
 
 
+def test_a_canceled_workflow_is_continued(tab: Tab, mq: Embedded) -> None:
+    app = mqlite.App(mq, keep_workflow=True)
+    page = app.task(lambda: None, name="page")
+    pages = [page.job(), page.using(delay="1h").job()]
+    document = app.task(lambda: mqlite.current_task().gather("pages", pages), name="document")
+    with testing.open_app(app, mq):
+        document.using(id="order").enqueue()
+        testing.work(app)
+    mq.cancel_job("order")
+    tab.go("#/jobs/order")
+    tab.click("Rerun")
+    tab.see("1 completed child job would run again")
+    tab.see("only unfinished ones run again")
+    tab.page.keyboard.press("Escape")
+    tab.click("Retry")
+    tab.see("continues where it was canceled")
+    tab.answer("Retry")
+    tab.see("waits for")
+    assert mq.get_job(pages[1].id).state == "scheduled"
+
+
 def test_a_parent_explains_its_pauses_and_its_childs_failure(tab: Tab, mq: Embedded) -> None:
     app = mqlite.App(mq, retries=0)
 

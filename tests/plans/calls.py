@@ -243,6 +243,16 @@ def rerunning(mq, name):
     mq.delete_matching(job=rerun.id)
 
 
+def continuing(mq, name):
+    top = mqlite.job("own", keep_workflow=True)
+    mq.enqueue_batch(mqlite.chain(mqlite.job("own"), top))
+    take(mq).complete()
+    pages = [mqlite.job("own"), mqlite.job("own", delay="1h")]
+    mq.do(resumable.Gather(**lease_of(take(mq)), name="pages", jobs=pages))
+    for call in mq.cancel_job, mq.cancel_job, mq.retry_job, mq.cancel_job:
+        call(top.id)
+
+
 def chains(mq, name):
     steps = [mqlite.job("own", subject="step") for _ in range(3)]
     first, second, *_ = mq.enqueue_batch(mqlite.chain(*steps, on_cancel=mqlite.job("own")))
@@ -432,5 +442,5 @@ FREQUENT = (messages, worker_claims, status)
 OTHERS = (
     *(settlements, delays, browsing, limits, running_job, workflows, rerunning, chains, job_lists),
     *(pauses, bulk_actions, erasure, values, cron, administration, regrouping, replaying),
-    *(searches, job_states, pausing_an_old_task, rest_deliveries, quotas, monitoring),
+    *(searches, job_states, pausing_an_old_task, rest_deliveries, quotas, continuing, monitoring),
 )

@@ -114,3 +114,39 @@ def test_tasks_and_reruns_work_through_a_0_6_broker(store, tmp_path):
 def responds(client):
     with suppress(mqlite.Unavailable):
         return client.list_queues()
+
+
+@pytest.mark.parametrize("store", ["file", "postgres"])
+def test_canceled_workflows_next_to_a_0_7_broker(store, tmp_path):
+    url = postgres.fresh_schema() if store == "postgres" else str(tmp_path / "mq.db")
+    address = f"127.0.0.1:{free_port()}"
+    source = str(source_of("0.7.0"))
+    environment = os.environ | {"MQLITE_DB": url, "MQLITE_TOKENS": "off", "PYTHONPATH": source}
+    command = [sys.executable, "-m", "mqlite", "serve", "--addr", address]
+    with (
+        mqlite.open(url) as mq,
+        mqlite.connect(f"http://{address}") as old,
+        subprocess.Popen(command, env=environment) as broker,
+        ExitStack() as stack,
+    ):
+        stack.callback(broker.kill)
+        mq.create_queue("q")
+        eventually(lambda: responds(old))
+        for id_, canceler in ("old", old), ("deleted", mq), ("erased", mq):
+            mq.enqueue("q", "x" * 100_000, id=id_, keep_workflow=True, properties={"t": id_})
+            canceler.cancel_job(id_)
+        with pytest.raises(mqlite.InvalidArgument, match=r"mqlite 0\.7.*resume=True"):
+            mq.retry_job("old")
+        assert len(rows(url, "SELECT seq FROM mqlite_finished")) == 2
+        old.delete_matching(job="deleted")
+        old.erase(properties={"t": "erased"})
+        assert (
+            rows(url, "SELECT seq FROM mqlite_finished UNION SELECT id FROM mqlite_payloads") == []
+        )
+
+        app = mqlite.App(old, retries=0)
+        child = app.task(lambda: 7, name="child").using(id="0190a000-0000-7000-8000-000000000001")
+        parent = app.task(lambda: mqlite.current_task().gather("all", [child.job()]), name="parent")
+        stack.callback(start(app.run, handle_signals=False).result)
+        stack.callback(app.stop)
+        assert parent.enqueue().result(PATIENCE_S) == [7]

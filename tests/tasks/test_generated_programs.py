@@ -52,11 +52,14 @@ class Interrupted:
         return is_new
 
     def _before(self, task, boundary):
-        if task.canceled:
+        if task.canceled and self._how != "cancel":
             raise Killed
         task.message.claim.batch.lane.draining = self._how == "drain" and self._is_new(boundary)
 
     def _after(self, task, boundary):
+        if self._how == "cancel" and self._is_new(boundary):
+            with task.message.mq.blocking() as mq:
+                mq.cancel_job(task.id)
         if self._how == "kill" and "signal" not in boundary[0] and self._is_new(boundary):
             with task.message.mq.blocking() as mq:
                 mq.release(task.message.queue, *task.message.lease)
@@ -96,6 +99,17 @@ def end_waits(app, jobs):
         testing.later(app, 60)
 
 
+def cancel_up_to_next_wait(app, job):
+    """Retries a job after each cancel by `Interrupted`, and then cancels and retries it in its wait."""
+    for look in job.status, job.cancel:
+        testing.work(app)
+        status = look()
+        while status.state == "canceled":
+            job.retry()
+            testing.work(app)
+            status = job.status()
+
+
 def assert_as_in_plain_python(job, services, is_async):
     source, status = programs.generate(services.seed, is_async), job.status()
     result = status.error.split(":")[0].split(".")[-1] if status.state == "failed" else job.result()
@@ -104,11 +118,16 @@ def assert_as_in_plain_python(job, services, is_async):
 
 
 def compare(seed, how, is_async, world=None):
-    app, services = mqlite.App(retries=0), programs.Services(seed)
+    app, services = mqlite.App(retries=0, keep_workflow=how == "cancel"), programs.Services(seed)
     flow = declare(app, services, Interrupted(how), is_async)
+    if how == "cancel":  # The children run one by one, so that a cancel comes after each.
+        child = services.child.__self__
+        services.child = lambda name: child.using(delay=60 * " abc".index(name[-1])).job(name)
     with testing.open_app(app, world and world.handle):
         job = flow.enqueue()
         while not job.status().finished:
+            if how == "cancel":
+                cancel_up_to_next_wait(app, job)
             end_waits(app, [job])
         assert_as_in_plain_python(job, services, is_async)
 
@@ -146,7 +165,7 @@ def test_random_programs_continue_in_new_processes(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
-@pytest.mark.parametrize("how", ["wait", "drain", "kill"])
+@pytest.mark.parametrize("how", ["wait", "drain", "kill", "cancel"])
 def test_random_programs_do_what_they_do_in_plain_python(how, is_async):
     for seed in range(PROGRAMS):
         compare(f"{how} {is_async} {seed}", how, is_async)
@@ -163,6 +182,8 @@ def test_random_programs_on_every_store_and_over_http(way, tmp_path, monkeypatch
     try:
         for seed in range(PROGRAMS // 8):
             compare(seed, ["drain", "kill"][seed % 2], seed % 4 > 1 and way != "http", world)
+            if way != "http":
+                compare(seed, "cancel", False, world)
         assert world.problems() == []
     finally:
         world.close()
