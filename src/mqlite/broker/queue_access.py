@@ -36,7 +36,7 @@ def _reply_queues(messages: Sequence[OutMessage]) -> set[str]:
 
 
 def _heartbeat_queues(request: activity.Heartbeat) -> list[str]:
-    served = request.worker.queues if request.worker else []
+    served = [*request.worker.queues, *request.worker.held] if request.worker else []
     return [*served, *(sample.queue for sample in request.samples)]
 
 

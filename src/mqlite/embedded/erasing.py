@@ -43,6 +43,10 @@ _ORPHAN_TABLES: Final = (
 """A completion can leave rows here for maintenance. Nothing reads them, and no selector finds them."""
 _PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
+_CALLER_REMEDY: Final = (
+    "a retry cannot remove it, so erase again when it has ended, or erase from a job that does not"
+    " match and has no matching parent"
+)
 
 
 class _Position(msgspec.Struct, array_like=True):
@@ -60,6 +64,8 @@ class _Scope(msgspec.Struct):
     names_by_id: dict[int, str]
     topic: str = ""
     """The topic, if the scope is only one of its subscriptions."""
+    calling_messages: set[int] = set()
+    calling_jobs: frozenset[str] = frozenset()
 
 
 @operation(read_only=True)
@@ -87,10 +93,15 @@ def erase_next(request: BulkStep, buffer: BackgroundPublisher) -> TransactionPla
     """Raises InvalidArgument, NotFound."""
     check_erasure(request)
     scope = yield from _read_scope(request.queue, with_history=False).run()
+    if leases := {(each.seq_number, each.lock_token) for each in request.callers}:
+        scope.calling_messages, scope.calling_jobs = yield from stored_copies.find_callers(
+            leases
+        ).run()
     running: tuple[int, ...] = ()
     if not (request.cursor or request.dry_run):
         yield BlockingCall(buffer.wait_until_written)
-        running = yield from stored_copies.find_handlers_without_message(scope.queues).run()
+        own = {(each.queue, each.seq_number) for each in request.callers}
+        running = yield from stored_copies.find_handlers_without_message(scope.queues, own).run()
     progress = yield from _run_pages(
         request, scope, skipped={*_ORPHAN_TABLES} if request.dry_run else set()
     )
@@ -172,7 +183,9 @@ def _run_page(
     criteria = browse.PeekCriteria(
         properties=request.properties, group_id=request.group_id, message_id=request.message_id
     )
-    selection = job_selection.JobSelection(criteria=criteria, is_erasure=True)
+    selection = job_selection.JobSelection(
+        criteria=criteria, is_erasure=True, calling_jobs=scope.calling_jobs
+    )
     place = _PLACES[position.place]
     if place in _ORPHAN_TABLES:
         position.number = yield from janitor.delete_orphans_chunk(
@@ -189,7 +202,15 @@ def _run_page(
         )
         position.text = progress.cursor
         position.number += not progress.cursor
-        return progress
+        return replace(
+            progress,
+            spared=tuple(id_ for id_ in progress.spared if id_ not in scope.calling_jobs),
+            left=tuple(
+                f"job {id_!r} calls this erasure, or waits for the job that does; {_CALLER_REMEDY}"
+                for id_ in progress.spared
+                if id_ in scope.calling_jobs
+            ),
+        )
     if place == "cancel_calls":
         calls, position.text = yield from stored_copies.find_cancel_calls(
             criteria, position.text
@@ -205,13 +226,21 @@ def _run_page(
     ).run()
     if not selection.needs_message:  # A job's copy goes with the job, or is spared with it.
         copies = [each for each in copies if each.kind != "jobs"]
+    left = tuple(
+        f"the handler of message {each.seq} in {scope.names_by_id.get(each.queue_id, '')!r} calls this erasure; {_CALLER_REMEDY}"
+        for each in copies
+        if each.seq in scope.calling_messages
+    )
+    copies = [each for each in copies if each.seq not in scope.calling_messages]
     seqs = [] if request.dry_run else [each.seq for each in copies]
     leased = yield from bulk_actions.run_in_chunks(stored_copies.erase_copies, seqs)
     kinds = [
         (scope.names_by_id.get(each.queue_id, ""), "finished" if each.kind == "jobs" else each.kind)
         for each in copies
     ]
-    return replace(_count(kinds), examined=examined, stopping_messages=tuple(chain(*leased)))
+    return replace(
+        _count(kinds), examined=examined, left=left, stopping_messages=tuple(chain(*leased))
+    )
 
 
 def _count(queues_and_kinds: list[tuple[str, str]]) -> BulkProgress:

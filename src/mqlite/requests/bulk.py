@@ -16,10 +16,11 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypedDict, Unpack
 
 from msgspec.structs import replace
 
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unsupported
 from mqlite.requests import checks, name_checks, task_facts
 from mqlite.requests.activity import ListWorkers
-from mqlite.requests.base import PollPause, Request, RequestGenerator
+from mqlite.requests.base import PollPause, Request, RequestGenerator, StrictStruct
+from mqlite.requests.current_messages import current_messages
 from mqlite.requests.jobs import JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.schedules import list_schedules
 from mqlite.requests.topics import ListSubscriptions
@@ -32,6 +33,7 @@ from mqlite.types.activity import (
     JOBS_REMAIN_WARNING,
     BulkProgress,
     FailureGroup,
+    messages_of,
 )
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import CLEANUP_PROPERTY, MAX_JOBS_PER_PAGE
@@ -48,6 +50,19 @@ _MAX_NAMED_JOBS: Final = 10
 _MAX_PASSES: Final = 20
 _STOP_POLL_S: Final = 0.5
 _MAX_STOP_WAIT_S: Final = 60
+_OLD_BROKER_WARNING: Final = (
+    "this broker is older than 0.8, so an erasure also stops the job or delivery that calls it, and its"
+    " parents, if they match; upgrade the broker, or enqueue that job without the property"
+)
+
+
+class CallingDelivery(StrictStruct):
+    """A message whose handler calls an erasure. The token tells it from a message that has the same
+    number in another database."""
+
+    queue: str = ""
+    seq_number: Int64 = 0
+    lock_token: str = ""
 
 
 class BulkStep(Request[BulkProgress]):
@@ -79,6 +94,7 @@ class BulkStep(Request[BulkProgress]):
     priority: Int64 | None = None
     erase: bool = False
     """Makes a delete an erasure; see `erase`."""
+    callers: list[CallingDelivery] = []
 
 
 class BulkOptions(TypedDict, total=False):
@@ -200,7 +216,8 @@ def erase(
     require it, and do not find finished jobs. `dry_run` and `progress` are as in `retry_matching`.
 
     The result has `counts` by queue and kind. Its `left` describes the matches that had to stay, such
-    as a schedule, or a job that another tenant needs. Raises InvalidArgument, NotFound.
+    as a schedule, or a job that another tenant needs. The calling job or delivery stays too, with the
+    parents that wait for it. Raises InvalidArgument, NotFound.
     """
     given = {
         "properties": properties,
@@ -213,12 +230,24 @@ def erase(
     if empty := [name for name, value in options.items() if not value]:
         raise InvalidArgument(f"{empty[0]} must not be empty")
     check_erasure(request)
-    total, problems = yield from _delete_until_empty(request, _checked_progress(progress))
-    needed = [
-        f"job {id_!r} is needed by a job that does not match; wait for that job, or delete it"
-        for id_ in total.spared
+    request.callers = [
+        CallingDelivery(queue=each.queue, seq_number=each.seq_number, lock_token=each.lock_token)
+        for each in current_messages.get()
     ]
-    total = replace(total, left=(*problems, *needed))
+    report = _checked_progress(progress)
+    try:
+        total, problems = yield from _delete_until_empty(request, report)
+    except Unsupported:
+        if not request.callers:
+            raise
+        # The warning must come first, because the caller may not outlive the erasure.
+        warn_at_user_code(_OLD_BROKER_WARNING)
+        total, problems = yield from _delete_until_empty(replace(request, callers=[]), report)
+    other = "a job that stays" if total.left else "a job that does not match"
+    needed = [
+        f"job {id_!r} is needed by {other}; wait for that job, or delete it" for id_ in total.spared
+    ]
+    total = replace(total, left=(*total.left, *problems, *needed))
     if not (total.count or total.left):
         name_checks.log_hint("nothing matches, so there is nothing to erase")
     if progress is not None:
@@ -243,7 +272,7 @@ def check_erasure(request: BulkStep) -> None:
     others = replace(
         request, properties={}, group_id="", message_id="", queue="", dry_run=False, cursor=""
     )
-    if others != BulkStep(action="delete", erase=True):
+    if others != BulkStep(action="delete", erase=True, callers=request.callers):
         raise InvalidArgument(
             "erase is an option of delete, and selects only by properties, group_id, message_id and queue"
         )
@@ -323,7 +352,9 @@ def _delete_until_empty(
     what, action = ("jobs or messages", "erasure") if request.erase else ("jobs", "delete")
     for index in range(_MAX_PASSES):
         count_before = total.count
-        total = without(CONTENT_REMAINS_WARNING, replace(total, spared=(), jobs_remain=False))
+        total = without(
+            CONTENT_REMAINS_WARNING, replace(total, spared=(), left=(), jobs_remain=False)
+        )
         total = yield from _run_pass(
             request, total, lambda totals: report(without(JOBS_REMAIN_WARNING, totals))
         )
@@ -334,33 +365,42 @@ def _delete_until_empty(
         if request.dry_run or (is_empty and not must_wait):
             total = replace(total, stopping_messages=())
             break
-        total = yield from _wait_until_stopped(total)
+        total, still_held = yield from _wait_until_stopped(total, request.callers)
         if total.stopping or total.stopping_messages:
             problems.append(
                 f"matching {what} may remain; repeat the {action} when its {'handlers' if request.erase else 'jobs'} have stopped"
                 + (", which `mqlite workers list` shows" if request.erase else "")
             )
+            problems += still_held
             break
     else:
         problems.append(f"matching {what} remain, because they keep arriving; stop their producer")
     return total, problems + (yield from _describe_schedules(request))
 
 
-def _wait_until_stopped(total: BulkProgress) -> RequestGenerator[BulkProgress]:
-    """Keeps as `stopping` only what workers may still be running at the end of the wait."""
+def _wait_until_stopped(
+    total: BulkProgress, callers: Sequence[CallingDelivery]
+) -> RequestGenerator[tuple[BulkProgress, list[str]]]:
+    """Keeps as `stopping` only what workers may still be running at the end of the wait. Also
+    describes the erased messages that they still have then."""
     if not (total.stopping or total.stopping_messages):
-        return total
+        return total, []
+    erased = {*total.stopping_messages}
+    own = {(each.queue, each.seq_number) for each in callers}
     # An earlier heartbeat does not show a job that has only just started.
     earlier = {(worker.id, worker.last_heartbeat_ms) for worker in (yield ListWorkers())}
     for _ in range(int(_MAX_STOP_WAIT_S / _STOP_POLL_S)):
         workers = [worker for worker in (yield ListWorkers()) if worker.state != "dead"]
-        running = [job for worker in workers for job in worker.running]
-        ids = {job.job_id for job in running} & {*total.stopping}
-        seqs = {job.seq_number for job in running} & {*total.stopping_messages}
-        if not (ids or seqs) and earlier.isdisjoint((w.id, w.last_heartbeat_ms) for w in workers):
-            return replace(total, stopping=(), stopping_messages=())
+        ids = {job.job_id for worker in workers for job in worker.running} & {*total.stopping}
+        held = [
+            f"worker {worker.id!r} still has these erased messages: {join_first(map(str, sorted(seqs)))}"
+            for worker in workers
+            if (seqs := erased & {seq for _, seq in messages_of(worker) - own})
+        ]
+        if not (ids or held) and earlier.isdisjoint((w.id, w.last_heartbeat_ms) for w in workers):
+            return replace(total, stopping=(), stopping_messages=()), []
         yield PollPause(_STOP_POLL_S)
-    return replace(total, stopping=tuple(sorted(ids)) or total.stopping)
+    return replace(total, stopping=tuple(sorted(ids)) or total.stopping), held
 
 
 def _describe_schedules(request: BulkStep) -> RequestGenerator[list[str]]:
@@ -436,7 +476,8 @@ def add_progress(total: BulkProgress, step: BulkProgress) -> BulkProgress:
             queue: dict(Counter(total.counts.get(queue)) + Counter(kinds))
             for queue, kinds in step.counts.items()
         },
-        stopping_messages=(total.stopping_messages + step.stopping_messages)[:MAX_JOBS_PER_PAGE],
+        left=(total.left + step.left)[:MAX_JOBS_PER_PAGE],
+        stopping_messages=total.stopping_messages + step.stopping_messages,
     )
 
 

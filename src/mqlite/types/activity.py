@@ -195,9 +195,18 @@ class WorkerReport(msgspec.Struct, kw_only=True, omit_defaults=True):
     """Which features it supports; see `FEATURE_LEVEL`."""
     filters: dict[str, str] = {}
     """The filter that it declares for each of its subscriptions."""
+    held: dict[str, list[JsonSafeCount]] = {}
+    """The sequence numbers, by queue, of up to 100,000 messages that it is running, has prefetched,
+    or is collecting into a batch."""
 
     def _serves_its_queues(self) -> bool:
         return not self.problem
+
+
+def messages_of(worker: WorkerReport) -> set[tuple[str, int]]:
+    """Returns the queue and number of each message it has. Up to 0.7, workers omit `held`."""
+    held = {(queue, seq) for queue, seqs in worker.held.items() for seq in seqs}
+    return held | {(job.queue, job.seq_number) for job in worker.running}
 
 
 def served_queues(workers: Iterable[WorkerReport]) -> set[str]:
@@ -382,7 +391,7 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     left: tuple[str, ...] = ()
     """Describes each match that an erasure had to leave. The erasure is complete if there is none."""
     stopping_messages: tuple[int, ...] = ()
-    """The sequence numbers of up to 1,000 erased messages whose handlers may still be running."""
+    """The sequence numbers of the erased messages whose handlers may still start or be running."""
     already_rerun: tuple[str, ...] = ()
     """The ids of up to 1,000 jobs that a retry has left out, because a rerun has taken over their work."""
     jobs_remain: bool = False

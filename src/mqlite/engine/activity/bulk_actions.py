@@ -79,6 +79,7 @@ class _ProgressTally(msgspec.Struct):
     orphaned: list[Candidate] = []
     already_rerun: list[Candidate] = []
     stopping: list[str] = []
+    stopping_messages: list[int] = []
     cleanups: int = 0
     erased_by_queue: Counter[str] = msgspec.field(default_factory=Counter)
     new_children: list[int] = []
@@ -105,6 +106,7 @@ class _ProgressTally(msgspec.Struct):
             orphaned=tuple(job.job_id for job in self.orphaned[:MAX_JOBS_PER_PAGE]),
             already_rerun=tuple(job.job_id for job in self.already_rerun[:MAX_JOBS_PER_PAGE]),
             stopping=tuple(self.stopping[:MAX_JOBS_PER_PAGE]),
+            stopping_messages=tuple(self.stopping_messages),
             cleanups=self.cleanups,
             jobs_remain=self.jobs_remain,
             counts={queue: {"jobs": count} for queue, count in self.erased_by_queue.items()},
@@ -271,6 +273,7 @@ def _change_next_page(
         cursor.needed += [job.seq for job in done.kept]
         cursor.pending += done.new_children
         tally.stopping += done.stopping
+        tally.stopping_messages += done.stopping_messages
     if not cursor.pending:
         seqs, cursor.needed = cursor.needed[:PAGE_SIZE], cursor.needed[PAGE_SIZE:]
         for done in (yield from run_in_chunks(change, seqs)):
@@ -340,6 +343,7 @@ def _delete(
     tally.kept = yield from job_selection.read_candidates([job.seq for job in ended])
     tally.count += len(jobs) - len(left) + len(ended) - len(tally.kept)
     if selection.is_erasure:
+        tally.stopping_messages = [job.seq for job in ended if job.job_id in tally.stopping]
         tally.erased_by_queue = Counter(job.queue for job in jobs + ended) - Counter(
             job.queue for job in left + tally.kept
         )

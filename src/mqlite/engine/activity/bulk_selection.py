@@ -85,6 +85,9 @@ def choose_next(
         spared = graph.find_shared_children(selected, named or selected)
     if selection.is_erasure:
         spared |= graph.find_awaited_by_others(selected)
+        spared |= {
+            job.seq for job in matches if job.is_unfinished and job.job_id in selection.calling_jobs
+        }
     if action == "delete" and graph.has_links:
         spared |= yield from graph.find_needed(
             selected - spared, for_retries="canceled" not in selection.states

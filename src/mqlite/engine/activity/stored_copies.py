@@ -23,7 +23,7 @@ from mqlite.engine.messages import insertion, publish_payloads
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.sizes import split_into_read_batches
 from mqlite.engine.state import finished, removal, topic_history
-from mqlite.engine.state.jobs import cancel_calls
+from mqlite.engine.state.jobs import cancel_calls, waits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import (
@@ -39,8 +39,9 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.serialization.unknown_fields import decode_known_fields
+from mqlite.types.activity import messages_of
 from mqlite.types.jobs import OutJob
-from mqlite.types.messages import MESSAGE_TEXT_FIELDS, OutMessage, has_values
+from mqlite.types.messages import MESSAGE_TEXT_FIELDS, Lease, OutMessage, has_values
 
 WINDOW_ROWS: Final = 5000
 _MAX_MATCHES: Final = 500
@@ -100,6 +101,9 @@ SELECT_OWNERS: Final = Sql.no_lock(f"""
 """Selects the `queue_id` and name of each queue and history, and a number that is 0 unless it is deleted."""
 SELECT_LOCKED: Final = Sql.no_lock(
     f"SELECT queue_id, {MESSAGE_REF_COLUMNS} FROM mqlite_messages WHERE {in_list('seq')}"
+)
+SELECT_LEASES: Final = Sql.no_lock(
+    f"SELECT seq, lock_token, job_id FROM mqlite_messages WHERE {in_list('seq')}"
 )
 LOCK_FINISHED: Final = Sql.for_update(
     f"SELECT seq, queue_id, payload_id, finished_at, message_id FROM mqlite_finished WHERE {in_list('seq')} ORDER BY seq"
@@ -290,13 +294,26 @@ def delete_cancel_calls(keys: Sequence[str]) -> OperationSteps[None]:
 
 
 @operation(read_only=True)
-def find_handlers_without_message(queues: Sequence[str]) -> OperationSteps[tuple[int, ...]]:
-    """Returns the removed messages that workers still report as running. The queue "" stands for all."""
+def find_callers(leases: set[Lease]) -> OperationSteps[tuple[set[int], frozenset[str]]]:
+    """Returns the messages that have these leases, and the ids of their jobs with all ancestors."""
+    rows = yield Statement(SELECT_LEASES, (json.dumps([seq for seq, _ in leases]),))
+    leased = {seq: job_id for seq, token, job_id in rows if (seq, token) in leases}
+    job_ids: set[str] = set()
+    for job_id in filter(None, leased.values()):
+        job_ids |= yield from waits.select_with_ancestors(job_id)
+    return {*leased}, frozenset(job_ids)
+
+
+@operation(read_only=True)
+def find_handlers_without_message(
+    queues: Sequence[str], ignored: set[tuple[str, int]]
+) -> OperationSteps[tuple[int, ...]]:
+    """Returns the removed messages that workers still have. The queue "" stands for all."""
     seqs = {
-        job.seq_number
+        seq
         for worker in (yield from workers.list_workers().create_steps())
-        for job in worker.running
-        if worker.state != "dead" and ("" in queues or job.queue in queues)
+        for queue, seq in messages_of(worker) - ignored
+        if worker.state != "dead" and ("" in queues or queue in queues)
     }
     rows = (yield Statement(SELECT_LOCKED, (json.dumps([*seqs]),))) if seqs else []
     return tuple(seqs - {MessageRef(*ref_columns).seq for _, *ref_columns in rows})

@@ -131,6 +131,8 @@ class JobSelection(msgspec.Struct, frozen=True, kw_only=True):
     """Selects instead the jobs for which `criteria` cannot be evaluated."""
     is_erasure: bool = False
     """Whether a delete must not disturb the jobs of other tenants, even indirectly."""
+    calling_jobs: frozenset[str] = frozenset()
+    """The ids of the job that calls the erasure, and of its ancestors."""
 
     @property
     def task(self) -> str:

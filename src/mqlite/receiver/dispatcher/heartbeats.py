@@ -31,7 +31,7 @@ from mqlite.receiver.logins import LoginRefusalTracker
 from mqlite.receiver.process_marks import current_process_mark
 from mqlite.receiver.replies import REPLY_QUEUE_PREFIX
 from mqlite.receiver.reports import log
-from mqlite.receiver.state import Batch, Claim, LaneGroup, QueueLane, WorkerStamp
+from mqlite.receiver.state import Batch, Claim, ClaimState, LaneGroup, QueueLane, WorkerStamp
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import (
     FEATURE_LEVEL,
@@ -50,6 +50,7 @@ _CHECK_INTERVAL_S: Final = 1.0
 _IS_FAILURE_BY_OUTCOME: Final = {"completed": False, "abandoned": True, "rejected": True}
 """The outcomes of an attempt that the statistics count. True marks a failure."""
 _MAX_PROBLEM_CHARS: Final = 500
+_MAX_HELD_MESSAGES: Final = 100_000
 
 
 class ReportedDispatcher(Protocol):
@@ -66,6 +67,8 @@ class ReportedDispatcher(Protocol):
     @property
     def running(self) -> Counter[str]:
         """How many handlers are running, by queue."""
+
+    def active_batches(self) -> Sequence[Batch]: ...
 
     def batches_by_pid(self) -> Mapping[int, Sequence[Batch]]: ...
 
@@ -265,6 +268,7 @@ class Heartbeats:
             sends_stacks=True,
             feature_level=FEATURE_LEVEL,
             filters=self._dispatcher.declared_filters,
+            held=self._held_messages(),
         )
         requested_at = self._clock.elapsed()
         reply = self._mq.do(
@@ -326,6 +330,20 @@ class Heartbeats:
             )
             for began_at, pid, batch, message in started[:MAX_RUNNING_JOBS_PER_HEARTBEAT]
         ]
+
+    def _held_messages(self) -> dict[str, list[int]]:
+        claims = [
+            claim
+            for batch in self._dispatcher.active_batches()
+            for claim in batch.claims
+            # A batch drops its lost messages when it starts, which may be much later.
+            if not (claim.state is ClaimState.LOST and batch is batch.lane.partial_batch)
+        ]
+        held: dict[str, list[int]] = {}
+        for claim in claims[:_MAX_HELD_MESSAGES]:
+            seq_number, _ = claim.lease
+            held.setdefault(claim.queue, []).append(seq_number)
+        return held
 
     def _memory_bytes(self) -> int:
         import psutil  # imported here, to keep the import of mqlite fast
