@@ -43,6 +43,14 @@ _ORPHAN_TABLES: Final = (
 """A completion can leave rows here for maintenance. Nothing reads them, and no selector finds them."""
 _PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
+_SEARCH_CUT_WARNING: Final = (
+    "matching content may remain, because a delete searches only a part of a long history or of many"
+    " finished deliveries; to remove every copy, use erase"
+)
+_ORPHANS_WARNING: Final = (
+    "bodies and errors of messages that completed in the last hour may remain until the hourly"
+    " maintenance; an erasure without a queue removes them immediately"
+)
 _CALLER_REMEDY: Final = (
     "a retry cannot remove it, so erase again when it has ended, or erase from a job that does not"
     " match and has no matching parent"
@@ -52,9 +60,14 @@ _CALLER_REMEDY: Final = (
 class _Position(msgspec.Struct, array_like=True):
     place: Annotated[int, msgspec.Meta(ge=0)] = 0
     number: Int64 = 0
-    """The last row that was examined. For jobs, it counts the queues that are done."""
+    """The last row that was examined for orphans. For jobs, it counts the queues that are done."""
     text: str = ""
     """The last key, or the cursor of the bulk delete."""
+    copy: stored_copies.CopyPosition | None = None
+
+    @property
+    def is_within_place(self) -> bool:
+        return bool(self.number or self.text or self.copy)
 
 
 class _Scope(msgspec.Struct):
@@ -138,19 +151,26 @@ def is_meant_to_erase(request: BulkStep, selection: job_selection.JobSelection) 
 def check_remains(
     request: BulkStep, selection: job_selection.JobSelection
 ) -> TransactionPlan[BulkProgress]:
-    """Continues a bulk delete with a search that ends at the first match that the delete has left."""
+    """Ends a bulk delete with a search for a match that it has left, in one page of each place."""
     scope = yield from _read_scope(request.queue, with_history=True).run()
     skipped = {*_ORPHAN_TABLES}
     if selection.states == job_states.ALL:
         skipped.add("jobs")
     if selection.with_plain_messages and scope.queues == [request.queue]:
         skipped.add("messages")
-    found = yield from _run_pages(replace(request, dry_run=True), scope, skipped)
-    return (
-        BulkProgress(warning=CONTENT_REMAINS_WARNING)
-        if found.count
-        else BulkProgress(cursor=found.cursor)
-    )
+    if request.properties and not (scope.topic or request.jobs_only or request.states):
+        skipped.add("history")  # `history_erasure` has deleted these matches.
+    warning = ""
+    for index, place in enumerate(_PLACES):
+        if place in skipped:
+            continue
+        for number in range(len(scope.queues) if place == "jobs" else 1):
+            position = _Position(index, number)
+            if (yield from _run_page(replace(request, dry_run=True), scope, position)).count:
+                return BulkProgress(warning=CONTENT_REMAINS_WARNING)
+            if position.text or position.copy:
+                warning = _SEARCH_CUT_WARNING
+    return BulkProgress(warning=warning)
 
 
 def _run_pages(
@@ -171,7 +191,7 @@ def _run_pages(
             break
         if _PLACES[position.place] not in skipped:
             total = add_progress(total, (yield from _run_page(request, scope, position)))
-        if not (position.number or position.text):
+        if not position.is_within_place:
             position.place += 1
     return replace(total, cursor=CURSOR_PREFIX + msgspec.json.encode(position).decode())
 
@@ -179,7 +199,7 @@ def _run_pages(
 def _run_page(
     request: BulkStep, scope: _Scope, position: _Position
 ) -> TransactionPlan[BulkProgress]:
-    """Advances `position`, and clears its `number` and `text` at the end of a place."""
+    """Advances `position`, and clears all but its `place` at the end of a place."""
     criteria = browse.PeekCriteria(
         properties=request.properties, group_id=request.group_id, message_id=request.message_id
     )
@@ -187,6 +207,12 @@ def _run_page(
         criteria=criteria, is_erasure=True, calling_jobs=scope.calling_jobs
     )
     place = _PLACES[position.place]
+    if place in _ORPHAN_TABLES and request.queue:
+        # An orphan belongs to no queue, so only reading all queues' rows would find every one.
+        start = yield from janitor.find_id_before_newest(place, stored_copies.WINDOW_ROWS).run()
+        yield janitor.delete_orphans_chunk(place, start, stored_copies.WINDOW_ROWS)
+        position.number = 0
+        return BulkProgress(warning=_ORPHANS_WARNING if start else "")
     if place in _ORPHAN_TABLES:
         position.number = yield from janitor.delete_orphans_chunk(
             place, position.number, stored_copies.WINDOW_ROWS
@@ -213,16 +239,14 @@ def _run_page(
         )
     if place == "cancel_calls":
         calls, position.text = yield from stored_copies.find_cancel_calls(
-            criteria, position.text
+            criteria, scope.queues, position.text
         ).run()
-        calls = {
-            key: queue for key, queue in calls.items() if not request.queue or queue in scope.queues
-        }
         if calls and not request.dry_run:
             yield stored_copies.delete_cancel_calls([*calls])
         return _count([(queue, "jobs") for queue in calls.values()])
-    copies, examined, position.number = yield from stored_copies.find_copies(
-        place, criteria, scope.ids, position.number
+    position.number = 0  # A broker of 0.7 may have run the previous step.
+    copies, examined, position.copy = yield from stored_copies.find_copies(
+        place, criteria, scope.ids, position.copy
     ).run()
     if not selection.needs_message:  # A job's copy goes with the job, or is spared with it.
         copies = [each for each in copies if each.kind != "jobs"]

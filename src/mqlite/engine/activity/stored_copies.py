@@ -14,18 +14,20 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from mqlite.engine import columns, content
+from mqlite.engine import columns, content, lookups
 from mqlite.engine.activity import workers
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.jobs.cancel_call_enqueueing import SELECT_JOB
 from mqlite.engine.messages import insertion, publish_payloads
+from mqlite.engine.messages.views import paging
 from mqlite.engine.messages.views.browse import PeekCriteria
 from mqlite.engine.sizes import split_into_read_batches
 from mqlite.engine.state import finished, removal, topic_history
 from mqlite.engine.state.jobs import cancel_calls, waits
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
-from mqlite.engine.statements import Sql, in_list, no_text_index
+from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
+from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
     ExecuteMany,
@@ -40,6 +42,7 @@ from mqlite.engine.steps import (
 )
 from mqlite.serialization.unknown_fields import decode_known_fields
 from mqlite.types.activity import messages_of
+from mqlite.types.integers import MAX_INT64, Int64
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS, Lease, OutMessage, has_values
 
@@ -76,15 +79,24 @@ _SOURCES: Final = {
 """Each place to search, with its table, the kind of a row, and which rows count."""
 SELECT_WINDOW: Final = {
     source: Sql.no_lock(f"""
-    SELECT count(*), max(seq) FROM (
-        SELECT seq FROM {table} WHERE seq > ?{" AND seq <= 0" if source == "history" else ""} ORDER BY seq LIMIT ?) AS next
+    SELECT seq FROM {table} WHERE seq > ?{" AND seq <= 0" if source == "history" else ""} ORDER BY seq LIMIT ?
     """)
     for source, (table, _, _) in _SOURCES.items()
 }
+SELECT_WINDOW_OF_HISTORY: Final = Sql.no_lock(f"""
+    SELECT seq FROM mqlite_finished
+     WHERE {topic_history.IN_HISTORY_SQL} AND seq > :after {lookups.by_seq()} LIMIT :limit
+""")
+SELECT_WINDOW_OF_FINISHED: Final = Sql.no_lock(f"""
+    SELECT finished_at, seq FROM mqlite_finished
+     WHERE {lookups.in_queue(":queue_id")} AND finished_at >= :since
+       AND ({no_index("finished_at")} > :since OR {no_index("seq")} > :after)
+     {lookups.by_seq(seq="finished_at")}, seq LIMIT :limit
+""")
 SELECT_CANDIDATES: Final = {
     source: Sql.no_lock(f"""
     SELECT seq, queue_id, {kind}, length({content.PROPERTIES_SQL}) FROM {table} AS c
-     WHERE seq > :after AND seq <= :last AND :group_id IN ('', group_id)
+     WHERE {in_list("seq", ":seqs")} AND :group_id IN ('', group_id)
        AND :message_id IN ('', {no_text_index("message_id")}) AND {condition} ORDER BY seq
     """)
     for source, (table, kind, condition) in _SOURCES.items()
@@ -128,6 +140,19 @@ DELETE_FAILURES: Final = Sql.write(f"DELETE FROM mqlite_failures WHERE {in_list(
 SELECT_CALLS: Final = Sql.no_lock(
     "SELECT call_key, length(job) FROM mqlite_cancel_calls WHERE call_key > ? ORDER BY call_key LIMIT ?"
 )
+SELECT_CALLS_OF_QUEUES: Final = Sql.no_lock(f"""
+    SELECT call_key, length(job) FROM mqlite_cancel_calls
+     WHERE status IN {cancel_calls.STATUSES} AND {in_list("queue_name")} AND {no_text_index("call_key")} > ?
+     ORDER BY {no_text_index("call_key")} LIMIT ?
+""")
+
+
+class CopyPosition(NamedTuple):
+    """The last row that a search has examined. Each field is 0 unless the search sorts by it."""
+
+    queue_id: Int64 = 0
+    finished_at: Int64 = 0
+    seq: Int64 = 0
 
 
 class StoredCopy(NamedTuple):
@@ -152,26 +177,56 @@ def read_owners() -> OperationSteps[tuple[dict[int, str], set[int]]]:
     return {id_: name for id_, name, _ in rows}, {id_ for id_, _, is_deleted in rows if is_deleted}
 
 
+def _read_window(
+    source: str, after: CopyPosition, limit: int
+) -> OperationSteps[list[CopyPosition]]:
+    """Returns the next rows of the position's queue, or of all queues if it has none."""
+    queue_id, since, start = after
+    if source == "history":
+        start = start or topic_history.SEQ_OF_NUMBER_ZERO
+    if not queue_id:
+        rows = yield Statement(SELECT_WINDOW[source], (start, limit))
+    elif source == "history":
+        rows = yield bind(SELECT_WINDOW_OF_HISTORY, history=queue_id, after=start, limit=limit)
+    elif source == "messages":
+        states = dict.fromkeys(INDEX_RANGE_CONDITIONS, "")
+        rows = yield paging.select_seqs(
+            queue_id, states, min(start + 1, MAX_INT64), limit, newest_first=False
+        )
+    else:
+        rows = yield bind(
+            SELECT_WINDOW_OF_FINISHED, queue_id=queue_id, since=since, after=start, limit=limit
+        )
+        return [CopyPosition(queue_id, *row) for row in rows]
+    return [CopyPosition(queue_id, 0, seq) for (seq,) in sorted(rows)[:limit]]
+
+
 @operation(read_only=True)
 def find_copies(
-    source: str, criteria: PeekCriteria, queue_ids: set[int] | None, after: int
-) -> OperationSteps[tuple[list[StoredCopy], int, int]]:
+    source: str, criteria: PeekCriteria, queue_ids: set[int] | None, after: CopyPosition | None
+) -> OperationSteps[tuple[list[StoredCopy], int, CopyPosition | None]]:
     """Returns the next matches, how many rows it has examined, and where to continue. That position is
-    0 at both ends."""
-    if source == "history":
-        after = after or topic_history.SEQ_OF_NUMBER_ZERO
-    [(count, last)] = yield Statement(SELECT_WINDOW[source], (after, WINDOW_ROWS))
-    if not count:
-        return [], 0, 0
+    None at both ends."""
+    starts = [CopyPosition()]
+    if queue_ids is not None:
+        starts = [
+            CopyPosition(id_) for id_ in sorted(queue_ids) if (id_ < 0) == (source == "history")
+        ]
+    window: dict[int, CopyPosition] = {}
+    for start in starts:
+        if len(window) < WINDOW_ROWS and (not after or start.queue_id >= after.queue_id):
+            position = after if after and after.queue_id == start.queue_id else start
+            positions = yield from _read_window(source, position, WINDOW_ROWS - len(window))
+            window |= {each.seq: each for each in positions}
+    if not window:
+        return [], 0, None
     found = yield from fetch(
         StoredCopy,
         SELECT_CANDIDATES[source],
-        after=after,
-        last=last,
+        seqs=json.dumps([*window]),
         group_id=criteria.group_id,
         message_id=criteria.message_id,
     )
-    found = [each for each in found if queue_ids is None or each.queue_id in queue_ids]
     if wanted := criteria.properties.items():
         seqs: set[int] = set()
         for batch in split_into_read_batches(
@@ -183,8 +238,9 @@ def find_copies(
             )
         found = [each for each in found if each.seq in seqs]
     if len(found) > _MAX_MATCHES:
-        return found[:_MAX_MATCHES], _MAX_MATCHES, found[_MAX_MATCHES - 1].seq
-    return found, count, last if count == WINDOW_ROWS else 0
+        found.sort(key=lambda each: window[each.seq])
+        return found[:_MAX_MATCHES], _MAX_MATCHES, window[found[_MAX_MATCHES - 1].seq]
+    return found, len(window), max(window.values()) if len(window) == WINDOW_ROWS else None
 
 
 def erase_copies(seqs: list[int]) -> OperationSteps[list[int]]:
@@ -270,10 +326,16 @@ def _add_missing_deliveries(rows: Sequence[_FinishedRow]) -> OperationSteps[dict
 
 @operation(read_only=True)
 def find_cancel_calls(
-    criteria: PeekCriteria, after_key: str
+    criteria: PeekCriteria, queues: Sequence[str], after_key: str
 ) -> OperationSteps[tuple[dict[str, str], str]]:
-    """Returns the queue of each of the next matching `on_cancel` jobs by its key, and where to continue."""
-    rows = yield Statement(SELECT_CALLS, (after_key, _CALLS_PER_PAGE))
+    """Returns the queue of each of the next matching `on_cancel` jobs by its key, and where to continue.
+    The queue "" stands for all."""
+    if "" in queues:
+        rows = yield Statement(SELECT_CALLS, (after_key, _CALLS_PER_PAGE))
+    else:
+        rows = yield Statement(
+            SELECT_CALLS_OF_QUEUES, (json.dumps(queues), after_key, _CALLS_PER_PAGE)
+        )
     keys = [key for key, _ in rows]
     found = {}
     for batch in split_into_read_batches(enumerate(size for _, size in rows)):

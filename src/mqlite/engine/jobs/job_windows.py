@@ -172,7 +172,7 @@ def _message_query(
     first_seq = span.start + (-1 if span.newest_first else 1)
     return tuple(
         paging.select_seqs(
-            each,
+            each.id,
             criteria.narrowest_sources(each),
             first_seq,
             span.size,

@@ -246,6 +246,10 @@ DELETE_ORPHANS: Final = {
     """)
     for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
 }
+SELECT_ID_BEFORE_NEWEST: Final = {
+    table: Sql.no_lock(f"SELECT id FROM {table} WHERE id > 0 ORDER BY id DESC LIMIT 1 OFFSET ?")
+    for table in _IS_ORPHAN_SQL_BY_TABLE
+}
 SELECT_ANY_ORPHAN: Final = {
     table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {is_orphan} LIMIT 1")
     for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
@@ -274,6 +278,13 @@ def delete_orphans() -> TransactionPlan[None]:
         pass
     yield from limit_options.clean_up()
     yield from delete_expired_receipts(full_scan=True)
+
+
+@operation(read_only=True)
+def find_id_before_newest(table: str, count: int) -> OperationSteps[int]:
+    """Returns the id that precedes the table's newest `count` rows, or 0 if it has no others."""
+    rows = yield Statement(SELECT_ID_BEFORE_NEWEST[table], (count,))
+    return int(rows[0][0]) if rows else 0
 
 
 @operation(logged_as="drop_orphans_of")

@@ -91,13 +91,13 @@ def find_seqs(
 ) -> OperationSteps[list[int]]:
     """Returns up to `limit` sequence numbers from each source, from `start_seq` on, in one sorted
     list. `sources` maps the name of each source to its argument, or to "" if it takes none."""
-    rows = yield select_seqs(queue, sources, start_seq, limit, newest_first=newest_first)
+    rows = yield select_seqs(queue.id, sources, start_seq, limit, newest_first=newest_first)
     # A dead letter that blocks its group is in two sources.
     return sorted({seq for (seq,) in rows}, reverse=newest_first)
 
 
 def select_seqs(
-    queue: Queue, sources: Mapping[str, str], start_seq: int, limit: int, *, newest_first: bool
+    queue_id: int, sources: Mapping[str, str], start_seq: int, limit: int, *, newest_first: bool
 ) -> Statement:
     """Returns the statement of `find_seqs`, whose rows are not sorted."""
     if len(sources) == 1:
@@ -112,7 +112,7 @@ def select_seqs(
         values[f"{name}_limit"] = limit if name in sources else 0
         if name in _SOURCES_WITH_ARGUMENT:
             values[name] = sources.get(name, "")
-    return bind(sql, queue_id=queue.id, start=start_seq, **values)
+    return bind(sql, queue_id=queue_id, start=start_seq, **values)
 
 
 def read_page(

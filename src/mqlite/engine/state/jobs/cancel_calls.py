@@ -24,6 +24,7 @@ from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, fetch, operation
 from mqlite.runtime.graphs import reachable
 
+STATUSES: Final = ("stored", "stopping", "ready", "refused")
 _STEPS_PER_CHUNK: Final = 1000
 
 SELECT_KEYS: Final = Sql.no_lock(
