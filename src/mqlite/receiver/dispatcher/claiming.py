@@ -13,9 +13,11 @@ filling that list can take several requests. Until then, the list is a *partial 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError, NotFound, Unsupported
+from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.dispatcher.hints import QueueHints
 from mqlite.receiver.dispatcher.inflight import InFlight
 from mqlite.receiver.dispatcher.receive_requests import PendingReceive, ReceiveSender
@@ -30,6 +32,7 @@ if TYPE_CHECKING:
 
 _IMMEDIATELY: Final = 0
 """The due time that makes a timer run again without delay."""
+_MAX_REGISTRATION_WAIT_S: Final = 1.0
 
 
 class Claimer:
@@ -66,6 +69,24 @@ class Claimer:
         self._pending: PendingReceive | None = None
         self._is_go_broker = False
         self._last_response_was_full = False
+        self._awaits_registration = True
+        self._registration_deadline_s = 0.0
+
+    def on_first_heartbeat(self) -> None:
+        self._awaits_registration = False
+        self.timer.wake()
+
+    def _wait_for_registration(self) -> bool:
+        """Whether to delay the first receive, because an erasure waits only for listed workers."""
+        now_s = monotonic()
+        self._registration_deadline_s = (
+            self._registration_deadline_s or now_s + _MAX_REGISTRATION_WAIT_S
+        )
+        if now_s < self._registration_deadline_s:
+            self.timer.schedule_within_seconds(self._registration_deadline_s - now_s)
+        else:  # The server is silent, and only a receive reports that.
+            self._awaits_registration = False
+        return self._awaits_registration
 
     @property
     def waits_for_response(self) -> bool:
@@ -84,6 +105,8 @@ class Claimer:
 
     def _on_timer(self, now: int) -> int:
         """Sends or retries one receive request. Returns when to run again."""
+        if self._awaits_registration and self._wait_for_registration():
+            return NEVER
         if self._pending is None and (reservation := self._inflight.reserve_slots()):
             self._pending = PendingReceive(reservation, now, remote=self._remote)
             if self._last_response_was_full and reservation.lane.settings.batch_per_group:
