@@ -23,7 +23,8 @@ class Maintain(Request[None]):
 
 def vacuum(*, full: bool = False) -> Request[None]:
     """Return free pages to the file system. `full` rewrites the whole file, and nothing else can
-    use the database meanwhile. Raises Unavailable."""
+    use the database meanwhile. It also clears deleted content from the write-ahead log, or from
+    PostgreSQL's statistics, and warns if it cannot. Raises Unavailable."""
     return Vacuum(full=full)
 
 

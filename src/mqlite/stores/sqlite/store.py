@@ -31,6 +31,7 @@ from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
 from mqlite.runtime.lazy_imports import import_lazy_modules
+from mqlite.runtime.user_warnings import warn_at_user_code
 from mqlite.stores.backlog import MAX_PENDING, MAX_PENDING_BYTES, Backlog, BacklogLimits
 from mqlite.stores.maintenance import Maintenance
 from mqlite.stores.plan_driver import StopRequest, run_plan
@@ -140,6 +141,7 @@ class SqliteStore(Store):
         self._small_read_reader = parts.small_read_reader
         self._checkpointer = parts.checkpointer
         self._free_pages = parts.free_pages
+        self._disk_space = parts.disk_space
 
     def run(
         self,
@@ -404,11 +406,16 @@ class SqliteStore(Store):
     def vacuum(self, *, full: bool = False) -> None:
         self.check_usable()
         # A database in memory has no disk space to return.
-        if self._free_pages is None:
+        if self._free_pages is None or self._disk_space is None:
             return
         if full:
             self._free_pages.vacuum()
             self._pragmas = connections.read_reported_pragmas(self._connection)
+            if not self._disk_space.empty_wal():
+                warn_at_user_code(
+                    "the file and its write-ahead log may still hold deleted content, because an open"
+                    " read or a full disk prevents a checkpoint; repeat the full vacuum afterwards"
+                )
         else:
             never_stop = StopRequest(InterruptibleEvent())
             run_plan(self._free_pages.reclaim(), self._run_unchecked, self.clock, never_stop)

@@ -32,7 +32,7 @@ from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.location import PostgresLocation
 from mqlite.stores.postgres.locking import blockers, catalog_lock, exclusive_tries
-from mqlite.stores.postgres.schema import functions, indexes, privileges
+from mqlite.stores.postgres.schema import content_statistics, functions, indexes, privileges
 from mqlite.stores.postgres.schema.triggers import TRIGGERS_BY_MIGRATION
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import number_parameters, translate_schema
@@ -211,6 +211,7 @@ def _apply_missing(
             connection.execute(number_parameters(insert), row)
         if not ledger.applied:
             connection.execute(_TUNE_BUSY_TABLES)
+            content_statistics.turn_off(connection, location.schema)
         if not _has_old_version_trigger(connection, location):
             connection.execute(_INSTALL_OLD_VERSION_TRIGGER)
         if not functions.are_up_to_date(connection, location.schema):

@@ -6,9 +6,11 @@ from typing import Final
 
 from psycopg.errors import Diagnostic, InsufficientPrivilege
 
+from mqlite.runtime.quoting import join_first
 from mqlite.stores.postgres import jit
 from mqlite.stores.postgres.connections import Connection, connect
 from mqlite.stores.postgres.location import PostgresLocation
+from mqlite.stores.postgres.schema import content_statistics
 from mqlite.stores.postgres.schema.migrating import list_tables
 from mqlite.stores.postgres.statements import qualify_tables
 
@@ -41,8 +43,9 @@ _SELECT_VACUUM_BLOCKER: Final = """
 """
 
 
-def vacuum(location: PostgresLocation, *, full: bool) -> None:
-    """Vacuums and analyzes the tables. `full` blocks all access to them.
+def vacuum(location: PostgresLocation, *, full: bool) -> str:
+    """Vacuums and analyzes the tables. `full` blocks all access to them, and clears the samples of
+    their content. Returns a warning if any remain, or "".
 
     The server skips a table that the role is not allowed to vacuum, and only sends a warning. This
     function turns such a warning into InsufficientPrivilege.
@@ -54,6 +57,7 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
             refusals.append(notice.message_primary or "")
 
     with connect(location) as connection:
+        kept = content_statistics.clear_and_turn_off(connection, location.schema) if full else {}
         connection.add_notice_handler(on_notice)
         names = ", ".join(
             f'"{location.schema}".{name}' for name in list_tables(connection, location)
@@ -61,6 +65,12 @@ def vacuum(location: PostgresLocation, *, full: bool) -> None:
         connection.execute(f"VACUUM ({'FULL, ' if full else ''}ANALYZE) {names}")
     if refusals:
         raise InsufficientPrivilege(refusals[0])
+    if not kept:
+        return ""
+    return (
+        f"PostgreSQL's statistics keep samples of {join_first(kept)}; remove the cause, and repeat the"
+        f" full vacuum: {join_first(dict.fromkeys(kept.values()))}"
+    )
 
 
 def vacuum_warnings(connection: Connection, location: PostgresLocation) -> list[str]:

@@ -6,10 +6,11 @@ import os
 import sqlite3
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from time import monotonic
+from time import monotonic, sleep
 
 from mqlite.engine.steps import TransactionPlan
 from mqlite.errors import Unavailable
+from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
 from mqlite.stores.sqlite.file.disk_reserve import RESERVE_BYTES, DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
@@ -120,6 +121,16 @@ class DiskSpaceManager:
         self._reserve.on_last_close()
 
     # For a caller that does not hold the writer connection.
+
+    def empty_wal(self) -> bool:
+        """Retries `checkpoint_and_truncate_wal` until the lock timeout. Raises Unavailable."""
+        deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
+        while monotonic() < deadline:
+            with self._hold_writer_connection(monotonic() + DEFAULT_LOCK_TIMEOUT_S):
+                if self.checkpoint_and_truncate_wal():
+                    return True
+            sleep(BUSY_TIMEOUT_S)
+        return False
 
     def restore_reserve(self) -> TransactionPlan[None]:
         """Restores as much of the reserve as fits on the disk.

@@ -13,14 +13,12 @@ an application's thread does the work just before its own database operation.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from time import monotonic
 from typing import Final
 
 from mqlite.errors import Unavailable
-from mqlite.stores.sqlite.connection import BUSY_TIMEOUT_S
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.file.presence import FilePresenceMonitor
 from mqlite.stores.sqlite.maintenance.checkpoints import CHECKPOINT_BYTES, Checkpointer
@@ -28,7 +26,6 @@ from mqlite.stores.sqlite.maintenance.disk_space import DiskSpaceManager
 from mqlite.stores.sqlite.maintenance.wal_file import start_background_wal_sync
 from mqlite.stores.sqlite.processes.coordinator import ProcessCoordinator
 from mqlite.stores.sqlite.write.gil_contention import is_gil_contended
-from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _INLINE_INTERVAL_S: Final = 0.05
 """The usual interval between calls of `run_inline`."""
@@ -157,9 +154,5 @@ class FileUpkeep:
         # Copy the WAL into the database file, which is still open, and then empty the WAL:
         # - A database file that was moved would otherwise lack the latest commits.
         # - If another file appears at the old path, SQLite would apply the WAL to the wrong file.
-        deadline = monotonic() + DEFAULT_LOCK_TIMEOUT_S
-        while self._disk_space is not None and monotonic() < deadline:
-            with self._hold_writer_connection(deadline):
-                if self._disk_space.checkpoint_and_truncate_wal():
-                    return
-            time.sleep(BUSY_TIMEOUT_S)
+        if self._disk_space is not None:
+            self._disk_space.empty_wal()
