@@ -291,6 +291,39 @@ def test_the_command_needs_manage_and_fails_if_a_match_stays(tmp_path):
         assert erase("mqk_a")[0] == 0
 
 
+def test_a_queue_or_topic_is_read_alone_and_in_pages(world, mq, orders, monkeypatch):
+    monkeypatch.setattr(stored_copies, "WINDOW_ROWS", 4)
+    monkeypatch.setattr(stored_copies, "_MAX_MATCHES", 2)
+    mq.update_queue("billing", retain_completed="1d")
+    for tenant in ["acme", "acme", "beta"] * 3:
+        mq.publish("orders", tenant, properties={"tenant": tenant})
+    for message in reversed(mq.receive("billing", max_messages=6)):
+        message.complete()
+        world.later(message.text == "beta")
+    mq.receive("mail")[0].reject()
+    planned = mq.erase(queue="orders", properties=ACME, dry_run=True)
+    mq.create_topic("clicks", retain="7d")
+    mq.subscribe("clicks", "alerts")
+    mq.publish_batch("clicks", [mqlite.publication("click", properties=ACME)] * 5)
+    assert mq.erase(queue="orders", properties=ACME, dry_run=True) == planned
+    result = mq.erase(queue="orders", properties=ACME)
+    assert (
+        result.counts
+        == planned.counts
+        == {
+            "orders": {"history": 6},
+            "billing": {"messages": 2, "finished": 4},
+            "mail": {"messages": 5, "dead_letters": 1},
+        }
+    )
+    assert result.warning.count("hourly maintenance") == 1
+    reports = []
+    mq.delete_matching(queue="mail", group_id="ada", progress=reports.append)
+    assert [each.warning for each in reports] == [""]
+    with pytest.warns(UserWarning, match="may remain"):
+        mq.delete_matching(queue="alerts", group_id="ada")
+
+
 def test_buffered_publishes_are_erased(world, mq, orders):
     mq.publish("orders", "other", wait=False)
     eventually(lambda: mq.peek("mail"))

@@ -338,6 +338,8 @@ def erasure(mq, name):
     mq.publish("news", "x", group_id=name, idempotency_key=name)
     finish(mq, "reader")
     mq.erase(group_id=name, queue="reader")
+    mq.erase(group_id=name, queue="news")
+    mq.delete_matching(group_id=name, queue="reader")
 
 
 def values(sender, name):

@@ -34,13 +34,7 @@ from mqlite.types.activity import CONTENT_REMAINS_WARNING, BulkProgress
 from mqlite.types.integers import Int64
 
 CURSOR_PREFIX: Final = "erase:"
-_ORPHAN_TABLES: Final = (
-    "mqlite_payloads",
-    "mqlite_failures",
-    "mqlite_job_notes",
-    "mqlite_event_steps",
-)
-"""A completion can leave rows here for maintenance. Nothing reads them, and no selector finds them."""
+_ORPHAN_TABLES: Final = janitor.TABLES_WITH_ORPHANED_CONTENT
 _PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
 _SEARCH_CUT_WARNING: Final = (

@@ -48,7 +48,7 @@ from mqlite.types.messages import MESSAGE_TEXT_FIELDS, Lease, OutMessage, has_va
 
 WINDOW_ROWS: Final = 5000
 _MAX_MATCHES: Final = 500
-_CALLS_PER_PAGE: Final = 100
+_CALLS_PER_PAGE: Final = 500
 _REASON: Final = "erased"
 _EMPTY_FIELDS: Final = [
     "body_size = 0",

@@ -30,6 +30,7 @@ from mqlite.engine.steps import (
     Statement,
     TransactionPlan,
     bind,
+    fetch_first,
     operation,
 )
 
@@ -246,9 +247,16 @@ DELETE_ORPHANS: Final = {
     """)
     for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
 }
+TABLES_WITH_ORPHANED_CONTENT: Final = (
+    "mqlite_payloads",
+    "mqlite_failures",
+    "mqlite_job_notes",
+    "mqlite_event_steps",
+)
+"""A completion can leave rows here for maintenance. Nothing reads them, and no selector finds them."""
 SELECT_ID_BEFORE_NEWEST: Final = {
     table: Sql.no_lock(f"SELECT id FROM {table} WHERE id > 0 ORDER BY id DESC LIMIT 1 OFFSET ?")
-    for table in _IS_ORPHAN_SQL_BY_TABLE
+    for table in TABLES_WITH_ORPHANED_CONTENT
 }
 SELECT_ANY_ORPHAN: Final = {
     table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {is_orphan} LIMIT 1")
@@ -283,8 +291,7 @@ def delete_orphans() -> TransactionPlan[None]:
 @operation(read_only=True)
 def find_id_before_newest(table: str, count: int) -> OperationSteps[int]:
     """Returns the id that precedes the table's newest `count` rows, or 0 if it has no others."""
-    rows = yield Statement(SELECT_ID_BEFORE_NEWEST[table], (count,))
-    return int(rows[0][0]) if rows else 0
+    return (yield from fetch_first(int, SELECT_ID_BEFORE_NEWEST[table], count)) or 0
 
 
 @operation(logged_as="drop_orphans_of")
