@@ -25,6 +25,25 @@ def test_buffered_messages_of_a_dropped_handle_are_written_at_exit(path):
         assert mq.stats("s").active == 5000
 
 
+CLOSED_BY_FINALIZER = """
+import sys, mqlite
+def get_queue():
+    with mqlite.open(sys.argv[1]) as mq:
+        yield mq
+mq = next(dependency := get_queue())
+mq.subscribe("t", "s")
+mq.publish("t", wait=False)
+"""
+
+
+def test_a_generator_that_closes_the_queue_during_the_exit_does_not_hang(path):
+    subprocess.run(
+        [sys.executable, "-c", CLOSED_BY_FINALIZER, path], check=True, timeout=PATIENCE_S
+    )
+    with mqlite.open(path) as mq:
+        assert mq.stats("s").active == 1
+
+
 PUBLISH_LATE = """
 import atexit, sys, mqlite
 @atexit.register  # before the queue's own hook, so it runs after it

@@ -38,6 +38,7 @@ _OPTIONAL_FIELD_DEFAULTS: Final[dict[str, Any]] = {
     "inherited_properties": [],
     "merged": False,
     "only_record": False,
+    "own_ids": [],
     "served_queues": [],
     "steps": [],
     "strict_order": False,

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import atexit
 import os
+import sys
 import threading
 from contextlib import suppress
 from typing import Final
@@ -119,6 +120,8 @@ class DatabaseHolder:
         """Closes the database for good; see `OpenDatabase.close`. A child that has not reopened the
         database leaves its parent's `OpenDatabase` untouched. The first call raises Unavailable if
         buffered messages were lost."""
+        if sys.is_finalizing():  # Closing needs threads, and `_at_exit` has flushed the buffer.
+            return
         lost = 0
         was_opened_by_this_process = self._pid_at_open == forks.reset_if_forked_and_get_pid()
         # An in-memory database is never reopened, so the inherited one is all that a child has.

@@ -8,16 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from msgspec.structs import replace
-
-from mqlite.errors import (
-    GATHER_CYCLE,
-    InvalidArgument,
-    LockLost,
-    OutcomeUnknown,
-    Unavailable,
-    Unsupported,
-)
+from mqlite.errors import GATHER_CYCLE, InvalidArgument, LockLost, OutcomeUnknown, Unavailable
 from mqlite.receiver.attempt_reports import attach_attempt_report
 from mqlite.receiver.outcomes import RELEASE, Outcome, ParkOutcome, Reject, release_with_reason
 from mqlite.receiver.state import Claim
@@ -32,7 +23,7 @@ def park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
     if request.attempt is not None:
         request.attempt.reason = outcome.reason
     try:
-        yield from _send(request)
+        yield request
     except (Unavailable, OutcomeUnknown, LockLost) as error:
         # Return the job to its queue. The job will run again, and be parked at the same point.
         return release_with_reason(f"not parked: {error}", delay=1)
@@ -45,15 +36,6 @@ def park(claim: Claim, outcome: ParkOutcome) -> RequestGenerator[Outcome]:
     # The caller expects an outcome. `RELEASE` normally returns a message to its queue. Here it has
     # no effect, because parking has already ended the lease.
     return RELEASE
-
-
-def _send(request: Park | Gather) -> RequestGenerator[None]:
-    try:
-        yield request
-    except Unsupported:
-        if not (isinstance(request, Gather) and request.own_ids):
-            raise
-        yield replace(request, own_ids=[])  # A 0.7 broker lacks it, and only previews need it.
 
 
 def _describe_wait(outcome: ParkOutcome) -> str:
