@@ -316,7 +316,6 @@ def test_a_queue_or_topic_is_read_alone_and_in_pages(world, mq, orders, monkeypa
             "mail": {"messages": 5, "dead_letters": 1},
         }
     )
-    assert result.warning.count("hourly maintenance") == 1
     reports = []
     mq.delete_matching(queue="mail", group_id="ada", progress=reports.append)
     assert [each.warning for each in reports] == [""]

@@ -34,7 +34,7 @@ DELIBERATE_SCANS = {
     "old: monitoring: *: failure_groups.*": "the request is for the failures of all queues",
     "*: ListLimits: limit_overrides.*": "it counts the waiting jobs of each listed key",
     "*: CheckName: name_hints.*": "it looks for a similar name in a fixed number of rows",
-    "*: erasure: *: janitor.*": "it searches a fixed number of the newest rows for orphans",
+    "*: erasure: *: janitor.*": "an erasure ends with a search for orphans",
     "*: searches: *": "no index covers a job's limit, or the reason why it is deferred",
     "*: job_states: *": "jobs share the indexes of states with plain messages and other phases",
     "old: pausing_an_old_task: PauseTask: job_*": "it reads the task's jobs or the due messages, whichever are fewer",

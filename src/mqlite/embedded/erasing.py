@@ -34,16 +34,19 @@ from mqlite.types.activity import CONTENT_REMAINS_WARNING, BulkProgress
 from mqlite.types.integers import Int64
 
 CURSOR_PREFIX: Final = "erase:"
-_ORPHAN_TABLES: Final = janitor.TABLES_WITH_ORPHANED_CONTENT
+_ORPHAN_TABLES: Final = (
+    "mqlite_payloads",
+    "mqlite_failures",
+    "mqlite_job_notes",
+    "mqlite_event_steps",
+)
+"""A completion can leave rows here for maintenance. No selector finds them, and they belong to no
+queue, so even an erasure in one queue must check them all."""
 _PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
 _SEARCH_CUT_WARNING: Final = (
     "matching content may remain, because a delete searches only a part of a long history or of many"
     " finished deliveries; to remove every copy, use erase"
-)
-_ORPHANS_WARNING: Final = (
-    "bodies and errors of messages that completed in the last hour may remain until the hourly"
-    " maintenance; an erasure without a queue removes them immediately"
 )
 _CALLER_REMEDY: Final = (
     "a retry cannot remove it, so erase again when it has ended, or erase from a job that does not"
@@ -201,12 +204,6 @@ def _run_page(
         criteria=criteria, is_erasure=True, calling_jobs=scope.calling_jobs
     )
     place = _PLACES[position.place]
-    if place in _ORPHAN_TABLES and request.queue:
-        # An orphan belongs to no queue, so only reading all queues' rows would find every one.
-        start = yield from janitor.find_id_before_newest(place, stored_copies.WINDOW_ROWS).run()
-        yield janitor.delete_orphans_chunk(place, start, stored_copies.WINDOW_ROWS)
-        position.number = 0
-        return BulkProgress(warning=_ORPHANS_WARNING if start else "")
     if place in _ORPHAN_TABLES:
         position.number = yield from janitor.delete_orphans_chunk(
             place, position.number, stored_copies.WINDOW_ROWS

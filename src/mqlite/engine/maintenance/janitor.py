@@ -30,7 +30,6 @@ from mqlite.engine.steps import (
     Statement,
     TransactionPlan,
     bind,
-    fetch_first,
     operation,
 )
 
@@ -247,17 +246,6 @@ DELETE_ORPHANS: Final = {
     """)
     for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
 }
-TABLES_WITH_ORPHANED_CONTENT: Final = (
-    "mqlite_payloads",
-    "mqlite_failures",
-    "mqlite_job_notes",
-    "mqlite_event_steps",
-)
-"""A completion can leave rows here for maintenance. Nothing reads them, and no selector finds them."""
-SELECT_ID_BEFORE_NEWEST: Final = {
-    table: Sql.no_lock(f"SELECT id FROM {table} WHERE id > 0 ORDER BY id DESC LIMIT 1 OFFSET ?")
-    for table in TABLES_WITH_ORPHANED_CONTENT
-}
 SELECT_ANY_ORPHAN: Final = {
     table: Sql.no_lock(f"SELECT 1 FROM {table} WHERE id > ? AND id <= ? AND {is_orphan} LIMIT 1")
     for table, is_orphan in _IS_ORPHAN_SQL_BY_TABLE.items()
@@ -286,12 +274,6 @@ def delete_orphans() -> TransactionPlan[None]:
         pass
     yield from limit_options.clean_up()
     yield from delete_expired_receipts(full_scan=True)
-
-
-@operation(read_only=True)
-def find_id_before_newest(table: str, count: int) -> OperationSteps[int]:
-    """Returns the id that precedes the table's newest `count` rows, or 0 if it has no others."""
-    return (yield from fetch_first(int, SELECT_ID_BEFORE_NEWEST[table], count)) or 0
 
 
 @operation(logged_as="drop_orphans_of")
