@@ -136,3 +136,12 @@ def test_the_message_outlasts_the_retention_of_its_queue(mq, world):
     mq.cancel_job("top")
     world.later(HOUR)
     assert mq.retry_job("top").state == "queued"
+
+
+def test_a_child_that_debouncing_has_replaced_is_named(mq):
+    mq.enqueue_batch([top()])
+    gather(mq, "q", job("kids", id="index", unique="k", debounce="1m"))
+    mq.cancel_job("top")
+    mq.enqueue("kids", unique="k", debounce="1m")
+    with pytest.raises(InvalidArgument, match="without job 'index': a later call"):
+        mq.retry_job("top")

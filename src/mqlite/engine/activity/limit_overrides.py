@@ -160,7 +160,9 @@ def set_limit(
     check_range("share_concurrency", share_concurrency, 0, MAX_CONCURRENCY_OR_RATE)
     given = Override(concurrency, rate, per_ms, 0, quota, share_concurrency)
     if per_ms and not given.needs_period:
-        raise InvalidArgument("per is the period of rate, which is missing; a quota has one too")
+        raise InvalidArgument(
+            "per is the period of rate, which is missing; give it together with rate or quota"
+        )
     if pause_ms and paused is not None:
         raise InvalidArgument("give either paused or pause_ms, not both")
     if not (any(given) or pause_ms) and paused is None:

@@ -103,6 +103,8 @@ def _find_obstacle(job: Job) -> OperationSteps[str]:
         return f"it cannot be retried, because it has keep_arguments=False{advice}"
     seen: set[str] = set()
     while level:
+        if replaced := (yield from superseded.find_successor_ids([each.seq for each in level])):
+            return f"it cannot be retried without job {min(replaced)!r}: a later call with its debounce key has replaced it{advice}"
         for each in level:
             if cause := (yield from _describe_loss(each)):
                 whose = "" if each is top else f" without job {each.id!r}"

@@ -119,6 +119,8 @@ def _fill_free_slots(
         for key, rows in zip(rows_to_read, row_lists, strict=True):
             in_order = (yield from shares.reorder(key.name, rows)) if key.has_shares else rows
             jobs = _unskipped_jobs(key, in_order)
+            if (yield from slot_queries.skip_locked_ahead(key, [job.seq for job in jobs])):
+                continue
             # If more jobs may wait beyond these rows, leave the last job for the next round.
             # Otherwise `next_waiting_job` could become None, which means that no job is left.
             more_may_wait = len(rows) == rows_to_read[key]
@@ -133,14 +135,14 @@ def _fill_free_slots(
 def _count_rows_to_read(keys: Sequence[LimitKeyState]) -> dict[LimitKeyState, int]:
     """Returns how many waiting jobs to read for each key that has a free slot and a waiting job.
 
-    For example, with 3 free slots and 2 skipped jobs, read 6 rows: 3 jobs for the slots, the 2
-    skipped jobs (the query returns them too), and 1 job to become `next_waiting_job`.
+    That is one for each slot, and one to become `next_waiting_job`. The query also returns the skipped
+    jobs, and each suggests that more are locked.
     """
     rows_to_read = {}
     for key in keys:
         free_slots = key.free_slot_count(key.next_waiting_job) if key.next_waiting_job else 0
         if free_slots > 0:
-            rows_to_read[key] = free_slots + len(key.skipped_seqs) + 1
+            rows_to_read[key] = free_slots + 4 * len(key.skipped_seqs) + 1
     return rows_to_read
 
 

@@ -16,7 +16,7 @@ The size of a limit is stored with each job, so jobs with the same key can have 
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import Any, Final, NamedTuple
 
@@ -31,6 +31,7 @@ _OVERRIDE_COLUMNS: Final = ", ".join(
     control_sql.override_column(column, ":key")
     for column in ("concurrency", "rate", "per_ms", "paused_until", "quota", "share_concurrency")
 )
+_SKIPS_BEFORE_LOOKING_AHEAD: Final = 3
 _DEFAULT_PERIOD_MS: Final = 60_000
 _FREE_WHILE_PAUSED: Final = -(2**62)
 """So low that revoking other jobs' slots never makes room."""
@@ -354,6 +355,20 @@ def read_limit_keys(names: Sequence[str]) -> OperationSteps[tuple[list[LimitKeyS
             key.started_seqs = {seq for (seq,) in rows}
             key.slots_in_rate_period -= len(rows)
     return keys, {name for name, row in row_by_name.items() if row.has_shares}
+
+
+def skip_locked_ahead(key: LimitKeyState, seqs: Collection[int]) -> OperationSteps[bool]:
+    """Skips those of the key's next jobs that are locked, once several were. Returns whether any is.
+
+    A bulk action locks hundreds of jobs, and then waits for their key. Finding them one at a time
+    would hold the key for longer than that action can wait.
+    """
+    if len(key.skipped_seqs) < _SKIPS_BEFORE_LOOKING_AHEAD:
+        return False
+    unknown = {*seqs} - key.skipped_seqs
+    rows = yield Statement(LOCK_DEFERRED_OR_ACTIVE, (json.dumps([*unknown]),))
+    key.skipped_seqs |= unknown.difference(seq for seq, *_ in rows)
+    return len(rows) < len(unknown)
 
 
 def select_unstarted_jobs(

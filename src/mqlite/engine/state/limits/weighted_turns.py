@@ -218,6 +218,7 @@ class Turns:
             more = yield from shares.read_oldest([*{wanted[seq] for seq in stale}], self._page_size)
             yield from shares.update([key.name], {*stale}.union(*more.values()))
             raise ReadAgain
+        yield from slot_queries.skip_locked_ahead(key, wanted)
         for seq, line in wanted.items():
             if seq not in key.skipped_seqs:
                 self._jobs[line].append(found[seq])
