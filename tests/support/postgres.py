@@ -80,11 +80,11 @@ def frozen() -> Iterator[None]:
 
 
 @contextmanager
-def messages_locked(url: str) -> Iterator[None]:
+def messages_locked(url: str, mode: str = "EXCLUSIVE") -> Iterator[None]:
     """Makes every write of a message wait until the block ends."""
     location = parse_location(url)
     with connect(location) as connection, connection.transaction():
-        connection.execute(f"LOCK TABLE {location.schema}.mqlite_messages IN EXCLUSIVE MODE")
+        connection.execute(f"LOCK TABLE {location.schema}.mqlite_messages IN {mode} MODE")
         yield
 
 

@@ -136,9 +136,10 @@ class OpenDatabase:
 
     def check_ready(self) -> None:
         """Like `check_open`, but also raises Unavailable if the database's file has been moved or
-        deleted."""
+        deleted, or if its server is unreachable."""
         self.check_open()
         self.store.check_database_in_place()
+        self.store.check_reachable()
 
     def try_submit_send(
         self, request: Send, result_sink: ResultSink, is_only_request: bool

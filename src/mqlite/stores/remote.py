@@ -19,12 +19,12 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from mqlite.clock import Clock
 from mqlite.engine.effects import Effect
 from mqlite.engine.steps import MaintenancePass, Operation
-from mqlite.errors import Closed
+from mqlite.errors import Closed, Unavailable
 from mqlite.observation.storage import MeasuredBlock, MeasuredWaiter
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import run_uninterrupted
@@ -42,6 +42,9 @@ from mqlite.stores.transactions.lifecycle import (
 )
 
 T = TypeVar("T")
+
+_UNREACHABLE_AFTER_S: Final = 10.0
+"""A quick restart or failover must not take every broker out of its load balancer."""
 
 
 class RemoteStore(Store):
@@ -79,6 +82,20 @@ class RemoteStore(Store):
         if self._threads_deferred and not forks.is_prefork_master():
             # The store was opened in a master process, but this process is now a worker.
             run_uninterrupted(self._start_deferred_threads)
+
+    def check_reachable(self) -> None:
+        is_polling = self._auto_maintenance and not self._threads_deferred
+        silent_s = monotonic() - self._server_seen_at()
+        if is_polling and silent_s >= _UNREACHABLE_AFTER_S:
+            raise Unavailable(
+                f"the database server has been unreachable for {silent_s:.0f} s",
+                reason="storage",
+                retry_after=1,
+            )
+
+    @abstractmethod
+    def _server_seen_at(self) -> float:
+        """Returns the monotonic time at which the server last responded, or was found busy."""
 
     def run(
         self,

@@ -181,6 +181,10 @@ class Store(ABC):
     def check_database_in_place(self) -> None:  # noqa: B027 - only a file can go missing unnoticed
         """Raises Unavailable if the database is no longer where it was opened."""
 
+    def check_reachable(self) -> None:  # noqa: B027 - only a server can be unreachable
+        """Raises Unavailable if the database server has stopped responding. It sends no query, but
+        relies on the polls that follow `start`."""
+
     @abstractmethod
     def run(
         self,

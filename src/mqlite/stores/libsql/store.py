@@ -154,6 +154,9 @@ class LibsqlStore(RemoteStore):
         # From now on the watcher must poll more often, so that maintenance runs on time.
         self._watcher.use_short_refresh_interval()
 
+    def _server_seen_at(self) -> float:
+        return self._watcher.server_seen_at
+
     def _pool_for(self, ticket: Ticket) -> OperationPool:
         is_read = ticket.operation is not None and ticket.operation.read_only
         return self._read_pool if is_read else self._thread_pool

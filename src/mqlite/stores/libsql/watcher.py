@@ -36,7 +36,7 @@ from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.due_times import MaintenanceDueTimes
 from mqlite.stores.libsql.clock import LibsqlClock
-from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, translate_error
+from mqlite.stores.libsql.failures import TRANSACTION_LOST_ERRORS, Refused, translate_error
 from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.hrana_json import QueryResult
 from mqlite.stores.libsql.name_cache import SELECT_VERSIONS, SharedCatalogCache
@@ -116,6 +116,8 @@ class Watcher:
         self._refresh_interval_s = _LONG_REFRESH_S
         # The monotonic times of the last poll, the last refresh, and the last activity.
         self._polled_at = self._refreshed_at = self._last_activity_at = monotonic()
+        self.server_seen_at = monotonic()
+        """When a poll last reached the database, even if its statement failed or was throttled."""
         self._last_poll_failed = False
         self._stopped = False
         self._wake_thread = InterruptibleEvent()
@@ -123,6 +125,7 @@ class Watcher:
 
     def start(self) -> None:
         self._waiters.on_wait = self._on_wait
+        self.server_seen_at = monotonic()
         self._thread.start()
 
     def use_short_refresh_interval(self) -> None:
@@ -173,8 +176,12 @@ class Watcher:
     def _try_poll(self) -> None:
         try:
             self._poll()
+            self.server_seen_at = monotonic()
             self._last_poll_failed = False
         except (sqlite3.Error, MqliteError, *TRANSACTION_LOST_ERRORS) as error:
+            is_throttled = isinstance(error, Refused) and error.status == 429
+            if is_throttled or not isinstance(error, TRANSACTION_LOST_ERRORS):
+                self.server_seen_at = monotonic()
             # Log only the first of consecutive failures.
             if not (self._last_poll_failed or self._stopped):
                 self._logger.warning(

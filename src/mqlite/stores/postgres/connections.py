@@ -26,6 +26,7 @@ from mqlite.engine.steps import Row
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.private_frames import hides_locals
+from mqlite.stores.postgres.failures import is_connection_limit
 from mqlite.stores.postgres.location import (
     PostgresLocation,
 )
@@ -136,13 +137,18 @@ def _open(location: PostgresLocation, timeout: float | None) -> WatchedConnectio
     if forks.is_gevent_patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
-    opened = WatchedConnection.connect(
-        **location.history.in_order(parameters),
-        autocommit=True,
-        context=ADAPTERS,
-        # psycopg prepares a statement once it has run this often. None means never.
-        prepare_threshold=5 if location.supports_prepared_statements else None,
-    )
+    try:
+        opened = WatchedConnection.connect(
+            **location.history.in_order(parameters),
+            autocommit=True,
+            context=ADAPTERS,
+            # psycopg prepares a statement once it has run this often. None means never.
+            prepare_threshold=5 if location.supports_prepared_statements else None,
+        )
+    except psycopg.OperationalError as error:
+        if is_connection_limit(error):
+            location.history.found_busy_at = monotonic()
+        raise
     # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they
     # would record every poll of an idle queue.
     connection: WatchedConnection = strip_tracing_proxies(opened)

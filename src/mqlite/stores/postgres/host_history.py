@@ -20,6 +20,8 @@ Address = tuple[str, str]
 class HostHistory:
     def __init__(self) -> None:
         self.responded_at = 0.0
+        self.found_busy_at = 0.0
+        """When a server was last found running a slow statement, or at its connection limit."""
         self._last_working: Address | None = None
         self._silent_at: dict[Address, float] = {}
 

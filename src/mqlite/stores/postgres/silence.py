@@ -172,6 +172,7 @@ class _Silence:
         finding = self._check_server()
         self._next_check_at = started + self._interval_s
         if finding is _Finding.WORKING:
+            self._connection.history.found_busy_at = monotonic()
             self._first_found_at.clear()
             return
         tolerated_s = {
