@@ -94,6 +94,7 @@ def test_dead_workers_unattended_jobs_and_limited_waits_are_shown(chromium: Brow
         serving(mq, tokens="off") as url,
         Tab.opened(chromium, url) as tab,
     ):
+        mq.subscribe("orders", "billing")
         for queue in ("api", "mail"):
             mq.create_queue(queue)
         for _ in range(2):
@@ -117,4 +118,10 @@ def test_dead_workers_unattended_jobs_and_limited_waits_are_shown(chromium: Brow
         tab.go("#/workers")
         tab.see("2 cannot run jobs, 1 without a heartbeat")
         tab.see(problem)
+        tab.check_looks()
+        mq.publish("orders", "placed")
+        clock.advance(3_600_000)
+        tab.go("#/")
+        tab.renew()
+        tab.see("subscriber stalled")
         tab.check_looks()

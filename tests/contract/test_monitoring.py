@@ -46,6 +46,51 @@ def test_task_jobs_without_a_worker_are_reported_after_a_minute(world):
     assert unattended() == ["delayed", "deployed", "forgotten"]
 
 
+def stalled(mq):
+    names = [each.queue for each in mq.list_stats() if each.stalled]
+    assert [each.split("'")[1] for each in mq.status().warnings if "consumer" in each] == names
+    return names
+
+
+def test_a_subscription_without_a_consumer_is_named_after_an_hour(world):
+    mq = world.mq
+    for name in ("blocked", "dead", "delayed", "paused", "served", "topic-paused"):
+        mq.subscribe(f"of-{name}", name)
+        for _ in range(2):
+            mq.publish(f"of-{name}", "x", group_id="g", delay="1h" if name == "delayed" else None)
+    mq.update_queue("blocked", block_on_dead_letter=True)
+    mq.receive("blocked")[0].reject()
+    mq.pause_queue("paused")
+    mq.pause_topic("of-topic-paused")
+    mq.create_queue("plain")
+    mq.send("plain", "x")
+    world.clock.advance(3_599_999)
+    assert stalled(mq) == []
+    mq.do(Heartbeat(worker=WorkerReport(id="w", queues=["served"])))
+    world.clock.advance(1)
+    assert stalled(mq) == ["dead"]
+    world.clock.advance(3_600_000)
+    assert stalled(mq) == ["dead", "delayed", "served"]
+
+
+def test_a_subscription_that_a_client_drains_is_not_named(world):
+    mq = world.mq
+    names = ["abandon", "complete", "dead", "deleting", "leased", "reject"]
+    for name in names:
+        mq.subscribe("orders", name)
+    for _ in range(2):
+        mq.publish("orders", "x")
+    world.clock.advance(3_600_000)
+    for settlement in ("abandon", "complete", "reject"):
+        getattr(mq.receive(settlement)[0], settlement)()
+    world.clock.advance(20 * 60_000)
+    mq.receive("leased")
+    mq.receive("deleting", mode="receive_and_delete", attempt_id="first")
+    assert stalled(mq) == ["dead"]
+    world.clock.advance(3_600_000)
+    assert stalled(mq) == names
+
+
 def test_the_longest_wait_includes_limited_jobs(world):
     mq = world.mq
     mq.create_queue("q")

@@ -259,6 +259,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     - `blocked_jobs` counts the jobs in the state `blocked`. Their messages count as `deferred` too.
     - `longest_wait_ms` is like `oldest_message_age_ms`, but includes the limited jobs.
     - `unattended` is true if jobs of tasks have waited a minute without a worker.
+    - `stalled` is true if a subscription's first ready message has waited an hour without a consumer.
     - `unknown_task` names a task whose job has waited a minute for a worker that knows it.
     - `blocked_groups` counts the FIFO groups that a dead letter blocks, and `blocked_messages` the
       messages that wait in them. `first_blocked` lists the ten groups with the oldest dead letters.
@@ -279,6 +280,7 @@ class QueueOverview(QueueStats, kw_only=True, frozen=True):
     first_blocked: tuple[BlockedGroup, ...] = ()
     limited_wait_ms: int = 0
     blocked_jobs: int = 0
+    stalled: bool = False
 
 
 class QueueSpace(msgspec.Struct, kw_only=True, frozen=True):

@@ -19,7 +19,11 @@ from msgspec.structs import asdict, replace
 from mqlite.engine.activity import task_history
 from mqlite.engine.admin import declarations, replays
 from mqlite.engine.admin.blocked_groups import describe_blocked_groups
-from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
+from mqlite.engine.admin.unattended_queues import (
+    find_stalled_subscriptions,
+    find_unattended_queues,
+    find_unknown_tasks,
+)
 from mqlite.engine.names import check_name
 from mqlite.engine.state import older_workers
 from mqlite.engine.statements import Sql, in_list
@@ -234,6 +238,11 @@ def find_warnings() -> OperationSteps[list[str]]:
     warnings += [
         f"jobs in queue {name!r} have waited over a minute for a worker that knows task {task!r}"
         for name, task in sorted((yield from find_unknown_tasks(now)).items())
+    ]
+    warnings += [
+        f"messages of subscription {name!r} have waited over an hour without a consumer;"
+        " start its subscriber, or delete the subscription"
+        for name in sorted((yield from find_stalled_subscriptions(now)) - unattended)
     ]
     warnings += yield from describe_blocked_groups()
     warnings += yield from declarations.describe_filter_disagreements()

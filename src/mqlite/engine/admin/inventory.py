@@ -8,7 +8,11 @@ import msgspec
 
 from mqlite.engine import lookups
 from mqlite.engine.admin.blocked_groups import count_blocked
-from mqlite.engine.admin.unattended_queues import find_unattended_queues, find_unknown_tasks
+from mqlite.engine.admin.unattended_queues import (
+    find_stalled_subscriptions,
+    find_unattended_queues,
+    find_unknown_tasks,
+)
 from mqlite.engine.messages.views import queue_stats
 from mqlite.engine.state import delayed, lease_expiry, ttl_expiry
 from mqlite.engine.state.state_ranges import count_in_state_sql
@@ -140,6 +144,7 @@ def list_stats() -> OperationSteps[list[QueueOverview]]:
     now: int = yield GET_TIME
     topic_rows = yield Statement(SELECT_TOPICS)
     unattended = yield from find_unattended_queues(now)
+    stalled = yield from find_stalled_subscriptions(now)
     unknown = yield from find_unknown_tasks(now)
     blocked = yield from count_blocked().create_steps()
     topic_by_queue_id = {queue_id: (name, paused) for queue_id, name, paused in topic_rows}
@@ -161,6 +166,7 @@ def list_stats() -> OperationSteps[list[QueueOverview]]:
         overviews.append(
             msgspec.structs.replace(
                 overview,
+                stalled=queue.name in stalled,
                 unknown_task=unknown.get(queue.name, ""),
                 blocked_jobs=blocked_jobs.get(queue.id, 0),
             )

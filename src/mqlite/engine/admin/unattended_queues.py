@@ -1,4 +1,5 @@
-"""Finds the queues in which jobs of tasks wait without a worker."""
+"""Finds the queues in which jobs of tasks wait without a worker, and the subscriptions that have no
+consumer."""
 
 from __future__ import annotations
 
@@ -15,25 +16,27 @@ from mqlite.engine.state.state_ranges import (
 from mqlite.engine.statements import Sql, no_index
 from mqlite.engine.steps import OperationSteps, Statement, bind
 from mqlite.types.activity import WorkerReport, served_queues
+from mqlite.types.integers import MAX_INT64
 from mqlite.types.stored_errors import UNKNOWN_TASK_REASON_PREFIX
 
 _UNATTENDED_AFTER_MS: Final = 60_000
-_FIRST_WAITING: Final = (
-    *(in_range_order_sql(name, "q.id") for name in index_ranges(["active"])),
-    "queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq",
-    # While no process has the database open, a job stays scheduled after it is due.
-    f"{no_index('queue_id')} = q.id AND state = 'scheduled' AND visible_at <= :since ORDER BY visible_at",
+_OLDEST_ACTIVE: Final = tuple(in_range_order_sql(name, "q.id") for name in index_ranges(["active"]))
+_NEXT_TO_RECEIVE: Final = (
+    "queue_id = q.id AND state = 'active' AND head = 1 ORDER BY priority DESC, sort_at, seq"
 )
+# While no process has the database open, a job stays scheduled after it is due.
+_FIRST_DUE: Final = f"{no_index('queue_id')} = q.id AND state = 'scheduled' AND visible_at <= :since ORDER BY visible_at"
+_IS_IDLE: Final = """q.deleted_at IS NULL AND q.paused = 0 AND q.id NOT IN (
+        SELECT DISTINCT queue_id FROM mqlite_messages WHERE state = 'locked' AND locked_until > :now)"""
 # A task's job has no mark of its own. It has a name, and JSON arguments.
 _IS_OVERDUE_TASK_JOB: Final = f"""job_id <> '' AND subject <> '' AND enqueued_at <= :since AND visible_at <= :since
     AND content_type = 'application/json'
     AND {fifo.blocked_by_sql("mqlite_messages")} IS NULL"""
 SELECT_STALLED_QUEUES: Final = Sql.no_lock(
-    """SELECT q.name FROM mqlite_queues AS q WHERE q.deleted_at IS NULL AND q.paused = 0 AND q.id NOT IN (
-        SELECT DISTINCT queue_id FROM mqlite_messages WHERE state = 'locked' AND locked_until > :now) AND ("""
+    f"SELECT q.name FROM mqlite_queues AS q WHERE {_IS_IDLE} AND ("
     + " OR ".join(
         f"(SELECT {_IS_OVERDUE_TASK_JOB} FROM mqlite_messages WHERE {first} LIMIT 1)"
-        for first in _FIRST_WAITING
+        for first in (*_OLDEST_ACTIVE, _NEXT_TO_RECEIVE, _FIRST_DUE)
     )
     + ")"
 )
@@ -56,16 +59,80 @@ SELECT_UNKNOWN_TASKS: Final = Sql.no_lock(
 """A worker postpones the job of an unknown task for at most 30 s, so it is among the next to be due."""
 SELECT_RECENT_REPORTS: Final = Sql.no_lock("SELECT report FROM mqlite_workers WHERE seen_at > ?")
 
+_NO_CONSUMER_AFTER_MS: Final = 3_600_000
+_RECEIPTS_TO_SEARCH: Final = 5_000
+_OVERDUE_SEQ: Final = (
+    "CASE WHEN head = 1 AND enqueued_at <= :since AND visible_at <= :since THEN seq END"
+)
+_FIRST_OVERDUE_SEQS: Final = ", ".join(
+    f"(SELECT {_OVERDUE_SEQ} FROM mqlite_messages WHERE {first} LIMIT 1)"
+    for first in (_NEXT_TO_RECEIVE, *_OLDEST_ACTIVE, _FIRST_DUE)
+)
+SELECT_IDLE_SUBSCRIPTIONS: Final = Sql.no_lock(f"""
+    SELECT q.name, q.id, coalesce({_FIRST_OVERDUE_SEQS})
+      FROM mqlite_subscriptions AS s JOIN mqlite_queues AS q ON q.id = s.queue_id
+      JOIN mqlite_topics AS t ON t.name = s.topic
+     WHERE t.paused = 0 AND {_IS_IDLE}
+""")
+"""Selects the subscriptions without a lease, each with a message that has been ready since `:since`, or NULL."""
+SELECT_RECENT_RECEIVE: Final = Sql.no_lock(f"""
+    SELECT 1 FROM mqlite_attempts
+     WHERE {lookups.in_queue(":queue_id")} AND {no_index("expires_at")} > :now {lookups.by_seq(seq="attempt_id")} LIMIT 1
+""")
+SELECT_RECENT_SETTLEMENT: Final = Sql.no_lock(f"""
+    SELECT 1 FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
+                    WHERE seq <= :last_seq ORDER BY seq DESC LIMIT {_RECEIPTS_TO_SEARCH}) AS r
+     WHERE expires_at > :now AND CASE
+           WHEN length(digest) > 16 THEN digest >= :digests_from AND digest < :digests_until
+           ELSE (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = r.seq) = :queue_id END
+     LIMIT 1
+""")
+"""The digest of a completion starts with its queue's id and a space. Other settlements have a hash
+of 16 bytes, but leave their message in the queue."""
+
 
 def find_unattended_queues(now: int) -> OperationSteps[set[str]]:
     """Returns the queues whose task jobs have waited a minute without a worker. A worker that has
     stopped within that minute still counts, so that a deploy is not reported."""
     since = now - _UNATTENDED_AFTER_MS
     names = {name for (name,) in (yield bind(SELECT_STALLED_QUEUES, since=since, now=now))}
-    if names:
-        rows = yield Statement(SELECT_RECENT_REPORTS, (since,))
-        names -= served_queues(msgspec.json.decode(text, type=WorkerReport) for (text,) in rows)
-    return names
+    return (yield from _without_served(names, now))
+
+
+def find_stalled_subscriptions(now: int) -> OperationSteps[set[str]]:
+    """Returns the subscriptions whose first ready message has waited an hour without a consumer."""
+    rows = yield bind(SELECT_IDLE_SUBSCRIPTIONS, since=now - _NO_CONSUMER_AFTER_MS, now=now)
+    overdue = {name: (queue_id, seq) for name, queue_id, seq in rows if seq is not None}
+    stalled = set()
+    for name in (yield from _without_served({*overdue}, now)):
+        if not (yield from _is_being_drained(*overdue[name], now)):
+            stalled.add(name)
+    return stalled
+
+
+def _without_served(names: set[str], now: int) -> OperationSteps[set[str]]:
+    if not names:
+        return names
+    rows = yield Statement(SELECT_RECENT_REPORTS, (now - _UNATTENDED_AFTER_MS,))
+    return names - served_queues(msgspec.json.decode(text, type=WorkerReport) for (text,) in rows)
+
+
+def _is_being_drained(queue_id: int, first_seq: int, now: int) -> OperationSteps[bool]:
+    """Whether a client without heartbeats has recently received or settled a message."""
+    # An index of receipts by queue would slow down every completion. So search where a consumer
+    # leaves them: just before the first message, or at the end if newer ones have priority.
+    settlements = (
+        bind(
+            SELECT_RECENT_SETTLEMENT,
+            queue_id=queue_id,
+            last_seq=last_seq,
+            now=now,
+            digests_from=b"%d " % queue_id,
+            digests_until=b"%d!" % queue_id,
+        )
+        for last_seq in (first_seq, MAX_INT64)
+    )
+    return any((yield (bind(SELECT_RECENT_RECEIVE, queue_id=queue_id, now=now), *settlements)))
 
 
 def find_unknown_tasks(now: int) -> OperationSteps[dict[str, str]]:

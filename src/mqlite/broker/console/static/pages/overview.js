@@ -115,12 +115,13 @@ const controls = ({ paused, properties, overrides }) => [
   })),
 ];
 
-function problems({ queue, active, locked, limited = 0, limited_wait_ms, dead_lettered, paused, topic_paused, unattended, unknown_task, blocked_groups, blocked_messages, oldest_message_age_ms: age }, error) {
+function problems({ queue, active, locked, limited = 0, limited_wait_ms, dead_lettered, paused, topic_paused, unattended, stalled, unknown_task, blocked_groups, blocked_messages, oldest_message_age_ms: age }, error) {
   const found = [];
   const waits = `${count(active)} queued${limited ? ` and ${count(limited)} limited` : ""}, the oldest sent ${duration(age)} ago`;
   const add = (tone, what, why, weight, state) => found.push({ queue, tone, what, why, weight, state });
   if (paused || topic_paused) add("warn", paused ? "paused" : "topic paused", active ? waits : limited ? `${count(limited)} limited` : "nothing waits", active + limited);
   else if (unattended) add("bad", "no worker", [waits, "; start one with ", h("code", "mqlite worker")], URGENT + active);
+  else if (stalled) add("bad", "subscriber stalled", `${waits}; start its subscriber, or delete the subscription`, URGENT + active);
   else if (unknown_task) add("bad", "unknown task", `its workers cannot run ${unknown_task}`, URGENT, "scheduled");
   else if (active && !locked && age > SLOW_MS) add("bad", "no receiver", waits, active);
   else if (active && age > 3 * SLOW_MS) add("warn", "falling behind", waits, active);
