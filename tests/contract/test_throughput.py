@@ -94,3 +94,21 @@ def test_a_first_sample_soon_after_the_start_counts_nothing_twice(world: World) 
         world.clock.advance(MINUTE)
     found = mq.history()
     assert (sum(found.enqueued), sum(found.completed), sum(found.delivered)) == (2, 2, 2)
+
+
+def test_a_count_in_pieces_misses_and_repeats_nothing(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mqlite.engine.activity.traffic.ROWS_PER_PIECE", 3)
+    mq = world.mq
+    mq.create_queue("q")
+    for _ in range(7):
+        mq.send("q", "x")
+        one(mq, "q").abandon()
+        one(mq, "q").complete()
+    for _ in range(4):
+        mq.enqueue("q")
+        mq.send("q", "x")
+    world.clock.advance(5 * MINUTE)
+    history = mq.history()
+    assert (sum(history.enqueued), sum(history.completed)) == (15, 7)

@@ -180,7 +180,12 @@ class Observer:
         history_start = now - MAX_SAMPLES * SAMPLE_INTERVAL_MS
         try:
             return self._store.run(
-                traffic.read_traffic_since(self._throughput.traffic_position, history_start, now)
+                traffic.read_traffic_since(
+                    self._throughput.traffic_position,
+                    history_start,
+                    now,
+                    in_pieces=not self._store.is_on_server,
+                )
             )
         except _CALLER_ERRORS:
             raise

@@ -25,7 +25,7 @@ _COMPLETION_RECEIPTS: Final = f"""
         SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue_id_digits,
                (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
           FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
-                 ORDER BY seq DESC LIMIT :max_receipts) AS newest
+                 WHERE seq > :after_seq AND seq <= :last_seq ORDER BY seq DESC LIMIT :max_receipts) AS newest
          WHERE expires_at BETWEEN :min_expiry AND :max_expiry AND length(digest) > 16"""
 """Selects the receipts of the completions in a time range. Other operations leave receipts too, but
 their `digest` is only 16 bytes long. `has_job` is 1 for the message of a job, otherwise NULL."""
@@ -67,7 +67,12 @@ class CompletionRow(NamedTuple):
 
 
 def completions_query(
-    from_time: int, to_time: int, highest_counted_seq: int, max_receipts: int
+    from_time: int,
+    to_time: int,
+    highest_counted_seq: int,
+    after_seq: int,
+    last_seq: int,
+    max_receipts: int,
 ) -> Statement:
     """Returns the query for the completions between the two times, inclusive."""
     return bind(
@@ -75,6 +80,8 @@ def completions_query(
         min_expiry=from_time + RECEIPT_LIFETIME_MS,
         max_expiry=to_time + RECEIPT_LIFETIME_MS,
         highest_counted_seq=highest_counted_seq,
+        after_seq=after_seq,
+        last_seq=last_seq,
         max_receipts=max_receipts,
         space=b" ",
     )

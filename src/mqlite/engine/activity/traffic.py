@@ -24,6 +24,8 @@ the growth of these totals separately, in `Traffic.attempts`.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
+from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from mqlite.engine.activity import task_history
@@ -35,13 +37,27 @@ from mqlite.engine.activity.completion_counts import (
 )
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import OperationSteps, Row, Statement, operation
+from mqlite.types.integers import MAX_INT64
 
 MAX_ROWS_PER_TABLE: Final = 200_000
+ROWS_PER_PIECE: Final = 5_000
+
+SELECT_PIECE_START: Final = {
+    table: Sql.no_lock(f"""
+    SELECT {key} FROM mqlite_{table} WHERE {key} > ? AND {key} <= ? ORDER BY {key} DESC LIMIT 1 OFFSET ?
+""")
+    for table, key in {
+        "receipts": "seq",
+        "failures": "id",
+        "jobs": "seq",
+        "messages": "seq",
+    }.items()
+}
 
 SELECT_JOBS: Final = Sql.no_lock(f"""
     SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at FROM mqlite_jobs
-         WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
+         WHERE seq > ? AND seq <= ? ORDER BY seq DESC LIMIT ?) AS newest
      GROUP BY 1, 2
 """)
 """Counts the jobs that were sent after a given sequence number, by queue and minute. Each row has
@@ -49,7 +65,7 @@ the queue id, the minute since the epoch, the count, and the highest sequence nu
 SELECT_MESSAGES: Final = Sql.no_lock(f"""
     SELECT queue_id, enqueued_at / {MINUTE_MS}, count(*), max(seq) FROM (
         SELECT seq, queue_id, enqueued_at, job_id FROM mqlite_messages
-         WHERE seq > ? ORDER BY seq DESC LIMIT ?) AS newest
+         WHERE seq > ? AND seq <= ? ORDER BY seq DESC LIMIT ?) AS newest
      WHERE job_id = '' GROUP BY 1, 2
 """)
 """Like `SELECT_JOBS`, for messages without a job."""
@@ -59,7 +75,7 @@ SELECT_FAILURES: Final = Sql.no_lock(f"""
                    (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = f.seq),
                    (SELECT j.queue_id FROM mqlite_jobs AS j WHERE j.seq = f.seq), 0) AS queue_id
           FROM (SELECT id, seq, failed_at, rejected FROM mqlite_failures
-                 WHERE id > ? ORDER BY id DESC LIMIT ?) AS f
+                 WHERE id > ? AND id <= ? ORDER BY id DESC LIMIT ?) AS f
          WHERE rejected IN (0, 1)) AS newest
      GROUP BY 1, 2
 """)
@@ -109,26 +125,48 @@ class Traffic(NamedTuple):
     """Pass this to the next read."""
 
 
+class _TableCount(NamedTuple):
+    table: str
+    after_key: int
+    query: Callable[[tuple[int, int, int]], Statement]
+    """Takes the key before a range, the range's last key, and a limit for its rows."""
+
+
 @operation(read_only=True, logged_as="since")
 def read_traffic_since(
-    previous: TrafficPosition | None, first_read_from: int, now: int
+    previous: TrafficPosition | None, first_read_from: int, now: int, *, in_pieces: bool
 ) -> OperationSteps[Traffic]:
     """Reads the traffic between the `previous` read and `now`.
 
     For the first read, pass None as `previous`. That read counts completions and attempts from the
     time `first_read_from`, and counts all sends and failures whose rows still exist.
+
+    `in_pieces` is for SQLite, which sorts the rows in this process's memory. The process may never
+    get that memory back. On a server, pieces would only add round trips.
     """
     after_seq = previous.highest_seq if previous else 0
     after_failure_id = previous.highest_failure_id if previous else 0
     from_time = previous.read_at if previous else first_read_from
     # Read the receipts first. Otherwise a message that is completed between two statements would
     # count as sent twice: once for its own row, and once for its receipt.
-    receipt_rows, failure_rows, job_rows, message_rows = yield (
-        completions_query(from_time, now, after_seq, MAX_ROWS_PER_TABLE),
-        Statement(SELECT_FAILURES, (after_failure_id, MAX_ROWS_PER_TABLE)),
-        Statement(SELECT_JOBS, (after_seq, MAX_ROWS_PER_TABLE)),
-        Statement(SELECT_MESSAGES, (after_seq, MAX_ROWS_PER_TABLE)),
+    counts = (
+        _TableCount(
+            "receipts", 0, lambda bounds: completions_query(from_time, now, after_seq, *bounds)
+        ),
+        _TableCount("failures", after_failure_id, partial(Statement, SELECT_FAILURES)),
+        _TableCount("jobs", after_seq, partial(Statement, SELECT_JOBS)),
+        _TableCount("messages", after_seq, partial(Statement, SELECT_MESSAGES)),
     )
+    results = []
+    if in_pieces:
+        for count in counts:
+            rows = yield from _count_in_pieces(count)
+            results.append(rows)
+    else:
+        results = yield tuple(
+            each.query((each.after_key, MAX_INT64, MAX_ROWS_PER_TABLE)) for each in counts
+        )
+    receipt_rows, failure_rows, job_rows, message_rows = results
     completions = completions_with_queue_id(receipt_rows)
     completed, completed_in_final_ms = _count_completions(completions, previous)
     sent, highest_seq = _sum_by_minute(
@@ -150,6 +188,23 @@ def read_traffic_since(
         attempt_totals=attempt_totals,
     )
     return Traffic(sent, completed, failed, attempts, position)
+
+
+def _count_in_pieces(count: _TableCount) -> OperationSteps[list[Row]]:
+    """Returns the rows of all pieces, so a queue and minute can occur several times."""
+    rows: list[Row] = []
+    last_key = MAX_INT64
+    for _ in range(MAX_ROWS_PER_TABLE // ROWS_PER_PIECE):
+        # A message can have several receipts, and a plain LIMIT could end between them.
+        start = yield Statement(
+            SELECT_PIECE_START[count.table], (count.after_key, last_key, ROWS_PER_PIECE - 1)
+        )
+        after_key = start[0][0] - 1 if start else count.after_key
+        rows += yield count.query((after_key, last_key, MAX_ROWS_PER_TABLE))
+        if not start:
+            break
+        last_key = after_key
+    return rows
 
 
 def _count_completions(
