@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, islice
 from typing import Final, NamedTuple, get_args
 
 from mqlite.broker.exposition import counter, gauge, histogram
@@ -37,7 +37,8 @@ from mqlite.types.jobs import JOB_STATES
 from mqlite.types.schedules import RunStatus
 
 MAX_LABELED_TASKS: Final = 100
-"""Tasks beyond this number are added up under the label `(other)`."""
+"""So many tasks get their own label, and so do as many tasks with jobs, which the subjects of plain
+messages must not crowd out. The rest of each queue is added up under the label `(other)`."""
 _LABELS: Final = ("queue", "task")
 _EXPORTED_BOUNDS_MS: Final = (
     5,
@@ -112,10 +113,19 @@ def _group_by_label(
         key for key, counts in readings.state_counts.items() if counts[task_counts.JOB_COUNT_KEY]
     )
     unique_tasks = dict.fromkeys([*attempts_by_task, *tasks_with_jobs])
+    with_jobs = {*tasks_with_jobs}
+    named_tasks = [(queue, task) for queue, task in unique_tasks if task != OTHER_TASKS_NAME]
+    labeled = {
+        *islice(named_tasks, MAX_LABELED_TASKS),
+        *islice((key for key in named_tasks if key in with_jobs), MAX_LABELED_TASKS),
+    }
     states_by_label: dict[TaskKey, Counter[str]] = {}
     attempts_by_label: dict[TaskKey, TaskSample] = {}
-    for index, key in enumerate(unique_tasks):
-        label = key if index < MAX_LABELED_TASKS else (OTHER_TASKS_NAME, OTHER_TASKS_NAME)
+    for key in unique_tasks:
+        queue, _ = key
+        if queue not in readings.paused_by_queue:  # A deleted queue needs no alert.
+            queue = OTHER_TASKS_NAME
+        label = key if key in labeled else (queue, OTHER_TASKS_NAME)
         states_by_label.setdefault(label, Counter()).update(readings.state_counts.get(key, ()))
         attempts = attempts_by_task.get(key) or TaskSample()
         attempts_by_label.setdefault(label, TaskSample()).add(attempts)

@@ -125,9 +125,10 @@ class DistinctTaskLimit:
         "(other)" key if the task is new and a limit has been reached."""
         if key not in self._known:
             queue, _ = key
-            if self._count_by_queue[queue] >= MAX_TASKS_OF_QUEUE:
+            if self._count_by_queue[queue] >= MAX_TASKS_OF_QUEUE or len(self._known) >= MAX_TASKS:
                 key = queue, OTHER_TASKS_NAME
-            if key not in self._known and len(self._known) >= MAX_TASKS:
+            # Alerts need the queue's name, so only a flood of queues may take that away.
+            if key not in self._known and len(self._known) >= 2 * MAX_TASKS:
                 key = OTHER_TASKS_NAME, OTHER_TASKS_NAME
             self.register(key)
         return key

@@ -55,8 +55,10 @@ class SampleBuffer:
             _add_to_histogram(sample.waiting, waited_ms, count)
 
     def _find_or_add_sample(self, queue: str, task: str) -> TaskSample:
-        if len(self.unsent) >= MAX_TASKS:  # all further tasks share one sample
-            queue = task = OTHER_TASKS_NAME
+        if len(self.unsent) >= MAX_TASKS:  # all further tasks of a queue share one sample
+            task = OTHER_TASKS_NAME
+        if len(self.unsent) >= 2 * MAX_TASKS - 1:  # a heartbeat has room for only one more
+            queue = OTHER_TASKS_NAME
         return self.unsent.setdefault((queue, task), TaskSample(queue=queue, task=task))
 
     def stage_for_sending(self) -> None:
