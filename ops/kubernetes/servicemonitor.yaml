@@ -10,6 +10,8 @@ spec:
   endpoints:
     - port: http
       path: /metrics
+      params:
+        compact: ["true"]
       interval: 15s
       scrapeTimeout: 10s
       authorization:

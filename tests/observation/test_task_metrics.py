@@ -72,6 +72,33 @@ def test_labels_are_bounded(reopen):
     mq.enqueue_batch([mqlite.job("q", subject=f"order {n}") for n in range(500)])
     queued = {key[1:3]: n for key, n in scrape(mq).items() if key[3:] == ("queued",)}
     assert (len(queued), sum(queued.values())) == (101, 500)
+    assert queued["q", "(other)"] == 400
+
+
+@pytest.mark.slow
+def test_subjects_of_many_queues_leave_another_queue_its_name(reopen):
+    mq = reopen()
+    mq.create_queue("q")
+    samples = [TaskSample(queue=f"q{n % 10}", task=str(n), succeeded=1) for n in range(2000)]
+    samples.append(TaskSample(queue="q", task="mail", failed=1))
+    mq.do(Heartbeat(worker=WorkerReport(id="w"), batch=1, samples=samples))
+    assert scrape(mq)["mqlite_task_attempts_total", "q", "(other)", "failed"] == 1
+
+
+@pytest.mark.slow
+def test_a_compact_scrape_leaves_out_only_operations_that_were_never_called(reopen):
+    def series(path):
+        lines = api.request("GET", path).raw.decode().splitlines()
+        return {line.rpartition(" ")[0] for line in lines if line[0] != "#"}
+
+    mq = reopen()
+    mq.create_queue("q")
+    with serving(mq, tokens=["secret"], metrics=True) as url:
+        api = Api(url, "secret")
+        api.send("q", b"x")
+        plain, compact = series("/metrics"), series("/metrics?compact=true")
+    assert compact == {each for each in plain if "rpc=" not in each or '/Send"' in each}
+    assert len(compact) < 1500 < len(plain)
 
 
 @pytest.mark.costly

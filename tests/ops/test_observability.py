@@ -121,6 +121,8 @@ def test_the_scrape_job_is_valid_and_uses_a_bearer_token() -> None:
     [job] = read_yaml(FOLDER / "prometheus/prometheus.yml")["scrape_configs"]
     assert job["job_name"] == "mqlite"
     assert job["authorization"]["type"] == "Bearer"
+    [endpoint] = read_yaml(ROOT / "ops/kubernetes/servicemonitor.yaml")["spec"]["endpoints"]
+    assert job["params"] == endpoint["params"] == {"compact": ["true"]}
 
 
 @pytest.mark.parametrize("expression", list(shown()))

@@ -34,7 +34,9 @@ def prometheus(folder, broker_url):
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "250ms"},
         "rule_files": ["rules.yml"],
-        "scrape_configs": [{"job_name": "mqlite", "static_configs": [target]}],
+        "scrape_configs": [
+            {"job_name": "mqlite", "params": {"compact": ["true"]}, "static_configs": [target]}
+        ],
     }
     (folder / "config.yml").write_text(yaml.safe_dump(config))
     with socket.create_server(("127.0.0.1", 0)) as free:

@@ -13,6 +13,8 @@ scrape_configs:
     # Plain HTTP; https where a proxy ends TLS before the broker.
     scheme: http
     metrics_path: /metrics
+    params:
+      compact: ["true"]
     scrape_timeout: 10s
     authorization:
       type: Bearer

@@ -290,10 +290,22 @@ groups:
 
   - name: mqlite-requests
     rules:
+      # In a compact scrape, an operation's series appear with its first requests, which increase() misses.
+      # So a series that is missing from some of the broker's scrapes counts with its whole value.
       - alert: MqliteRequestsFailing
         expr: >
-          sum by (job, instance) (rate(mqlite_rpc_requests_total{code=~"internal|unavailable|outcome_unknown"}[5m]))
-          / sum by (job, instance) (rate(mqlite_rpc_requests_total[5m])) > 0.05
+          sum by (job, instance) (
+            mqlite_rpc_requests_total{code=~"internal|unavailable|outcome_unknown"}
+            and count_over_time(mqlite_rpc_requests_total{code=~"internal|unavailable|outcome_unknown"}[5m])
+            < on (job, instance) group_left count_over_time(mqlite_start_time_seconds[5m])
+            or increase(mqlite_rpc_requests_total{code=~"internal|unavailable|outcome_unknown"}[5m])
+          )
+          / sum by (job, instance) (
+            mqlite_rpc_requests_total
+            and count_over_time(mqlite_rpc_requests_total[5m])
+            < on (job, instance) group_left count_over_time(mqlite_start_time_seconds[5m])
+            or increase(mqlite_rpc_requests_total[5m])
+          ) > 0.05
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -7,6 +7,7 @@ documents need no token. `GET /metrics` needs the "observe" permission.
 from __future__ import annotations
 
 from typing import Final
+from urllib.parse import parse_qsl
 
 from mqlite import __version__
 from mqlite.broker import console, rpc_openapi
@@ -52,9 +53,11 @@ async def handle(
     if call.path == METRICS_PATH and monitoring.serves_metrics:
         if "observe" not in call.permissions:
             raise PermissionDenied(denial_message("observe", call.permissions))
+        query = call.scope.get("query_string", b"").decode("latin-1")
+        compact = ("compact", "true") in parse_qsl(query)
         return HttpResponse(
             200,
-            await monitoring.render_prometheus_metrics(call.permissions),
+            await monitoring.render_prometheus_metrics(call.permissions, compact=compact),
             METRICS_CONTENT_TYPE_HEADER,
         )
     if call.path == HEALTH_PATH:

@@ -120,10 +120,14 @@ class Monitoring:
         observation.http = self._meter.snapshot()
         return observation
 
-    async def render_prometheus_metrics(self, permissions: GrantedPermissions) -> bytes:
+    async def render_prometheus_metrics(
+        self, permissions: GrantedPermissions, *, compact: bool = False
+    ) -> bytes:
         """Returns the metrics in Prometheus format. Formatting runs in a thread, so that it does
-        not block the event loop."""
+        not block the event loop. `compact` leaves out the operations that were never called."""
         observation = await self.observe(permissions)
+        if compact:
+            observation.http = self._meter.snapshot(only_called=True)
         task_readings = drops = None
         if observation.queues is not None:  # It is None if the queues could not be counted.
             # The in-memory counters must be served even if the database fails.

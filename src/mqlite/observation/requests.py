@@ -67,8 +67,12 @@ class RequestMeter:
         """Counts the final outcome of a request's authentication."""
         self._authentication[outcome] += 1
 
-    def snapshot(self) -> Http:
-        rpcs = self._rpcs.items()
+    def snapshot(self, *, only_called: bool = False) -> Http:
+        rpcs = [
+            (name, rpc)
+            for name, rpc in self._rpcs.items()
+            if not only_called or any(rpc.counts.values())
+        ]
         return Http(
             state="available",
             requests=[
