@@ -459,6 +459,17 @@ def test_vacuum_reports_sizes_that_add_up(
     )
 
 
+@pytest.mark.slow
+def test_a_full_vacuum_notes_a_reader_that_keeps_the_log(cli: Run, ok: Ok) -> None:
+    ok("create-queue", "q")
+    with closing(sqlite3.connect(os.environ["MQLITE_DB"].removeprefix("file:"))) as reader:
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM mqlite_queues").fetchall()
+        code, _, errors = cli("vacuum", "--full")
+    assert code == 0
+    assert errors.startswith("the file and its write-ahead log may still hold")
+
+
 def test_doctor_names_what_is_wrong(cli: Run, ok: Ok, document: Callable[..., Any]) -> None:
     ok("create-queue", "q")
     ok("send", "q", "a", "--group", "g")

@@ -14,7 +14,7 @@ import mqlite
 from mqlite.cli import streams
 from mqlite.cli.command import command, has_location_option, session_command, with_location_options
 from mqlite.cli.config.settings import config_option, load_configuration
-from mqlite.cli.connect import CommandSession, embedded_handle
+from mqlite.cli.connect import CommandSession, embedded_handle, printing_hints
 from mqlite.cli.environment import database_from_env, read_env_var
 from mqlite.cli.output import OUTPUT_FORMATS, Output, ProgressLine, format_value
 from mqlite.cli.parsing.parameter_types import OneOf
@@ -59,7 +59,7 @@ def status(session: CommandSession) -> None:
 def vacuum(session: CommandSession, full: bool | None) -> None:
     if session.uses_broker:
         raise CommandError(_LOCAL_ONLY_ERROR.format("vacuum"))
-    with embedded_handle() as mq, ProgressLine() as progress:
+    with embedded_handle() as mq, printing_hints(), ProgressLine() as progress:
         store_status = mq.status()
         progress.show(f"vacuuming {_format_mib(store_status.db_size_bytes)}")
         mq.vacuum(full=bool(full))
