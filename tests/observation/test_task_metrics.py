@@ -97,6 +97,9 @@ def test_a_compact_scrape_leaves_out_only_operations_that_were_never_called(reop
         api = Api(url, "secret")
         api.send("q", b"x")
         plain, compact = series("/metrics"), series("/metrics?compact=true")
+        assert series("/metrics?compact=True") == series("/metrics?compact=1") == compact
+        assert series("/metrics?compact=false") == plain
+        assert api.request("GET", "/metrics?compact=ture").status == 400
     assert compact == {each for each in plain if "rpc=" not in each or '/Send"' in each}
     assert len(compact) < 1500 < len(plain)
 

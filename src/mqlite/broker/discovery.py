@@ -16,7 +16,8 @@ from mqlite.broker.auth import PUBLIC_PATHS, denial_message
 from mqlite.broker.monitoring import METRICS_CONTENT_TYPE_HEADER, METRICS_PATH
 from mqlite.broker.rest import openapi
 from mqlite.broker.routes import HttpResponse, ServerCall
-from mqlite.errors import Closed, NotFound, PermissionDenied, Unsupported
+from mqlite.errors import Closed, InvalidArgument, NotFound, PermissionDenied, Unsupported
+from mqlite.runtime.text_input import parse_bool
 from mqlite.wire.codec import encode
 from mqlite.wire.contract import RPC_BY_PATH
 from mqlite.wire.responses import NO_SUCH_PATH, DiscoveryCard
@@ -54,7 +55,10 @@ async def handle(
         if "observe" not in call.permissions:
             raise PermissionDenied(denial_message("observe", call.permissions))
         query = call.scope.get("query_string", b"").decode("latin-1")
-        compact = ("compact", "true") in parse_qsl(query)
+        try:
+            compact = parse_bool(dict(parse_qsl(query)).get("compact", "false"), "compact")
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from None
         return HttpResponse(
             200,
             await monitoring.render_prometheus_metrics(call.permissions, compact=compact),
