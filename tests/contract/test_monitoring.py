@@ -75,7 +75,7 @@ def test_a_subscription_without_a_consumer_is_named_after_an_hour(world):
 
 def test_a_subscription_that_a_client_drains_is_not_named(world):
     mq = world.mq
-    names = ["abandon", "complete", "dead", "deleting", "leased", "reject"]
+    names = ["abandon", "complete", "dead", "deleting", "leased", "reject", "unsettled"]
     for name in names:
         mq.subscribe("orders", name)
     for _ in range(2):
@@ -83,9 +83,11 @@ def test_a_subscription_that_a_client_drains_is_not_named(world):
     world.clock.advance(3_600_000)
     for settlement in ("abandon", "complete", "reject"):
         getattr(mq.receive(settlement)[0], settlement)()
+    mq.receive("deleting", mode="receive_and_delete")
     world.clock.advance(20 * 60_000)
+    mq.receive("unsettled", attempt_id="first")
+    world.clock.advance(2 * 60_000)
     mq.receive("leased")
-    mq.receive("deleting", mode="receive_and_delete", attempt_id="first")
     assert stalled(mq) == ["dead"]
     world.clock.advance(3_600_000)
     assert stalled(mq) == names

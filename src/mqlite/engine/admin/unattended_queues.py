@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from mqlite.engine import lookups
-from mqlite.engine.state import fifo
+from mqlite.engine.state import fifo, receipts
 from mqlite.engine.state.state_ranges import (
     in_range_order_sql,
     index_ranges,
@@ -84,7 +84,7 @@ SELECT_RECENT_SETTLEMENT: Final = Sql.no_lock(f"""
                     WHERE seq <= :last_seq ORDER BY seq DESC LIMIT {_RECEIPTS_TO_SEARCH}) AS r
      WHERE expires_at > :now AND CASE
            WHEN length(digest) > 16 THEN digest >= :digests_from AND digest < :digests_until
-           ELSE (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = r.seq) = :queue_id END
+           ELSE digest = :deletion OR (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = r.seq) = :queue_id END
      LIMIT 1
 """)
 """The digest of a completion starts with its queue's id and a space. Other settlements have a hash
@@ -127,6 +127,7 @@ def _is_being_drained(queue_id: int, first_seq: int, now: int) -> OperationSteps
             queue_id=queue_id,
             last_seq=last_seq,
             now=now,
+            deletion=receipts.deletion_digest(queue_id),
             digests_from=b"%d " % queue_id,
             digests_until=b"%d!" % queue_id,
         )

@@ -23,7 +23,7 @@ from mqlite.engine.messages.claimed import ClaimedMessages, count_deliveries
 from mqlite.engine.sizes import (
     size_of,
 )
-from mqlite.engine.state import removal
+from mqlite.engine.state import receipts, removal
 from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row, bind, fetch
@@ -92,6 +92,12 @@ def delete_ready_messages(
     if claimed:
         yield from count_deliveries(claimed)
         yield CountMessageEvent("receive_deleted", queue.id, len(claimed))
+        # Only a subscription with an old backlog can look stalled, so others save the write.
+        oldest_at = min(message.enqueued_at_ms for message in claimed)
+        if queue.kind == "subscription" and now - oldest_at >= receipts.RECEIPT_LIFETIME_MS:
+            digest = receipts.deletion_digest(queue.id)
+            receipt = receipts.insert_parameters(claimed[-1].seq_number, digest, now)
+            yield ExecuteMany(receipts.INSERT_RECEIPT, [receipt])
 
 
 def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:

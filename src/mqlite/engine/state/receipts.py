@@ -50,6 +50,11 @@ def digest(queue_id: int, seq: int, token: str, settlement_kind: str, *arguments
     return _hashed(queue_id, seq, token, settlement_kind, *arguments)
 
 
+def deletion_digest(queue_id: int) -> bytes:
+    """Returns the digest that shows `status` a consumer whose receives need no settlement."""
+    return _hashed(queue_id, "receive_and_delete")
+
+
 def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
     """Whether `receipts`, a result of `load`, shows that the message was completed with this token.
 
