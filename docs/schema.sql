@@ -407,6 +407,12 @@ CREATE TABLE mqlite_canceled_runs (
     runs_until INTEGER NOT NULL
 ) STRICT;
 
+-- One row for each message whose handler has called an erasure.
+CREATE TABLE mqlite_erasing_leases (
+    id         INTEGER PRIMARY KEY,
+    lock_token TEXT NOT NULL
+) STRICT;
+
 -- One row for each queue that has `block_on_dead_letter`.
 CREATE TABLE mqlite_blocking_queues (
     queue_id INTEGER PRIMARY KEY

@@ -53,6 +53,29 @@ def test_the_calling_job_and_its_parents_go_on(memory, tenant):
     assert memory.erase(properties=ACME).count == len(left)
 
 
+@pytest.mark.parametrize("kind", ["enqueue", "send"])
+def test_two_handlers_that_erase_do_not_stop_each_other(mq, kind):
+    mq.create_queue("q")
+    for _ in range(3):
+        getattr(mq, kind)("q", properties=ACME)
+    first, second = mq.receive("q", max_messages=2)
+
+    def erase_as(message):
+        caller = bulk.CallingDelivery(
+            queue="q", seq_number=message.seq_number, lock_token=message.lock_token
+        )
+        step = bulk.BulkStep(action="delete", erase=True, properties=ACME, callers=[caller])
+        while cursor := mq.do(step).cursor:
+            step.cursor = cursor
+
+    erase_as(first)
+    erase_as(second)  # This handler has not noticed yet that its message is erased.
+    assert [each.seq_number for each in mq.peek("q")] == [first.seq_number]
+    first.abandon()
+    erase_as(second)
+    assert not mq.peek("q")
+
+
 def test_another_child_of_the_parent_is_erased(memory):
     app, results = mqlite.App(memory, inherit_properties=["tenant"]), []
     wait = app.task(lambda: mqlite.current_task().wait_signal("go"), name="wait")

@@ -104,6 +104,8 @@ def erase_next(request: BulkStep, buffer: BackgroundPublisher) -> TransactionPla
     check_erasure(request)
     scope = yield from _read_scope(request.queue, with_history=False).run()
     if leases := {(each.seq_number, each.lock_token) for each in request.callers}:
+        if not (request.cursor or request.dry_run):
+            yield stored_copies.record_callers(leases)
         scope.calling_messages, scope.calling_jobs = yield from stored_copies.find_callers(
             leases
         ).run()
@@ -223,7 +225,7 @@ def _run_page(
             progress,
             spared=tuple(id_ for id_ in progress.spared if id_ not in scope.calling_jobs),
             left=tuple(
-                f"job {id_!r} calls this erasure, or waits for the job that does; {_CALLER_REMEDY}"
+                f"job {id_!r} calls an erasure, or waits for the job that does; {_CALLER_REMEDY}"
                 for id_ in progress.spared
                 if id_ in scope.calling_jobs
             ),
@@ -242,7 +244,7 @@ def _run_page(
     if not selection.needs_message:  # A job's copy goes with the job, or is spared with it.
         copies = [each for each in copies if each.kind != "jobs"]
     left = tuple(
-        f"the handler of message {each.seq} in {scope.names_by_id.get(each.queue_id, '')!r} calls this erasure; {_CALLER_REMEDY}"
+        f"the handler of message {each.seq} in {scope.names_by_id.get(each.queue_id, '')!r} calls an erasure; {_CALLER_REMEDY}"
         for each in copies
         if each.seq in scope.calling_messages
     )

@@ -30,8 +30,10 @@ from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import (
     GET_TIME,
+    MARK_SAFE_TO_RETRY,
     ExecuteMany,
     GetQueueById,
+    HasDiskSpace,
     Insert,
     OperationSteps,
     Statement,
@@ -117,6 +119,12 @@ SELECT_LOCKED: Final = Sql.no_lock(
 SELECT_LEASES: Final = Sql.no_lock(
     f"SELECT seq, lock_token, job_id FROM mqlite_messages WHERE {in_list('seq')}"
 )
+RECORD_CALLER: Final = Sql.write("""
+    INSERT INTO mqlite_erasing_leases (id, lock_token)
+    SELECT seq, lock_token FROM mqlite_messages WHERE seq = ? AND lock_token = ?
+    ON CONFLICT (id) DO UPDATE SET lock_token = excluded.lock_token
+""")
+SELECT_CALLERS: Final = Sql.no_lock("SELECT id, lock_token FROM mqlite_erasing_leases")
 LOCK_FINISHED: Final = Sql.for_update(
     f"SELECT seq, queue_id, payload_id, finished_at, message_id FROM mqlite_finished WHERE {in_list('seq')} ORDER BY seq"
 )
@@ -355,9 +363,20 @@ def delete_cancel_calls(keys: Sequence[str]) -> OperationSteps[None]:
     return cancel_calls.delete(keys)
 
 
+@operation()
+def record_callers(leases: set[Lease]) -> OperationSteps[None]:
+    """This commits before `find_callers` reads, so of two concurrent erasures, at least one spares
+    the other. On a full disk, freeing space matters more."""
+    yield MARK_SAFE_TO_RETRY
+    if (yield HasDiskSpace(sum(len(token) for _, token in leases))):
+        yield ExecuteMany(RECORD_CALLER, sorted(leases))
+
+
 @operation(read_only=True)
-def find_callers(leases: set[Lease]) -> OperationSteps[tuple[set[int], frozenset[str]]]:
-    """Returns the messages that have these leases, and the ids of their jobs with all ancestors."""
+def find_callers(own_leases: set[Lease]) -> OperationSteps[tuple[set[int], frozenset[str]]]:
+    """Returns the messages of this caller and of the other handlers that have called an erasure,
+    and the ids of their jobs with all ancestors."""
+    leases = {*own_leases, *(yield Statement(SELECT_CALLERS))}
     rows = yield Statement(SELECT_LEASES, (json.dumps([seq for seq, _ in leases]),))
     leased = {seq: job_id for seq, token, job_id in rows if (seq, token) in leases}
     job_ids: set[str] = set()

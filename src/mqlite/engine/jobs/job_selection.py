@@ -132,7 +132,7 @@ class JobSelection(msgspec.Struct, frozen=True, kw_only=True):
     is_erasure: bool = False
     """Whether a delete must not disturb the jobs of other tenants, even indirectly."""
     calling_jobs: frozenset[str] = frozenset()
-    """The ids of the job that calls the erasure, and of its ancestors."""
+    """The ids of the jobs that call an erasure, and of their ancestors."""
 
     @property
     def task(self) -> str:

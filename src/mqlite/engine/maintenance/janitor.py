@@ -236,6 +236,7 @@ _IS_ORPHAN_SQL_BY_TABLE: Final = {
     "mqlite_schedule_costs": "NOT EXISTS (SELECT 1 FROM mqlite_schedule_limits AS s WHERE s.id = mqlite_schedule_costs.id)",
     "mqlite_slot_costs": costs.IS_ORPHANED_SQL,
     "mqlite_canceled_runs": canceled_runs.IS_ORPHANED_SQL,
+    "mqlite_erasing_leases": "NOT EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = mqlite_erasing_leases.id)",
     "mqlite_job_notes": job_notes.IS_ORPHANED_SQL,
     "mqlite_event_steps": stored_events.STEP_IS_ORPHANED_SQL,
 }
