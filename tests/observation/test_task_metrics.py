@@ -86,6 +86,16 @@ def test_subjects_of_many_queues_leave_another_queue_its_name(reopen):
 
 
 @pytest.mark.slow
+def test_subjects_of_one_queue_leave_another_queue_its_labels(reopen):
+    mq = reopen()
+    samples = [TaskSample(queue="billing", task=f"order.{n}", succeeded=1) for n in range(300)]
+    samples.append(TaskSample(queue="mail", task="welcome", succeeded=300))
+    samples.append(TaskSample(queue="mail", task="reset", failed=20))
+    mq.do(Heartbeat(worker=WorkerReport(id="w"), batch=1, samples=samples))
+    assert scrape(mq)["mqlite_task_attempts_total", "mail", "reset", "failed"] == 20
+
+
+@pytest.mark.slow
 def test_a_compact_scrape_leaves_out_only_operations_that_were_never_called(reopen):
     def series(path):
         lines = api.request("GET", path).raw.decode().splitlines()

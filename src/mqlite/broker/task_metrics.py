@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import accumulate, islice
+from itertools import accumulate
 from typing import Final, NamedTuple, get_args
 
 from mqlite.broker.exposition import counter, gauge, histogram
@@ -37,8 +37,7 @@ from mqlite.types.jobs import JOB_STATES
 from mqlite.types.schedules import RunStatus
 
 MAX_LABELED_TASKS: Final = 100
-"""So many tasks get their own label, and so do as many tasks with jobs, which the subjects of plain
-messages must not crowd out. The rest of each queue is added up under the label `(other)`."""
+_FIRST_TASKS_OF_QUEUE: Final = 10
 _LABELS: Final = ("queue", "task")
 _EXPORTED_BOUNDS_MS: Final = (
     5,
@@ -100,6 +99,20 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     )
 
 
+def _choose_labeled(tasks: list[TaskKey], with_jobs: set[TaskKey]) -> set[TaskKey]:
+    """Subjects with ids can use up the first labels. So tasks with jobs get as many again, and so do
+    the first few tasks of each queue. The rest of each queue is added up as `(other)`."""
+    tasks = [(queue, task) for queue, task in tasks if task != OTHER_TASKS_NAME]
+    counts: Counter[str] = Counter()
+    first_of_queues = []
+    for index, (queue, task) in enumerate(tasks):
+        counts[queue] += 1
+        if index >= MAX_LABELED_TASKS and counts[queue] <= _FIRST_TASKS_OF_QUEUE:
+            first_of_queues.append((queue, task))
+    groups = tasks, [key for key in tasks if key in with_jobs], first_of_queues
+    return {key for group in groups for key in group[:MAX_LABELED_TASKS]}
+
+
 def _group_by_label(
     readings: TaskReadings,
 ) -> tuple[dict[TaskKey, Counter[str]], dict[TaskKey, TaskSample]]:
@@ -113,12 +126,7 @@ def _group_by_label(
         key for key, counts in readings.state_counts.items() if counts[task_counts.JOB_COUNT_KEY]
     )
     unique_tasks = dict.fromkeys([*attempts_by_task, *tasks_with_jobs])
-    with_jobs = {*tasks_with_jobs}
-    named_tasks = [(queue, task) for queue, task in unique_tasks if task != OTHER_TASKS_NAME]
-    labeled = {
-        *islice(named_tasks, MAX_LABELED_TASKS),
-        *islice((key for key in named_tasks if key in with_jobs), MAX_LABELED_TASKS),
-    }
+    labeled = _choose_labeled([*unique_tasks], {*tasks_with_jobs})
     states_by_label: dict[TaskKey, Counter[str]] = {}
     attempts_by_label: dict[TaskKey, TaskSample] = {}
     for key in unique_tasks:
