@@ -1,5 +1,7 @@
 """What the status and the statistics say during an incident."""
 
+import pytest
+
 import mqlite
 from mqlite.engine.activity import failure_groups
 from mqlite.requests.activity import Heartbeat
@@ -91,6 +93,20 @@ def test_a_subscription_that_a_client_drains_is_not_named(world):
     assert stalled(mq) == ["dead"]
     world.clock.advance(3_600_000)
     assert stalled(mq) == names
+
+
+@pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"])
+def test_a_client_that_takes_only_urgent_messages_is_a_consumer(world, mode):
+    mq = world.mq
+    mq.subscribe("orders", "billing")
+    mq.publish("orders", "old")
+    world.clock.advance(3_600_000)
+    mq.publish("orders", "urgent", priority=5)
+    assert stalled(mq) == ["billing"]
+    [message] = mq.receive("billing", mode=mode)
+    if mode == "peek_lock":
+        message.complete()
+    assert stalled(mq) == []
 
 
 def test_the_longest_wait_includes_limited_jobs(world):

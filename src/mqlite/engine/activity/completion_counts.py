@@ -8,27 +8,20 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from mqlite.engine.state.receipts import RECEIPT_LIFETIME_MS
+from mqlite.engine.state.receipts import QUEUE_ID_DIGITS_SQL, RECEIPT_LIFETIME_MS
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import Row, Statement, bind
 
 MINUTE_MS: Final = 60_000
 
-# A receipt has no column for the queue id. But in the receipt of a completion, the column `digest`
-# starts with the queue id and a space, as in "42 abc...". These branches of an SQL CASE extract the
-# id: the first branch handles an id of one digit, the second an id of two digits, and so on.
-_QUEUE_ID_CASES: Final = " ".join(
-    f"WHEN substr(digest, {digits + 1}, 1) = :space THEN substr(digest, 1, {digits})"
-    for digits in range(1, 13)
-)
 _COMPLETION_RECEIPTS: Final = f"""
-        SELECT seq, expires_at, CASE {_QUEUE_ID_CASES} END AS queue_id_digits,
+        SELECT seq, expires_at, {QUEUE_ID_DIGITS_SQL} AS queue_id_digits,
                (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = newest.seq) AS has_job
           FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
                  WHERE seq > :after_seq AND seq <= :last_seq ORDER BY seq DESC LIMIT :max_receipts) AS newest
          WHERE expires_at BETWEEN :min_expiry AND :max_expiry AND length(digest) > 16"""
 """Selects the receipts of the completions in a time range. Other operations leave receipts too, but
-their `digest` is only 16 bytes long. `has_job` is 1 for the message of a job, otherwise NULL."""
+their `digest` has at most 16 bytes. `has_job` is 1 for the message of a job, otherwise NULL."""
 SELECT_RECEIPTS: Final = Sql.no_lock(
     f"""
     SELECT queue_id_digits,

@@ -3,6 +3,7 @@ consumer."""
 
 from __future__ import annotations
 
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -61,6 +62,7 @@ SELECT_RECENT_REPORTS: Final = Sql.no_lock("SELECT report FROM mqlite_workers WH
 
 _NO_CONSUMER_AFTER_MS: Final = 3_600_000
 _RECEIPTS_TO_SEARCH: Final = 5_000
+_SEQS_PER_SEARCH: Final = 1_000
 _OVERDUE_SEQ: Final = (
     "CASE WHEN head = 1 AND enqueued_at <= :since AND visible_at <= :since THEN seq END"
 )
@@ -79,16 +81,14 @@ SELECT_RECENT_RECEIVE: Final = Sql.no_lock(f"""
     SELECT 1 FROM mqlite_attempts
      WHERE {lookups.in_queue(":queue_id")} AND {no_index("expires_at")} > :now {lookups.by_seq(seq="attempt_id")} LIMIT 1
 """)
-SELECT_RECENT_SETTLEMENT: Final = Sql.no_lock(f"""
-    SELECT 1 FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
-                    WHERE seq <= :last_seq ORDER BY seq DESC LIMIT {_RECEIPTS_TO_SEARCH}) AS r
-     WHERE expires_at > :now AND CASE
-           WHEN length(digest) > 16 THEN digest >= :digests_from AND digest < :digests_until
-           ELSE digest = :deletion OR (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = r.seq) = :queue_id END
-     LIMIT 1
+SELECT_QUEUES_OF_RECEIPTS: Final = Sql.no_lock(f"""
+    SELECT DISTINCT CASE WHEN length(digest) <> 16 THEN {receipts.QUEUE_ID_DIGITS_SQL} END,
+           CASE WHEN length(digest) = 16 THEN (SELECT m.queue_id FROM mqlite_messages AS m WHERE m.seq = r.seq) END
+      FROM (SELECT seq, digest, expires_at FROM mqlite_receipts
+             WHERE seq <= :last_seq ORDER BY seq DESC LIMIT {_RECEIPTS_TO_SEARCH}) AS r
+     WHERE expires_at > :now
 """)
-"""The digest of a completion starts with its queue's id and a space. Other settlements have a hash
-of 16 bytes, but leave their message in the queue."""
+"""A settlement whose digest is a hash leaves its message in the queue."""
 
 
 def find_unattended_queues(now: int) -> OperationSteps[set[str]]:
@@ -103,11 +103,9 @@ def find_stalled_subscriptions(now: int) -> OperationSteps[set[str]]:
     """Returns the subscriptions whose first ready message has waited an hour without a consumer."""
     rows = yield bind(SELECT_IDLE_SUBSCRIPTIONS, since=now - _NO_CONSUMER_AFTER_MS, now=now)
     overdue = {name: (queue_id, seq) for name, queue_id, seq in rows if seq is not None}
-    stalled = set()
-    for name in (yield from _without_served({*overdue}, now)):
-        if not (yield from _is_being_drained(*overdue[name], now)):
-            stalled.add(name)
-    return stalled
+    names = yield from _without_served({*overdue}, now)
+    drained = yield from _find_drained(dict(overdue[name] for name in names), now)
+    return {name for name in names if overdue[name][0] not in drained}
 
 
 def _without_served(names: set[str], now: int) -> OperationSteps[set[str]]:
@@ -117,23 +115,22 @@ def _without_served(names: set[str], now: int) -> OperationSteps[set[str]]:
     return names - served_queues(msgspec.json.decode(text, type=WorkerReport) for (text,) in rows)
 
 
-def _is_being_drained(queue_id: int, first_seq: int, now: int) -> OperationSteps[bool]:
-    """Whether a client without heartbeats has recently received or settled a message."""
+def _find_drained(first_seq_by_queue: dict[int, int], now: int) -> OperationSteps[set[int]]:
+    """Returns the queues from which a client without heartbeats has recently taken a message."""
+    if not first_seq_by_queue:
+        return set()
+    receives = yield tuple(
+        bind(SELECT_RECENT_RECEIVE, queue_id=id_, now=now) for id_ in first_seq_by_queue
+    )
+    drained = {id_ for id_, rows in zip(first_seq_by_queue, receives, strict=True) if rows}
     # An index of receipts by queue would slow down every completion. So search where a consumer
     # leaves them: just before the first message, or at the end if newer ones have priority.
-    settlements = (
-        bind(
-            SELECT_RECENT_SETTLEMENT,
-            queue_id=queue_id,
-            last_seq=last_seq,
-            now=now,
-            deletion=receipts.deletion_digest(queue_id),
-            digests_from=b"%d " % queue_id,
-            digests_until=b"%d!" % queue_id,
-        )
-        for last_seq in (first_seq, MAX_INT64)
-    )
-    return any((yield (bind(SELECT_RECENT_RECEIVE, queue_id=queue_id, now=now), *settlements)))
+    # Rounding up lets neighbors share one search.
+    ends = {MAX_INT64, *(seq + -seq % _SEQS_PER_SEARCH for seq in first_seq_by_queue.values())}
+    searches = (bind(SELECT_QUEUES_OF_RECEIPTS, last_seq=end, now=now, space=b" ") for end in ends)
+    for digits, queue_id in chain(*(yield tuple(searches))):
+        drained.add(int(digits) if digits and bytes(digits).isdigit() else queue_id)
+    return drained
 
 
 def find_unknown_tasks(now: int) -> OperationSteps[dict[str, str]]:

@@ -92,12 +92,19 @@ def delete_ready_messages(
     if claimed:
         yield from count_deliveries(claimed)
         yield CountMessageEvent("receive_deleted", queue.id, len(claimed))
-        # Only a subscription with an old backlog can look stalled, so others save the write.
-        oldest_at = min(message.enqueued_at_ms for message in claimed)
-        if queue.kind == "subscription" and now - oldest_at >= receipts.RECEIPT_LIFETIME_MS:
+        if queue.kind == "subscription" and _may_look_stalled(claimed, now):
             digest = receipts.deletion_digest(queue.id)
             receipt = receipts.insert_parameters(claimed[-1].seq_number, digest, now)
             yield ExecuteMany(receipts.INSERT_RECEIPT, [receipt])
+
+
+def _may_look_stalled(claimed: ClaimedMessages, now: int) -> bool:
+    """Whether old messages may wait behind these. Otherwise a receive saves the write of a receipt."""
+    return any(
+        now - each.enqueued_at_ms >= receipts.RECEIPT_LIFETIME_MS
+        or (each.priority and claimed.has_more)
+        for each in claimed
+    )
 
 
 def _copy_attempts_and_arguments_to_jobs(messages: Sequence[MessageData]) -> ExecuteMany:

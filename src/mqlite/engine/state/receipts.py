@@ -31,6 +31,13 @@ SELECT_RECEIPT: Final = Sql.no_lock("""
 """)
 COMPLETION_DIGEST: Final = "CAST(queue_id || ' ' || lock_token AS BLOB)"
 """SQL that computes the `digest` of a completion from the message's row."""
+_QUEUE_ID_CASES: Final = " ".join(
+    f"WHEN substr(digest, {digits + 1}, 1) = :space THEN substr(digest, 1, {digits})"
+    for digits in range(1, 13)
+)
+QUEUE_ID_DIGITS_SQL: Final = f"CASE {_QUEUE_ID_CASES} END"
+"""A receipt has no column for its queue. But unless its digest is a hash, which has 16 bytes, it
+starts with the queue's id and a space. A completion's digest is longer than a hash."""
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 ON_CONFLICT_EXTEND: Final = (
@@ -52,7 +59,7 @@ def digest(queue_id: int, seq: int, token: str, settlement_kind: str, *arguments
 
 def deletion_digest(queue_id: int) -> bytes:
     """Returns the digest that shows `status` a consumer whose receives need no settlement."""
-    return _hashed(queue_id, "receive_and_delete")
+    return b"%d " % queue_id
 
 
 def is_completed(receipts: set[Row], queue_id: int, seq: int, token: str) -> bool:
