@@ -20,12 +20,14 @@ from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.test import SimpleTestCase
 from django.utils import timezone
+from opentelemetry.sdk.trace import TracerProvider
 
 import mqlite
 from mqlite import testing
 from mqlite.integrations.django import get_job, job, signal as send_signal, task_options
 from mqlite.integrations.django.backend import MqliteBackend
 from mqlite.integrations.django.compat import base, exceptions, signals, task_backends
+from mqlite.integrations.opentelemetry import instrument, uninstrument
 
 seen: list[Any] = []
 
@@ -271,6 +273,14 @@ class Cases(SimpleTestCase):
         self.mq.enqueue_batch([first])
         with pytest.warns(UserWarning, match="differ in the property 'tenant'"):
             assert prompt.enqueue(1).id == first.id
+
+    def test_a_job_carries_the_trace_of_its_enqueue(self) -> None:
+        instrument(TracerProvider(shutdown_on_exit=False))
+        self.addCleanup(uninstrument)
+        note.enqueue()
+        async_to_sync(note.aenqueue)()
+        traced = ["traceparent" in each.properties for each in self.mq.peek("default")]
+        assert traced == [True, True]
 
     def test_a_quota_holds_a_task(self) -> None:
         jobs = [self.mq.get_job(prompt.enqueue(tokens).id) for tokens in (6, 7)]

@@ -52,7 +52,7 @@ from mqlite.integrations.django.results import TaskCall, TaskRecord
 from mqlite.integrations.django.task_class import BackportTask, DjangoTask, is_task, send_signal
 from mqlite.receiver.routes import Route
 from mqlite.requests import task_facts
-from mqlite.requests.base import RequestGenerator
+from mqlite.requests.base import RequestGenerator, run_requests
 from mqlite.requests.jobs import Enqueue, flatten_jobs, issue_warnings
 from mqlite.requests.settings import to_stored_settings
 from mqlite.tasks import periodic
@@ -124,12 +124,10 @@ class MqliteBackend(BaseTaskBackend):
         task after the commit, and never after a rollback. Raises TypeError or ValueError for
         arguments that are not JSON."""
         new_job, call = self._build_job(task, args, kwargs)
+        inherited = self.config.inherit_properties
+        request = Enqueue(flatten_jobs([new_job]), inherited_properties=inherited)
         with self._open_outbox() as outbox:
-            [job] = outbox.do(
-                Enqueue(
-                    flatten_jobs([new_job]), inherited_properties=self.config.inherit_properties
-                )
-            )
+            [job] = run_requests(outbox, request)  # `outbox.do` would skip the tracing hooks.
         issue_warnings([job])
         result = results.build_task_result(self.alias, job, TaskRecord(call))
         send_signal("task_enqueued", self, result, robust=False)
