@@ -194,6 +194,15 @@ def test_a_silent_broker_delays_neither_end_of_the_block(monkeypatch, caplog):
     client.close()
 
 
+def test_an_async_block_begins_in_a_test_that_has_replaced_sleep(mq, monkeypatch):
+    async def serve(app):
+        async with app.amq, subscribed().background(app.amq) as consumers:
+            assert consumers.healthy
+
+    monkeypatch.setattr(asyncio, "sleep", None)  # With a mock, a failure would be an endless loop.
+    asyncio.run(serve(mqlite.App(mq)))
+
+
 def test_a_drain_that_times_out_is_reported(mq):
     started, finish = threading.Event(), threading.Event()
     workers = subscribed(lambda _: (started.set(), finish.wait(PATIENCE_S)), drain_timeout=0)

@@ -62,6 +62,21 @@ class PollPause(msgspec.Struct):
     """A `RequestGenerator` yields this to pause between two polls."""
 
     seconds: float
+    until: Any = None
+    """A future whose end cuts the pause short. With an async handle, it is one of asyncio."""
+
+    def wait(self) -> None:
+        if self.until is None:
+            time.sleep(self.seconds)
+        else:
+            with suppress(TimeoutError):
+                self.until.exception(self.seconds)
+
+    async def wait_async(self) -> None:
+        if self.until is None:
+            await asyncio.sleep(self.seconds)
+        else:
+            await asyncio.wait([self.until], timeout=self.seconds)
 
 
 class ForHint(msgspec.Struct):
@@ -189,7 +204,7 @@ def run_requests(mq: RequestRunner, request_or_generator: RequestOrGenerator[T])
         step = next(request_or_generator)
         while True:
             if isinstance(step, PollPause):
-                time.sleep(step.seconds)
+                step.wait()
                 step = READ_CLOCK
             try:
                 if isinstance(step, ForHint):
@@ -217,7 +232,7 @@ async def run_requests_async(
         step = next(request_or_generator)
         while True:
             if isinstance(step, PollPause):
-                await asyncio.sleep(step.seconds)
+                await step.wait_async()
                 step = READ_CLOCK
             try:
                 if isinstance(step, ForHint):

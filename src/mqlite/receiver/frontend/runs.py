@@ -22,7 +22,6 @@ from mqlite.requests.base import PollPause, RequestGenerator, run_requests, run_
 from mqlite.runtime.threads import new_daemon_thread
 
 _STOP_POLL_S: Final = 0.05
-_RESPONSE_POLL_S: Final = 0.005
 _SILENCE_S: Final = 10
 """A broker that takes this long to respond counts as an outage."""
 
@@ -122,7 +121,7 @@ class WorkerRun:
     def _send_until_stopped(
         self, mq: Any, requests: RequestGenerator[None]
     ) -> RequestGenerator[None]:
-        """Waits for each request by polling, because a silent broker holds one for a minute."""
+        """Polls for a stop during each request, because a silent broker holds one for a minute."""
         with suppress(StopIteration):
             step = next(requests)
             while True:
@@ -135,7 +134,7 @@ class WorkerRun:
                             report_at = inf
                             server = "broker" if mq._is_open and mq.remote else "database"
                             self.report_retry(errors.MqliteError(f"the {server} does not respond"))
-                        yield PollPause(_RESPONSE_POLL_S)
+                        yield PollPause(_STOP_POLL_S, until=response)
                 finally:
                     response.cancel()
                 error = response.exception()
