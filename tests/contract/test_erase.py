@@ -323,6 +323,22 @@ def test_a_queue_or_topic_is_read_alone_and_in_pages(world, mq, orders, monkeypa
         mq.delete_matching(queue="alerts", group_id="ada")
 
 
+@pytest.mark.parametrize("scope", [{}, {"queue": "q"}])
+def test_a_delete_warns_only_of_a_copy_that_remains(mq, monkeypatch, scope):
+    def warning(tenant):
+        reports = []
+        mq.delete_matching(properties={"tenant": tenant}, progress=reports.append, **scope)
+        return reports[-1].warning
+
+    monkeypatch.setattr(stored_copies, "WINDOW_ROWS", 1)
+    mq.create_queue("q", retain_completed="1d")
+    mq.send_batch("q", [*["other"] * 12, mqlite.message("last", properties=ACME)])
+    for message in mq.receive("q", max_messages=13):
+        message.complete()
+    assert warning("beta") == ""
+    assert warning("acme").startswith("matching content remains")
+
+
 def test_buffered_publishes_are_erased(world, mq, orders):
     mq.publish("orders", "other", wait=False)
     eventually(lambda: mq.peek("mail"))

@@ -204,11 +204,12 @@ def bulk_step(
     )
     checks_remains = erasing.is_meant_to_erase(request, selection)
     if checks_remains and request.cursor.startswith(erasing.CURSOR_PREFIX):
-        # A broker of 0.7 has run the previous step.
         return (yield from erasing.check_remains(request, selection))
     progress = yield from _apply_bulk_action(database, request, selection, operator)
     if checks_remains and not progress.cursor:
-        return add_progress(progress, (yield from erasing.check_remains(request, selection)))
+        return add_progress(
+            progress, (yield from erasing.check_remains(replace(request, cursor=""), selection))
+        )
     return progress
 
 

@@ -45,8 +45,8 @@ queue, so even an erasure in one queue must check them all."""
 _PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
 _SEARCH_CUT_WARNING: Final = (
-    "matching content may remain, because a delete searches only a part of a long history or of many"
-    " finished deliveries; to remove every copy, use erase"
+    "matching content may remain, because a delete searches only a part of the topic's history;"
+    " to remove every copy, use erase"
 )
 _CALLER_REMEDY: Final = (
     "a retry cannot remove it, so erase again when it has ended, or erase from a job that does not"
@@ -150,26 +150,24 @@ def is_meant_to_erase(request: BulkStep, selection: job_selection.JobSelection) 
 def check_remains(
     request: BulkStep, selection: job_selection.JobSelection
 ) -> TransactionPlan[BulkProgress]:
-    """Ends a bulk delete with a search for a match that it has left, in one page of each place."""
+    """Continues a bulk delete with a search that ends at the first match that the delete has left."""
     scope = yield from _read_scope(request.queue, with_history=True).run()
     skipped = {*_ORPHAN_TABLES}
     if selection.states == job_states.ALL:
         skipped.add("jobs")
     if selection.with_plain_messages and scope.queues == [request.queue]:
         skipped.add("messages")
-    if request.properties and not (scope.topic or request.jobs_only or request.states):
-        skipped.add("history")  # `history_erasure` has deleted these matches.
-    warning = ""
-    for index, place in enumerate(_PLACES):
-        if place in skipped:
-            continue
-        for number in range(len(scope.queues) if place == "jobs" else 1):
-            position = _Position(index, number)
-            if (yield from _run_page(replace(request, dry_run=True), scope, position)).count:
-                return BulkProgress(warning=CONTENT_REMAINS_WARNING)
-            if position.text or position.copy:
-                warning = _SEARCH_CUT_WARNING
-    return BulkProgress(warning=warning)
+    is_history_erased = request.properties and not (request.jobs_only or request.states)
+    if scope.topic or is_history_erased:
+        skipped.add("history")
+    search, in_history = replace(request, dry_run=True), _Position(_PLACES.index("history"))
+    found = yield from _run_pages(search, scope, skipped)
+    if scope.topic and not (found.count or found.cursor):
+        # A history can be far larger than the subscription, so only its first page is read.
+        found = yield from _run_page(search, scope, in_history)
+    if found.count:
+        return BulkProgress(warning=CONTENT_REMAINS_WARNING)
+    return BulkProgress(cursor=found.cursor, warning=_SEARCH_CUT_WARNING if in_history.copy else "")
 
 
 def _run_pages(
@@ -184,12 +182,14 @@ def _run_pages(
         raise InvalidArgument("cursor must be one that an earlier step returned") from None
     total = BulkProgress()
     for _ in range(_PAGES_PER_STEP):
+        # A cursor from a broker of 0.7 can point into a place that this version skips.
+        while position.place < len(_PLACES) and _PLACES[position.place] in skipped:
+            position = _Position(position.place + 1)
         if position.place >= len(_PLACES):
             return replace(total, cursor="")
         if total.count:
             break
-        if _PLACES[position.place] not in skipped:
-            total = add_progress(total, (yield from _run_page(request, scope, position)))
+        total = add_progress(total, (yield from _run_page(request, scope, position)))
         if not position.is_within_place:
             position.place += 1
     return replace(total, cursor=CURSOR_PREFIX + msgspec.json.encode(position).decode())
