@@ -81,7 +81,8 @@ _SOURCES: Final = {
 """Each place to search, with its table, the kind of a row, and which rows count."""
 SELECT_WINDOW: Final = {
     source: Sql.no_lock(f"""
-    SELECT seq FROM {table} WHERE seq > ?{" AND seq <= 0" if source == "history" else ""} ORDER BY seq LIMIT ?
+    SELECT count(*), max(seq) FROM (
+        SELECT seq FROM {table} WHERE seq > ?{" AND seq <= 0" if source == "history" else ""} ORDER BY seq LIMIT ?) AS next
     """)
     for source, (table, _, _) in _SOURCES.items()
 }
@@ -95,14 +96,23 @@ SELECT_WINDOW_OF_FINISHED: Final = Sql.no_lock(f"""
        AND ({no_index("finished_at")} > :since OR {no_index("seq")} > :after)
      {lookups.by_seq(seq="finished_at")}, seq LIMIT :limit
 """)
-SELECT_CANDIDATES: Final = {
-    source: Sql.no_lock(f"""
+_CANDIDATES: Final = {
+    source: f"""
     SELECT seq, queue_id, {kind}, length({content.PROPERTIES_SQL}) FROM {table} AS c
-     WHERE {in_list("seq", ":seqs")} AND :group_id IN ('', group_id)
+     WHERE {{}} AND :group_id IN ('', group_id)
        AND :message_id IN ('', {no_text_index("message_id")}) AND {condition} ORDER BY seq
-    """)
+    """
     for source, (table, kind, condition) in _SOURCES.items()
 }
+SELECT_CANDIDATES: Final = {
+    source: Sql.no_lock(text.format(in_list("seq", ":seqs")))
+    for source, text in _CANDIDATES.items()
+}
+SELECT_RANGE: Final = {
+    source: Sql.no_lock(text.format("seq > :after AND seq <= :last"))
+    for source, text in _CANDIDATES.items()
+}
+"""For a search of all queues, this costs half as much as looking up each row."""
 SELECT_PROPERTIES: Final = {
     source: Sql.no_lock(f"SELECT seq, {content.PROPERTIES_SQL} FROM {table} WHERE {in_list('seq')}")
     for source, (table, _, _) in _SOURCES.items()
@@ -188,13 +198,10 @@ def read_owners() -> OperationSteps[tuple[dict[int, str], set[int]]]:
 def _read_window(
     source: str, after: CopyPosition, limit: int
 ) -> OperationSteps[list[CopyPosition]]:
-    """Returns the next rows of the position's queue, or of all queues if it has none."""
+    """Returns the next rows of the position's queue."""
     queue_id, since, start = after
     if source == "history":
         start = start or topic_history.SEQ_OF_NUMBER_ZERO
-    if not queue_id:
-        rows = yield Statement(SELECT_WINDOW[source], (start, limit))
-    elif source == "history":
         rows = yield bind(SELECT_WINDOW_OF_HISTORY, history=queue_id, after=start, limit=limit)
     elif source == "messages":
         states = dict.fromkeys(INDEX_RANGE_CONDITIONS, "")
@@ -215,25 +222,28 @@ def find_copies(
 ) -> OperationSteps[tuple[list[StoredCopy], int, CopyPosition | None]]:
     """Returns the next matches, how many rows it has examined, and where to continue. That position is
     None at both ends."""
-    starts = [CopyPosition()]
-    if queue_ids is not None:
-        starts = [
-            CopyPosition(id_) for id_ in sorted(queue_ids) if (id_ < 0) == (source == "history")
-        ]
     window: dict[int, CopyPosition] = {}
-    for start in starts:
-        if len(window) < WINDOW_ROWS and (not after or start.queue_id >= after.queue_id):
-            position = after if after and after.queue_id == start.queue_id else start
-            positions = yield from _read_window(source, position, WINDOW_ROWS - len(window))
-            window |= {each.seq: each for each in positions}
-    if not window:
+    if queue_ids is None:
+        first = topic_history.SEQ_OF_NUMBER_ZERO if source == "history" else 0
+        after_seq = after.seq if after else first
+        [(count, last)] = yield Statement(SELECT_WINDOW[source], (after_seq, WINDOW_ROWS))
+        sql, bounds = SELECT_RANGE[source], {"after": after_seq, "last": last}
+    else:
+        for id_ in sorted(each for each in queue_ids if (each < 0) == (source == "history")):
+            if len(window) < WINDOW_ROWS and (not after or id_ >= after.queue_id):
+                start = after if after and after.queue_id == id_ else CopyPosition(id_)
+                positions = yield from _read_window(source, start, WINDOW_ROWS - len(window))
+                window |= {each.seq: each for each in positions}
+        count, last = len(window), max(window.values(), default=CopyPosition()).seq
+        sql, bounds = SELECT_CANDIDATES[source], {"seqs": json.dumps([*window])}
+    if not count:
         return [], 0, None
+
+    def position_of(seq: int) -> CopyPosition:
+        return window.get(seq, CopyPosition(seq=seq))
+
     found = yield from fetch(
-        StoredCopy,
-        SELECT_CANDIDATES[source],
-        seqs=json.dumps([*window]),
-        group_id=criteria.group_id,
-        message_id=criteria.message_id,
+        StoredCopy, sql, group_id=criteria.group_id, message_id=criteria.message_id, **bounds
     )
     if wanted := criteria.properties.items():
         seqs: set[int] = set()
@@ -246,9 +256,9 @@ def find_copies(
             )
         found = [each for each in found if each.seq in seqs]
     if len(found) > _MAX_MATCHES:
-        found.sort(key=lambda each: window[each.seq])
-        return found[:_MAX_MATCHES], _MAX_MATCHES, window[found[_MAX_MATCHES - 1].seq]
-    return found, len(window), max(window.values()) if len(window) == WINDOW_ROWS else None
+        found.sort(key=lambda each: position_of(each.seq))
+        return found[:_MAX_MATCHES], _MAX_MATCHES, position_of(found[_MAX_MATCHES - 1].seq)
+    return found, count, position_of(last) if count == WINDOW_ROWS else None
 
 
 def erase_copies(seqs: list[int]) -> OperationSteps[list[int]]:
