@@ -73,6 +73,8 @@ def test_postgresql_keeps_no_samples(is_new):
     def definitions():
         return admin.execute(f"""
             SELECT pg_get_triggerdef(oid) FROM pg_trigger WHERE tgrelid::regclass::text LIKE '{schema}.%'
+            UNION SELECT concat(attname, attstorage, to_jsonb(a) ->> 'attcompression')
+              FROM pg_attribute AS a WHERE attrelid = '{schema}.mqlite_payloads'::regclass
             UNION SELECT concat(table_name, column_name, data_type, collation_name, column_default)
               FROM information_schema.columns WHERE table_schema = '{schema}' ORDER BY 1
         """).fetchall()
@@ -88,6 +90,9 @@ def test_postgresql_keeps_no_samples(is_new):
         psycopg.connect(postgres.server(), autocommit=True) as admin,
     ):
         mq.vacuum()
+        admin.execute(f"ALTER TABLE {schema}.mqlite_payloads ALTER body SET STORAGE MAIN")
+        if admin.info.server_version >= 140_000:
+            admin.execute(f"ALTER TABLE {schema}.mqlite_payloads ALTER body SET COMPRESSION pglz")
         before = definitions()
         if not is_new:
             assert sampled() >= {"body", "properties", "error"}

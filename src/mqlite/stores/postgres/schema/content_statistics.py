@@ -44,6 +44,13 @@ _SELECT_SAMPLED: Final = """
      ORDER BY 1, 2
 """
 """Selects the table, name and type of each column that has samples, or may get some."""
+_SELECT_SETTINGS: Final = """
+    SELECT unnest(ARRAY[
+        'STORAGE ' || CASE attstorage WHEN 'p' THEN 'PLAIN' WHEN 'e' THEN 'EXTERNAL' WHEN 'm' THEN 'MAIN' END,
+        'COMPRESSION ' || CASE to_jsonb(a) ->> 'attcompression' WHEN 'p' THEN 'pglz' WHEN 'l' THEN 'lz4' END])
+      FROM pg_attribute AS a WHERE attrelid = $1::text::regclass AND quote_ident(attname) = $2
+"""
+"""Selects what setting a column's type resets, or NULL for a default. PostgreSQL 13 has no `attcompression`."""
 _SELECT_OWN_TRIGGERS: Final = """
     SELECT DISTINCT quote_ident(tgname), pg_get_triggerdef(t.oid) FROM pg_attribute
       JOIN pg_depend ON refobjid = attrelid AND refobjsubid = attnum AND classid = 'pg_trigger'::regclass
@@ -67,6 +74,9 @@ def clear_and_turn_off(connection: Connection, schema: str) -> dict[str, str]:
     for table, name, sql_type in connection.execute(_SELECT_SAMPLED, (schema, _COLUMNS)).fetchall():
         # Setting the type is the only way for a table's owner to delete samples. It rewrites no rows.
         script = f"ALTER TABLE {table} ALTER {name} TYPE {sql_type}, ALTER {name} SET STATISTICS 0"
+        for (setting,) in connection.execute(_SELECT_SETTINGS, (table, name)).fetchall():
+            if setting:
+                script += f"; ALTER TABLE {table} ALTER {name} SET {setting}"
         # The server refuses a column that a trigger watches.
         for trigger, create in connection.execute(_SELECT_OWN_TRIGGERS, (table, name)).fetchall():
             script = f"DROP TRIGGER {trigger} ON {table}; {script}; {create}"
