@@ -8,6 +8,9 @@ import threading
 from collections import Counter
 from http.client import HTTPException
 
+import pytest
+
+import mqlite
 from broker.support import Api
 from faults.brokers import TOKEN, BrokerProcess
 from support.patience import eventually, start
@@ -62,3 +65,21 @@ def test_receive_and_delete_loses_no_message_when_the_broker_stops(broker: Broke
             load.received += [base64.b64decode(each["body"]) for each in left]
         assert set(load.sent) - set(load.received) == set()
         assert max(Counter(load.received).values()) == 1
+
+
+@pytest.mark.realtime
+def test_the_end_of_a_block_waits_for_a_restart_of_the_broker(broker: BrokerProcess) -> None:
+    workers, restart = mqlite.Workers(), threading.Timer(6, broker.start)
+
+    @workers.worker("restarted")
+    def deploy(_: object) -> None:
+        broker.kill()
+        restart.start()
+
+    with mqlite.connect(broker.url, token=TOKEN) as mq:
+        mq.create_queue("restarted", keep_leases=True)
+        mq.send("restarted")
+        with workers.background(mq):
+            eventually(restart.is_alive)
+        restart.join()
+        assert mq.stats("restarted").total == 0

@@ -190,9 +190,10 @@ class BaseHandle(ABC):
         """Whether this is a client of a broker, whose responses can be lost."""
         return True
 
-    def _last_response_at(self) -> float:
-        """Returns the monotonic time of a database server's last response, or 0 if it is unknown."""
-        return 0
+    def _last_response_at(self) -> float | None:
+        """Returns the monotonic time of the server's last sign of life, or None if this handle cannot
+        distinguish a slow server from a silent one."""
+        return None
 
     @property
     def _is_open(self) -> bool:

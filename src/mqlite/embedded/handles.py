@@ -138,7 +138,7 @@ class Embedded(_Handle, InterruptSafeContextManager["Embedded"], MaintenanceMeth
         """Whether the database is on a server."""
         return self.opened.database.store.is_on_server
 
-    def _last_response_at(self) -> float:
+    def _last_response_at(self) -> float | None:
         return self.opened.database.store.last_response_at()
 
     def _finish_cleanups(self) -> bool:

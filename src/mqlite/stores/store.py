@@ -363,9 +363,9 @@ class Store(ABC):
                 self._closed = True
                 self._release()
 
-    def last_response_at(self) -> float:
-        """Returns a monotonic time, or 0 if the store does not record it."""
-        return 0
+    def last_response_at(self) -> float | None:
+        """Returns a monotonic time, or None if the store cannot check on a slow statement."""
+        return None
 
     def _stop_maintenance(self) -> None:
         self._maintenance.stop()

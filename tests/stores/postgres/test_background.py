@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import ExitStack
 from time import monotonic
 
 import psycopg
@@ -70,6 +71,21 @@ def test_a_slow_server_still_gets_the_last_outcome():
             eventually(lambda: relay.request_delay_s)
         relay.request_delay_s = 0
         assert direct.stats("billing").dead_lettered == 1
+
+
+def test_a_locked_table_still_gets_the_last_outcome():
+    def migrate(_):
+        migration.enter_context(postgres.messages_locked(url, "ACCESS EXCLUSIVE"))
+        end_of_migration.start()
+
+    url = postgres.fresh_schema()
+    with mqlite.open(url) as mq, ExitStack() as migration:
+        end_of_migration = threading.Timer(12, migration.close)
+        with subscribed(migrate).background(mq):
+            mq.publish("orders", "placed")
+            eventually(end_of_migration.is_alive)
+        end_of_migration.join()
+        assert mq.stats("billing").total == 0
 
 
 def test_a_block_is_unhealthy_while_its_login_stays_refused():

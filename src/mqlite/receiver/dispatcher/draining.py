@@ -22,6 +22,10 @@ from mqlite.receiver.state import Batch
 
 _KILL_WAIT_S: Final = 10
 """How long the shutdown waits for killed processes to end."""
+_MAX_SILENCE_MS: Final = 4000
+"""How long the end of a `background` block waits for a response once its handlers have ended. The
+process must still close its handle before a process manager kills it. PostgreSQL's store needs a
+little over three seconds to find that a statement is only slow."""
 
 
 class HandlerDrain:
@@ -35,8 +39,7 @@ class HandlerDrain:
         *,
         release_unstarted: Callable[[Sequence[Batch]], object],
         release_batches: Callable[[Sequence[Batch]], object],
-        max_silence_ms: int,
-        last_response_at: Callable[[], float],
+        last_response_at: Callable[[], float | None],
     ) -> None:
         self.stop_requested_at = 0
         """The time of `clock.elapsed()` from which the drain timeout counts."""
@@ -44,7 +47,7 @@ class HandlerDrain:
         """Any thread may set this to True, to make the drain timeout expire immediately."""
         self.left_handlers_unfinished = False
         """Whether a handler was still running when the drain timeout expired."""
-        self._max_silence_ms = max_silence_ms
+        self._is_server_silent = False
         self._last_response_at = last_response_at
         self._unsettled_count = -1
         self._silent_at = 0
@@ -82,7 +85,8 @@ class HandlerDrain:
                 group.executor.kill()
             self._watchdog.run_until(self.processes_have_ended, timeout_s=_KILL_WAIT_S)
             self._release_batches(self._inflight.active_batches())
-        self._wait_at_most(hard_stop_ms)
+        if not self._is_server_silent:
+            self._wait_at_most(hard_stop_ms)
 
     def processes_have_ended(self) -> bool:
         return not any(group.executor.is_awaiting_process_exit for group in self._groups)
@@ -101,14 +105,18 @@ class HandlerDrain:
         queues = queues_with_messages or lanes_by_queue.keys()
         timeout_ms = max(lanes_by_queue[queue].settings.drain_ms for queue in queues)
         deadline = self.stop_requested_at + timeout_ms
+        if (last_response_s := self._last_response_at()) is None:
+            return deadline
         if any(each is not each.lane.partial_batch for each in self._inflight.active_batches()):
             return deadline
         if len(claims) != self._unsettled_count:
             self._unsettled_count = len(claims)
-            self._silent_at = self._clock.elapsed() + self._max_silence_ms
+            self._silent_at = self._clock.elapsed() + _MAX_SILENCE_MS
         # One settlement can take a slow server several responses.
-        responded_at = self._clock.elapsed() - int((monotonic() - self._last_response_at()) * 1000)
-        return min(deadline, max(self._silent_at, responded_at + self._max_silence_ms))
+        responded_at = self._clock.elapsed() - int((monotonic() - last_response_s) * 1000)
+        silent_at = max(self._silent_at, responded_at + _MAX_SILENCE_MS)
+        self._is_server_silent = self._clock.elapsed() >= silent_at
+        return min(deadline, silent_at)
 
     def _wait_at_most(self, timeout_ms: int) -> None:
         deadline = self._clock.elapsed() + timeout_ms
