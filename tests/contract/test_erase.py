@@ -323,9 +323,8 @@ def test_a_queue_or_topic_is_read_alone_and_in_pages(world, mq, orders, monkeypa
         mq.delete_matching(queue="alerts", group_id="ada")
 
 
-@pytest.mark.parametrize("scope", [{}, {"queue": "q"}])
-def test_a_delete_warns_only_of_a_copy_that_remains(mq, monkeypatch, scope):
-    def warning(tenant):
+def test_a_delete_in_all_queues_warns_only_of_a_copy_that_remains(mq, monkeypatch):
+    def warning(tenant, **scope):
         reports = []
         mq.delete_matching(properties={"tenant": tenant}, progress=reports.append, **scope)
         return reports[-1].warning
@@ -337,6 +336,7 @@ def test_a_delete_warns_only_of_a_copy_that_remains(mq, monkeypatch, scope):
         message.complete()
     assert warning("beta") == ""
     assert warning("acme").startswith("matching content remains")
+    assert warning("acme", queue="q").startswith("matching content may remain")
 
 
 def test_buffered_publishes_are_erased(world, mq, orders):

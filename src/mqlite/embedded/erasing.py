@@ -45,8 +45,8 @@ queue, so even an erasure in one queue must check them all."""
 _PLACES: Final = ("history", "cancel_calls", "jobs", "messages", "finished", *_ORPHAN_TABLES)
 _PAGES_PER_STEP: Final = 10
 _SEARCH_CUT_WARNING: Final = (
-    "matching content may remain, because a delete searches only a part of the topic's history;"
-    " to remove every copy, use erase"
+    "matching content may remain, because a delete searches only a part of a long history or of many"
+    " finished deliveries; to remove every copy, use erase"
 )
 _CALLER_REMEDY: Final = (
     "a retry cannot remove it, so erase again when it has ended, or erase from a job that does not"
@@ -157,17 +157,30 @@ def check_remains(
         skipped.add("jobs")
     if selection.with_plain_messages and scope.queues == [request.queue]:
         skipped.add("messages")
-    is_history_erased = request.properties and not (request.jobs_only or request.states)
-    if scope.topic or is_history_erased:
-        skipped.add("history")
-    search, in_history = replace(request, dry_run=True), _Position(_PLACES.index("history"))
-    found = yield from _run_pages(search, scope, skipped)
-    if scope.topic and not (found.count or found.cursor):
-        # A history can be far larger than the subscription, so only its first page is read.
-        found = yield from _run_page(search, scope, in_history)
+    if request.properties and not (scope.topic or request.jobs_only or request.states):
+        skipped.add("history")  # `history_erasure` has deleted these matches.
+    search = replace(request, dry_run=True)
+    found = yield from (_run_first_pages if request.queue else _run_pages)(search, scope, skipped)
     if found.count:
         return BulkProgress(warning=CONTENT_REMAINS_WARNING)
-    return BulkProgress(cursor=found.cursor, warning=_SEARCH_CUT_WARNING if in_history.copy else "")
+    return BulkProgress(cursor=found.cursor, warning=found.warning if request.queue else "")
+
+
+def _run_first_pages(
+    request: BulkStep, scope: _Scope, skipped: set[str]
+) -> TransactionPlan[BulkProgress]:
+    """Searches one page of each place, so that a small delete stays fast next to a long history."""
+    warning = ""
+    for index, place in enumerate(_PLACES):
+        if place in skipped:
+            continue
+        for number in range(len(scope.queues) if place == "jobs" else 1):
+            position = _Position(index, number)
+            if (found := (yield from _run_page(request, scope, position))).count:
+                return found
+            if position.text or position.copy:
+                warning = _SEARCH_CUT_WARNING
+    return BulkProgress(warning=warning)
 
 
 def _run_pages(
