@@ -149,7 +149,7 @@ def preview_rerun(request: RerunRequest, max_bytes: int) -> OperationSteps[Rerun
         return RerunPlan(
             warnings=[f"the rerun {request.new_id!r} already exists, so nothing is enqueued"]
         )
-    stored, _, rerun, plan, children = yield from _decide(request, max_bytes)
+    stored, _, rerun, plan, children = yield from _decide(request, max_bytes, is_preview=True)
     # These are usually what the caller wants, so the rerun itself does not warn of them.
     can_retry = request.resume and (yield from workflow_continuing.can_continue(stored.job))
     plan.warnings += children.describe_count(can_retry=can_retry)
@@ -195,7 +195,9 @@ def _check_request(request: RerunRequest) -> None:
         raise InvalidArgument(f"step {request.from_step!r} cannot be both from_step and in keep")
 
 
-def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
+def _decide(
+    request: RerunRequest, max_bytes: int, *, is_preview: bool = False
+) -> OperationSteps[_Decision]:
     """Builds the rerun, and raises its refusals. It neither writes nor locks."""
     original, options = yield from _read_original(request.id)
     if request.resume and original.state != "canceled":
@@ -206,7 +208,7 @@ def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
     whole = yield from kept_workflows.read_body(original.seq_number)
     message, warnings = yield from _build_message(original, options, whole, request)
     stored = yield from rerun_records.read(original)
-    kept, plan, children = yield from _choose_records(stored, options, request)
+    kept, plan, children = yield from _choose_records(stored, options, request, is_preview)
     new_id = request.new_id or new_uuid((yield GET_TIME))
     rerun = yield from _build_job(original, options, new_id, message)
     rerun.keep_workflow = whole is not None
@@ -228,7 +230,7 @@ def _decide(request: RerunRequest, max_bytes: int) -> OperationSteps[_Decision]:
 
 
 def _choose_records(
-    stored: rerun_records.JobRecords, options: _Options, request: RerunRequest
+    stored: rerun_records.JobRecords, options: _Options, request: RerunRequest, is_preview: bool
 ) -> OperationSteps[tuple[list[rerun_records.Record], RerunPlan, rerun_warnings.RepeatedChildren]]:
     original = stored.job
     choice = RecordChoice(stored, was_running=options.lease_until > 0)
@@ -256,7 +258,7 @@ def _choose_records(
             may_be_running=options.lease_until > (yield GET_TIME),
             is_followed=bool(options.is_followed),
         )
-    children = yield from rerun_warnings.read_repeated_children(child_ids)
+    children = yield from rerun_warnings.read_repeated_children(child_ids, count_all=is_preview)
     plan.warnings += children.describe_own_id()
     return kept, plan, children
 

@@ -51,7 +51,10 @@ class RepeatedChildren(NamedTuple):
         return [f"{bound}{jobs} would run again{advice}"] if jobs else []
 
 
-def read_repeated_children(child_ids: Sequence[str]) -> OperationSteps[RepeatedChildren]:
+def read_repeated_children(
+    child_ids: Sequence[str], *, count_all: bool
+) -> OperationSteps[RepeatedChildren]:
+    """A rerun needs no counts, so it limits the search, which delays other writers."""
     completed, deleted, own_id = 0, 0, ""
     seen = {*child_ids}
     pending = sorted(seen)
@@ -65,6 +68,8 @@ def read_repeated_children(child_ids: Sequence[str]) -> OperationSteps[RepeatedC
             changes_with_parent = looks_generated(parent_id) and parent_id in id_
             if parent_id and was_chosen and not changes_with_parent:
                 own_id = own_id or id_
+        if not count_all and (own_id or len(seen) >= MAX_JOBS_PER_ENQUEUE):
+            break
         parent_ids = [id_ for id_, _, _, has_parked, _ in rows if has_parked]
         found = (yield from waits.select_child_ids(parent_ids)) - seen
         seen |= found
