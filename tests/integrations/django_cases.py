@@ -283,7 +283,9 @@ class Cases(SimpleTestCase):
         assert traced == [True, True]
 
     def test_a_quota_holds_a_task(self) -> None:
-        jobs = [self.mq.get_job(prompt.enqueue(tokens).id) for tokens in (6, 7)]
+        ids = [prompt.enqueue(tokens).id for tokens in (6, 7)]
+        self.mq.maintain()  # On PostgreSQL, Django's transaction leaves the admission to a follow-up.
+        jobs = map(self.mq.get_job, ids)
         assert [(each.cost, each.limited_by) for each in jobs] == [(6, ""), (7, "quota")]
 
     def test_strict_steps_does_not_call_a_step_again(self) -> None:
