@@ -145,3 +145,12 @@ def test_a_child_that_debouncing_has_replaced_is_named(mq):
     mq.enqueue("kids", unique="k", debounce="1m")
     with pytest.raises(InvalidArgument, match="without job 'index': a later call"):
         mq.retry_job("top")
+
+
+def test_a_dependent_without_keep_arguments_keeps_no_message(mq, world):
+    private = job("q", "secret", id="private", keep_arguments=False)
+    mq.enqueue_batch(chain(top(), job("q", id="next"), private, job("q", id="last")))
+    mq.cancel_job("top")
+    assert b"secret" not in [body for (body,) in world.rows("SELECT body FROM mqlite_finished")]
+    retried = mq.retry_job("top")
+    assert (retried.restored, retried.still_canceled[:1]) == (["next"], ["private"])

@@ -51,7 +51,8 @@ def _is_kept_workflow_sql(job: str) -> str:
 _IS_REVIVABLE: Final = f"""({no_text_index("a.phase")} = 'canceled' AND (a.awaited > 0 OR {_is_kept_workflow_sql("a")})
     AND (SELECT f.seq FROM mqlite_finished AS f WHERE f.seq = a.seq) IS NOT NULL)"""
 SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
-    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE} THEN 1 ELSE 0 END
+    SELECT j.seq, a.seq, CASE WHEN a.phase = 'failed' OR {_is_kept_sql("a")} OR {_IS_REVIVABLE} THEN 1 ELSE 0 END,
+           a.phase = 'canceled' AND a.awaited = 0 AND NOT ({_is_kept_sql("a")}), j.keep_arguments
       FROM mqlite_jobs AS j
      {lookups.join_many("mqlite_dependencies AS d", "d.job_id", "j.job_id")}
      {lookups.join("mqlite_jobs AS a", "a.job_id = d.after_id")}
@@ -60,8 +61,9 @@ SELECT_UNSUCCESSFUL_PREDECESSORS: Final = Sql.no_lock(f"""
 """)
 """Selects a row for each failed or canceled predecessor `a` of the given jobs `j`.
 
-The last column is 1 if `a` has failed, or was itself canceled by a failure (its message is kept).
-It is 0 if, for example, the user canceled `a`, unless `a` can be revived.
+The third column is 1 if `a` has failed, or was itself canceled by a failure (its message is kept).
+It is 0 if, for example, the user canceled `a`, unless `a` can be revived. The fourth is true if only
+`keep_workflow` could revive `a`.
 """
 KEEP_MESSAGES: Final = Sql.write(f"""
     INSERT INTO mqlite_finished (
@@ -131,12 +133,24 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
         return
     rows = yield Statement(SELECT_UNSUCCESSFUL_PREDECESSORS, (json.dumps(seqs),))
     dependents_by_predecessor: dict[int, list[int]] = defaultdict(list)
-    for seq, predecessor_seq, _ in rows:
+    for seq, predecessor_seq, *_ in rows:
         dependents_by_predecessor[predecessor_seq].append(seq)
     # Suppose that A failed, and B and C of the chain A -> B -> C were canceled together. The query
     # flags only B, because B's message is not kept yet. Following the dependents finds C.
-    flagged = [seq for seq, _, caused_by_failure in rows if caused_by_failure]
-    if to_keep := reachable(flagged, lambda seq: dependents_by_predecessor[seq]):
+    flagged = [(seq, by_workflow) for seq, _, can_retry, by_workflow, _ in rows if can_retry]
+    private = {seq for seq, *_, keeps_arguments in rows if not keeps_arguments}
+    to_keep = {
+        *reachable(
+            [seq for seq, by_workflow in flagged if not by_workflow],
+            lambda seq: dependents_by_predecessor[seq],
+        ),
+        # One job's `keep_workflow` must not keep the arguments that another has asked to delete.
+        *reachable(
+            {seq for seq, _ in flagged} - private,
+            lambda seq: {*dependents_by_predecessor[seq]} - private,
+        ),
+    }
+    if to_keep:
         now: int = yield GET_TIME
         yield ExecuteMany(
             KEEP_MESSAGES, [(markers.KEPT_DEPENDENT_QUEUE_ID, now, json.dumps([*to_keep]))]
