@@ -21,6 +21,7 @@ from mqlite.clock import ManualClock
 from mqlite.engine import migrations
 from mqlite.errors import DatabaseLocked, InvalidArgument, MqliteError, SchemaMismatch
 from mqlite.requests.activity import Heartbeat
+from mqlite.requests.bulk import BulkStep, CallingDelivery
 from mqlite.requests.receiving import Receive
 from mqlite.requests.topics import DeclareSubscription
 from mqlite.stores import factory
@@ -83,6 +84,16 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.create_schedule("shared", cron="0 * * * *", job=mqlite.job("tenants", limit=shared))
         mq.set_limit("shared", rate=1, per="1m")
         mq.cancel_job(mq.receive("tenants")[0].job_id)
+        mq.create_queue("pages", keep_leases=True)
+        tokens = mqlite.limit("tokens", quota=10, cost=6, share="é")
+        mq.enqueue_batch([mqlite.job("pages", limit=tokens) for _ in range(2)])
+        mq.create_schedule("tokens", cron="0 * * * *", job=mqlite.job("pages", limit=tokens))
+        mq.set_limit("tokens", quota=9)
+        [page] = mq.receive("pages")
+        caller = CallingDelivery(
+            queue="pages", seq_number=page.seq_number, lock_token=page.lock_token
+        )
+        mq.do(BulkStep(action="delete", erase=True, properties={"t": "x"}, callers=[caller]))
         mq.pause_task("held")
         mq.pause_property("tenant", "é")
         mq.set_limit("overridden", concurrency=2)
