@@ -57,8 +57,8 @@ _OLD_BROKER_WARNING: Final = (
 
 
 class CallingDelivery(StrictStruct):
-    """A message whose handler calls an erasure. The token tells it from a message that has the same
-    number in another database."""
+    """A message whose handler calls an erasure. The token distinguishes it from a message that has
+    the same number in another database."""
 
     queue: str = ""
     seq_number: Int64 = 0

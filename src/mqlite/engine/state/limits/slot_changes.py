@@ -260,7 +260,7 @@ def revoke_slots(
 
 
 def mark_asked_for(key: LimitKeyState, seqs: Sequence[int]) -> OperationSteps[None]:
-    """Records that a receiver has come for these waiting jobs in vain."""
+    """Records that a receiver tried to claim these jobs while they had no slot."""
     messages = yield from _lock_messages(seqs)
     key.skipped_seqs.update({*seqs} - messages.keys())
     yield ExecuteMany(job_transitions.MARK_MISSED, [(json.dumps([*messages]),)])
