@@ -71,7 +71,7 @@ class World:
         if way == "postgres":
             self.database = self._server.enter_context(postgres.borrowed_schema(reuse=reuse_schema))
         elif way == "libsql":
-            self.database = self._server.enter_context(libsql.turso_server(path)).url
+            self.database = self._server.enter_context(libsql.contract_server(path))
         elif reuse_schema:
             path.write_bytes(_migrated_file())
         self.clock = IdleClock()

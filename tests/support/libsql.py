@@ -5,12 +5,15 @@ Behind it are SQLite, for tests of what happens on the way; or Turso, which is s
 `--sync-server`. That answers single requests only, for all its clients on one connection, knows neither
 windows with frames nor tables without rowids, counts no rows, and cannot close a stream. All this is
 made up for here.
+
+If MQLITE_TEST_SQLD names the sqld program, the contract tests use that instead.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import os
 import re
 import secrets
 import socket
@@ -21,6 +24,7 @@ import time
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext, suppress
+from http.client import HTTPConnection
 from pathlib import Path
 from socketserver import StreamRequestHandler, ThreadingTCPServer
 from typing import Any, Protocol
@@ -443,6 +447,41 @@ def turso_server(path: Path) -> Iterator[HranaServer]:
     finally:
         server.close()
         turso.close()
+
+
+@contextmanager
+def contract_server(path: Path) -> Iterator[str]:
+    """Yields the URL of a server for a contract test: sqld if it is named, or else the stand-in."""
+    if sqld := os.environ.get("MQLITE_TEST_SQLD"):
+        with _sqld_server(sqld, path.with_suffix(".sqld")) as url:
+            yield url
+    else:
+        with turso_server(path) as server:
+            yield server.url
+
+
+@contextmanager
+def _sqld_server(sqld: str, folder: Path) -> Iterator[str]:
+    address, log = f"127.0.0.1:{free_port()}", folder.with_suffix(".sqld.log")
+    command = [sqld, "--db-path", str(folder), "--http-listen-addr", address, "--no-welcome"]
+    with log.open("wb") as output:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)
+    scratch.kill_at_exit(process)
+    try:
+        eventually(lambda: process.poll() is not None or _is_healthy(address))
+        assert process.poll() is None, f"{sqld} exited at its start:\n{log.read_text()}"
+        yield f"http://{address}"
+    finally:
+        process.kill()
+        process.wait(PATIENCE_S)
+
+
+def _is_healthy(address: str) -> bool:
+    with suppress(ConnectionError), closing(HTTPConnection(address, timeout=PATIENCE_S)) as server:
+        server.request("GET", "/health")
+        with server.getresponse() as response:
+            return response.status == 200
+    return False
 
 
 def rows(url: str, sql: str, *parameters: Any) -> list[Row]:
