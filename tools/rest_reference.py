@@ -47,22 +47,41 @@ def _lines() -> Iterator[str]:
     yield from ("", "## Statuses", "", "| Status | Meaning |", "|---|---|")
     yield from (f"| {status} | {text} |" for status, text in ERROR_STATUS_DESCRIPTIONS.items())
     yield from ("", "## Objects")
-    for name, schema in sorted(document["components"]["schemas"].items()):
+    schemas = document["components"]["schemas"]
+    for name, schema in sorted(schemas.items()):
         yield from ("", f"### {name}", "")
-        yield from _object(schema)
+        yield from _object(schema, _base(schema, schemas))
 
 
-def _object(schema: dict[str, Any]) -> Iterator[str]:
-    """Its fields in one sentence, and then those that need an explanation."""
-    fields = schema["properties"]
-    kinds = [
-        f"`{field}` ({'' if field in schema['required'] else 'optional '}{_kind(about)})"
-        for field, about in fields.items()
+def _base(schema: dict[str, Any], schemas: dict[str, Any]) -> tuple[str, list[str]]:
+    """The name and fields of the largest object that this one extends, if there is one."""
+    bases = [
+        (name, [*other["properties"]])
+        for name, other in schemas.items()
+        if len(other["properties"]) > 1 and _fields(other).items() < _fields(schema).items()
     ]
-    yield f"{schema['description']} Fields: {', '.join(kinds)}."
-    for field, about in fields.items():
-        if "description" in about:
-            yield f"- `{field}`: {about['description']}"
+    return max(bases, key=lambda base: len(base[1]), default=("", []))
+
+
+def _fields(schema: dict[str, Any]) -> dict[str, str]:
+    """The description of each field."""
+    return {
+        field: f"`{field}` ({'' if field in schema['required'] else 'optional '}{_kind(about)})"
+        + (f": {about['description']}" if "description" in about else "")
+        for field, about in schema["properties"].items()
+    }
+
+
+def _object(schema: dict[str, Any], base: tuple[str, list[str]]) -> Iterator[str]:
+    """Names each field once. Those without an explanation share a line."""
+    name, inherited = base
+    extends = f" It has the fields of [{name}](#{name.lower()}), and these:" if name else ""
+    yield from (schema["description"] + extends, "")
+    own = {field: text for field, text in _fields(schema).items() if field not in inherited}
+    explained = [field for field in own if "description" in schema["properties"][field]]
+    if plain := [text for field, text in own.items() if field not in explained]:
+        yield f"- {', '.join(plain)}"
+    yield from (f"- {own[field]}" for field in explained)
 
 
 def _operation(route: str, about: dict[str, Any]) -> str:
