@@ -54,11 +54,12 @@ def _lines() -> Iterator[str]:
 
 
 def _base(schema: dict[str, Any], schemas: dict[str, Any]) -> tuple[str, list[str]]:
-    """The name and fields of the largest object that this one extends, if there is one."""
+    """The name and fields of the largest object that this one extends. Objects with only two
+    fields do not count, because they match by chance."""
     bases = [
         (name, [*other["properties"]])
         for name, other in schemas.items()
-        if len(other["properties"]) > 1 and _fields(other).items() < _fields(schema).items()
+        if len(other["properties"]) > 2 and _fields(other).items() < _fields(schema).items()
     ]
     return max(bases, key=lambda base: len(base[1]), default=("", []))
 
