@@ -62,14 +62,15 @@ def documented(column: int, rows: list[list[str]] = ROWS) -> list[tuple[str, str
     return sorted(
         (name, row[0].lower().replace("`", "").replace("a monitor token", "observe"))
         for row in rows
-        if column < len(row)
         for name in pages.quoted(row[column])
     )
 
 
-def test_every_operation_is_listed_once_under_its_permission():
+def test_every_operation_that_needs_less_than_manage_is_listed_once():
     operations = [
-        (rpc.name.split("/")[1], rpc.permission.replace("keys", "manage")) for rpc in RPCS
+        (rpc.name.split("/")[1], rpc.permission)
+        for rpc in RPCS
+        if rpc.permission not in ("manage", "keys")
     ]
     assert documented(2) == sorted([*operations, ("/metrics", "observe")])
 

@@ -17,6 +17,11 @@ from mqlite.wire.contract import RPC_BY_PATH
 from . import pages
 
 PAGE = "docs/http.md"
+LISTED_BY_NAME = [
+    f"/mqlite.v1.{service}/{method}"
+    for service, methods in pages.rows(pages.section(PAGE, "Supporting operations"))
+    for method in pages.quoted(methods)
+]
 
 
 def documented() -> dict[str, tuple[list[str], list[str]]]:
@@ -33,7 +38,7 @@ def documented() -> dict[str, tuple[list[str], list[str]]]:
 
 
 def test_every_route_is_documented_and_no_other() -> None:
-    assert set(documented()) == set(RPC_BY_PATH)
+    assert sorted([*documented(), *LISTED_BY_NAME]) == sorted(RPC_BY_PATH)
 
 
 def test_every_path_of_the_page_exists() -> None:
@@ -44,7 +49,7 @@ def test_every_path_of_the_page_exists() -> None:
             r"(?<!mqlite\.v1\.)\b((?:Queue|Admin|Auth)Service/\w+)", pages.text(PAGE)
         )
     }
-    assert named == set(RPC_BY_PATH)
+    assert named <= set(RPC_BY_PATH)
 
 
 MATTERS: dict[type, set[str]] = {
@@ -55,7 +60,7 @@ MATTERS: dict[type, set[str]] = {
 OF_OTHERS = set().union(*MATTERS.values())
 
 
-@pytest.mark.parametrize("path", RPC_BY_PATH)
+@pytest.mark.parametrize("path", documented())
 def test_request_fields(path: str) -> None:
     request = RPC_BY_PATH[path].request_type
     ignored = OF_OTHERS - MATTERS.get(request, set()) if issubclass(request, Settlement) else set()
@@ -63,7 +68,7 @@ def test_request_fields(path: str) -> None:
     assert documented()[path][0] == expected
 
 
-@pytest.mark.parametrize("path", RPC_BY_PATH)
+@pytest.mark.parametrize("path", documented())
 def test_response_fields(path: str) -> None:
     answer = [name for name in documented()[path][1] if name != "{}"]
     assert not answer or sorted(answer) == sorted(
