@@ -505,7 +505,7 @@ def test_the_django_worker_names_the_backends(start: Start) -> None:
 def test_the_guide_to_tenants_shows_the_translator_as_it_is() -> None:
     source = "\n".join(file.read_text() for file in (EXAMPLES / "translator").glob("*.py"))
     shown = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/tenants.md"), re.M | re.S)
-    assert [part in source for part in shown] == [True] * 8
+    assert [part in source for part in shown] == [True] * 6
 
 
 def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, monkeypatch) -> None:

@@ -142,17 +142,9 @@ class TasksModule(Program):
 class WorkerGuide(TasksModule):
     """A page whose jobs run in a real worker, which imports the page's Python blocks."""
 
-    def __init__(self, stack: ExitStack, read_output: Callable[[], str]) -> None:
-        super().__init__(stack, read_output)
-        self.names["write_task"] = self._write_task
-
     def declare(self, source: str) -> None:
         with open("tasks.py", "a") as file:
             print(source, file=file)
-
-    def _write_task(self, source: str) -> None:
-        self.declare(source)
-        self.execute(source)
 
 
 class Guide(TasksModule):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -10,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from sqlalchemy import create_engine
-from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
 import mqlite
@@ -56,16 +54,6 @@ async def ask_model(prompt: str) -> str:
     return "an answer"
 
 
-async def with_async_session(function: Callable[..., Any], *args: Any) -> None:
-    engine = create_async_engine(f"sqlite+aiosqlite:///{DATABASE}")
-    mqlite.configure(engine)
-    try:
-        async with AsyncSession(engine) as session:
-            await function(session, *args)
-    finally:
-        await engine.dispose()
-
-
 @contextmanager
 def application() -> Iterator[dict[str, Any]]:
     """Yields the names for one page. `calls(name)` lists the first argument of each call of a
@@ -93,8 +81,6 @@ def application() -> Iterator[dict[str, Any]]:
             "broken": broken,
             "calls": calls.__getitem__,
             "http": Http(),
-            "run_async": asyncio.run,
-            "with_async_session": with_async_session,
         }
     finally:
         engine.dispose()
