@@ -45,6 +45,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= subscribers(mq) | reruns(mq)
     if hasattr(mq, "preview_rerun"):
         notes |= kept_workflow(mq) | erasure(mq) | canceled_replay(mq)
+    if hasattr(getattr(mqlite, "Limit", None), "quota"):
+        notes |= quotas(mq) | canceled_workflow(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -439,6 +441,48 @@ def canceled_replay(mq: Any) -> dict[str, Any]:
         mq.do(Replay(queue="funnel", since_ms=0))
         mq.do(CancelReplay(queue="funnel"))
     return {"canceled_replay": True}
+
+
+def quotas(mq: Any) -> dict[str, Any]:
+    """A lowered quota that is partly used, jobs that wait for it, and a schedule with a cost."""
+
+    def limit(share: str) -> Any:
+        return mqlite.limit("tokens", quota=500, cost=40, share=share, share_concurrency=1)
+
+    mq.create_queue("pages")
+    mq.set_limit("tokens", quota=100)
+    ids = [mq.enqueue("pages", body, limit=limit(body[0])).id for body in ("a1", "b1", "b2", "a2")]
+    mq.receive("pages")[0].complete()
+    job = mqlite.job("pages", limit=limit("c"))
+    mq.create_schedule("digest", cron="0 0 1 1 *", job=job)
+    return {"quotas": ids}
+
+
+def declare_book(mq: Any, calls: list[str]) -> tuple[Any, Any]:
+    """An app, and a task that keeps its workflow and whose second child waits for a signal."""
+    app = mqlite.App(mq, queue="books", retain="30d")
+
+    @app.task(name="chapter")
+    def chapter(title: str) -> str:
+        mqlite.current_task().step("write", calls.append, title)
+        return title if title == "first" else mqlite.current_task().wait_signal("title")
+
+    @app.task(name="book", keep_workflow=True)
+    def book() -> list[str]:
+        children = [chapter.job("first"), chapter.using(id="last chapter").job("last")]
+        return mqlite.current_task().gather("chapters", children)
+
+    return app, book
+
+
+def canceled_workflow(mq: Any) -> dict[str, Any]:
+    """A canceled job that a retry can continue."""
+    app, book = declare_book(mq, [])
+    with testing.open_app(app, mq):
+        job = book.enqueue()
+        testing.work(app)
+        job.cancel()
+    return {"canceled_workflow": job.id}
 
 
 def schedules(mq: Any) -> None:

@@ -24,6 +24,7 @@ _KEY = "0123456789abcdef" * 2
 _VARYING = {"warnings", "free_pages", "wal_size_bytes"}
 """Fields that are omitted when empty, which depends on the machine."""
 _SEND = "send q x --subject s --prop k=v --priority 1 --ttl 1h --reply-to r --message-id m"
+_WEIGHTED = "--limit-key w --quota 9 --cost 5 --share s --share-concurrency 1"
 _COMMANDS = f"""
     create-queue q --keep-leases; subscribe t s --expr true; list-subscriptions; test-filter true x
     {_SEND}; receive q --no-ack; renew q LEASE; release q LEASE; receive q --no-ack; abandon q LEASE
@@ -48,6 +49,8 @@ _COMMANDS = f"""
     tasks pause --prop k=v; tasks paused --props; tasks resume --prop k=v
     jobs cancel k; jobs rerun k --dry-run --resume; jobs rerun k --id l; jobs show l
     create-queue e; send e x --group g; erase --queue e --group-id g
+    jobs enqueue e x {_WEIGHTED}; jobs enqueue e x {_WEIGHTED} --id w; jobs show w
+    limits set w --quota 9 --share-concurrency 2; limits list
     topics pause u; topics resume u; topics delete u; status; observe; unsubscribe t s
 """
 _ON_A_FILE = "create-queue q; status; vacuum; doctor; migrate; backup b.db; delete-queue q"

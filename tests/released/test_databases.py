@@ -310,6 +310,28 @@ def test_the_cancel_of_a_replay_continues(mq, notes) -> None:
     assert drained(mq, "funnel") == ["0", "1", "2", "3"]
 
 
+def test_a_quota_remembers_its_use_and_its_override(mq, notes, clock) -> None:
+    _, _, *waiting = (notes if "quotas" in notes else filling.quotas(mq))["quotas"]
+    assert [mq.get_job(id_).limited_by for id_ in waiting] == ["share_concurrency", "quota"]
+    assert drained(mq, "pages") == ["b1"]
+    clock.advance(60_000)
+    mq.maintain()
+    assert sorted(drained(mq, "pages")) == ["a2", "b2"]
+    assert mq.get_job(mq.run_schedule("digest").message_id).cost == 40
+
+
+def test_a_canceled_workflow_continues(mq, notes) -> None:
+    if "canceled_workflow" not in notes:
+        notes = filling.canceled_workflow(mq)
+    calls: list[str] = []
+    app, _ = filling.declare_book(mq, calls)
+    with testing.open_app(app, mq):
+        job = app.get_job(notes["canceled_workflow"])
+        job.retry()
+        mq.signal_job("last chapter", "title", "second")
+        assert (job.result(), calls) == (["first", "second"], [])
+
+
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
     def execute(sql: str):
         if database.startswith("postgresql"):
