@@ -319,6 +319,9 @@ def test_a_queue_or_topic_is_read_alone_and_in_pages(world, mq, orders, monkeypa
     reports = []
     mq.delete_matching(queue="mail", group_id="ada", progress=reports.append)
     assert [each.warning for each in reports] == [""]
+    mq.delete_matching(queue="alerts", group_id="ada", progress=reports.append)
+    assert reports[-1].warning == ""
+    mq.publish_batch("clicks", ["click"] * 50)
     with pytest.warns(UserWarning, match="may remain"):
         mq.delete_matching(queue="alerts", group_id="ada")
 

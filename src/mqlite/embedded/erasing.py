@@ -169,16 +169,19 @@ def check_remains(
 def _run_first_pages(
     request: BulkStep, scope: _Scope, skipped: set[str]
 ) -> TransactionPlan[BulkProgress]:
-    """Searches one page of each place, so that a small delete stays fast next to a long history."""
+    """Searches only the start of each place, so that a small delete stays fast next to a long history."""
     warning = ""
     for index, place in enumerate(_PLACES):
         if place in skipped:
             continue
         for number in range(len(scope.queues) if place == "jobs" else 1):
             position = _Position(index, number)
-            if (found := (yield from _run_page(request, scope, position))).count:
-                return found
-            if position.text or position.copy:
+            for _ in range(_PAGES_PER_STEP):
+                if (found := (yield from _run_page(request, scope, position))).count:
+                    return found
+                if not (position.text or position.copy):
+                    break
+            else:
                 warning = _SEARCH_CUT_WARNING
     return BulkProgress(warning=warning)
 

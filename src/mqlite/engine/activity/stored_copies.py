@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 import msgspec
@@ -91,7 +92,7 @@ SELECT_WINDOW_OF_HISTORY: Final = Sql.no_lock(f"""
      WHERE {topic_history.IN_HISTORY_SQL} AND seq > :after {lookups.by_seq()} LIMIT :limit
 """)
 SELECT_WINDOW_OF_FINISHED: Final = Sql.no_lock(f"""
-    SELECT finished_at, seq FROM mqlite_finished
+    SELECT seq, finished_at FROM mqlite_finished
      WHERE {lookups.in_queue(":queue_id")} AND finished_at >= :since
        AND ({no_index("finished_at")} > :since OR {no_index("seq")} > :after)
      {lookups.by_seq(seq="finished_at")}, seq LIMIT :limit
@@ -112,7 +113,7 @@ SELECT_RANGE: Final = {
     source: Sql.no_lock(text.format("seq > :after AND seq <= :last"))
     for source, text in _CANDIDATES.items()
 }
-"""For a search of all queues, this costs half as much as looking up each row."""
+"""For each row, this costs half as much as a lookup. So it also suits a queue that has most rows."""
 SELECT_PROPERTIES: Final = {
     source: Sql.no_lock(f"SELECT seq, {content.PROPERTIES_SQL} FROM {table} WHERE {in_list('seq')}")
     for source, (table, _, _) in _SOURCES.items()
@@ -195,10 +196,8 @@ def read_owners() -> OperationSteps[tuple[dict[int, str], set[int]]]:
     return {id_: name for id_, name, _ in rows}, {id_ for id_, _, is_deleted in rows if is_deleted}
 
 
-def _read_window(
-    source: str, after: CopyPosition, limit: int
-) -> OperationSteps[list[CopyPosition]]:
-    """Returns the next rows of the position's queue."""
+def _read_window(source: str, after: CopyPosition, limit: int) -> OperationSteps[dict[int, int]]:
+    """Returns the next rows of the position's queue in order, as their `finished_at` by `seq`."""
     queue_id, since, start = after
     if source == "history":
         start = start or topic_history.SEQ_OF_NUMBER_ZERO
@@ -212,8 +211,8 @@ def _read_window(
         rows = yield bind(
             SELECT_WINDOW_OF_FINISHED, queue_id=queue_id, since=since, after=start, limit=limit
         )
-        return [CopyPosition(queue_id, *row) for row in rows]
-    return [CopyPosition(queue_id, 0, seq) for (seq,) in sorted(rows)[:limit]]
+        return dict(rows)
+    return dict.fromkeys(sorted(chain.from_iterable(rows))[:limit], 0)
 
 
 @operation(read_only=True)
@@ -222,29 +221,34 @@ def find_copies(
 ) -> OperationSteps[tuple[list[StoredCopy], int, CopyPosition | None]]:
     """Returns the next matches, how many rows it has examined, and where to continue. That position is
     None at both ends."""
-    window: dict[int, CopyPosition] = {}
+    window: dict[int, int] = {}
     if queue_ids is None:
         first = topic_history.SEQ_OF_NUMBER_ZERO if source == "history" else 0
         after_seq = after.seq if after else first
         [(count, last)] = yield Statement(SELECT_WINDOW[source], (after_seq, WINDOW_ROWS))
-        sql, bounds = SELECT_RANGE[source], {"after": after_seq, "last": last}
+        end = CopyPosition(seq=last)
     else:
         for id_ in sorted(each for each in queue_ids if (each < 0) == (source == "history")):
             if len(window) < WINDOW_ROWS and (not after or id_ >= after.queue_id):
                 start = after if after and after.queue_id == id_ else CopyPosition(id_)
-                positions = yield from _read_window(source, start, WINDOW_ROWS - len(window))
-                window |= {each.seq: each for each in positions}
-        count, last = len(window), max(window.values(), default=CopyPosition()).seq
-        sql, bounds = SELECT_CANDIDATES[source], {"seqs": json.dumps([*window])}
+                window |= yield from _read_window(source, start, WINDOW_ROWS - len(window))
+                seq, finished_at = next(reversed(window.items()), (0, 0))
+                end = CopyPosition(id_, finished_at, seq)
+        count, after_seq, last = len(window), min(window, default=0) - 1, max(window, default=0)
     if not count:
         return [], 0, None
 
-    def position_of(seq: int) -> CopyPosition:
-        return window.get(seq, CopyPosition(seq=seq))
+    def position_of(copy: StoredCopy) -> CopyPosition:
+        return CopyPosition(copy.queue_id if window else 0, window.get(copy.seq, 0), copy.seq)
 
+    sql, bounds = SELECT_RANGE[source], {"after": after_seq, "last": last}
+    if window and last - after_seq > 2 * count:
+        sql, bounds = SELECT_CANDIDATES[source], {"seqs": json.dumps([*window])}
     found = yield from fetch(
         StoredCopy, sql, group_id=criteria.group_id, message_id=criteria.message_id, **bounds
     )
+    if queue_ids is not None:
+        found = [each for each in found if each.seq in window and each.queue_id in queue_ids]
     if wanted := criteria.properties.items():
         seqs: set[int] = set()
         for batch in split_into_read_batches(
@@ -256,9 +260,9 @@ def find_copies(
             )
         found = [each for each in found if each.seq in seqs]
     if len(found) > _MAX_MATCHES:
-        found.sort(key=lambda each: position_of(each.seq))
-        return found[:_MAX_MATCHES], _MAX_MATCHES, position_of(found[_MAX_MATCHES - 1].seq)
-    return found, count, position_of(last) if count == WINDOW_ROWS else None
+        found.sort(key=position_of)
+        return found[:_MAX_MATCHES], _MAX_MATCHES, position_of(found[_MAX_MATCHES - 1])
+    return found, count, end if count == WINDOW_ROWS else None
 
 
 def erase_copies(seqs: list[int]) -> OperationSteps[list[int]]:
