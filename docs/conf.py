@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import mqlite
 
 project = "mqlite for Python"
@@ -22,3 +24,13 @@ autodoc_member_order = "bysource"
 autodoc_typehints = "signature"
 autodoc_preserve_defaults = True
 python_maximum_signature_line_length = 80
+
+
+def _show_result_type(_app: Any, method: Any, _is_bound: bool) -> None:
+    """Sphinx prefers a generated method's own annotation, which is only a type variable."""
+    if hasattr(method, "__signature__") and method.__annotations__.get("return") == "T":
+        method.__annotations__["return"] = method.__signature__.return_annotation
+
+
+def setup(app: Any) -> None:
+    app.connect("autodoc-before-process-signature", _show_result_type)
