@@ -51,7 +51,7 @@ class Cluster:
         listen = {"listen_addresses": "", "port": 5432, "unix_socket_directories": self.folder}
         with (self.folder / "postgresql.conf").open("a") as file:
             file.writelines(f"{name} = '{value}'\n" for name, value in (listen | settings).items())
-        self._run("pg_ctl", "start", "-w", "-l", self.log)
+        self.start()
 
     def __enter__(self) -> Cluster:
         return self
@@ -67,6 +67,12 @@ class Cluster:
 
     def restart(self, mode: Literal["fast", "immediate"]) -> None:
         self._run("pg_ctl", "restart", "-w", "-m", mode, "-l", self.log)
+
+    def start(self) -> None:
+        self._run("pg_ctl", "start", "-w", "-l", self.log)
+
+    def stop(self) -> None:
+        self._run("pg_ctl", "stop", "-w", "-m", "fast")
 
     def promote(self) -> None:
         self._run("pg_ctl", "promote", "-w")

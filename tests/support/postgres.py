@@ -63,6 +63,16 @@ def restart(how: Literal["fast", "immediate"] = "fast") -> None:
 
 
 @contextmanager
+def stopped() -> Iterator[None]:
+    """Connections fail at once until the block ends."""
+    _started().stop()
+    try:
+        yield
+    finally:
+        _started().start()
+
+
+@contextmanager
 def frozen() -> Iterator[None]:
     """The server answers nobody until the block ends."""
     server = psutil.Process(int((folder() / "postmaster.pid").read_text().split()[0]))

@@ -88,6 +88,22 @@ def test_a_locked_table_still_gets_the_last_outcome():
         assert mq.stats("billing").total == 0
 
 
+def test_a_restarting_server_still_gets_the_last_outcome():
+    def restart(_):
+        outage.enter_context(postgres.stopped())
+        end_of_outage.start()
+
+    with mqlite.open(postgres.fresh_schema()) as mq, ExitStack() as outage:
+        end_of_outage = threading.Timer(10, outage.close)
+        workers = subscribed(restart)
+        workers.prepare(mq)
+        mq.publish("orders", "placed")
+        with workers.background(mq):
+            eventually(end_of_outage.is_alive)
+        end_of_outage.join()
+        assert mq.stats("billing").total == 0
+
+
 def test_a_block_is_unhealthy_while_its_login_stays_refused():
     url = postgres.fresh_schema().replace("user=postgres", "user=rotated")
     with psycopg.connect(postgres.server(), autocommit=True) as admin:

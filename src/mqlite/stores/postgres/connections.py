@@ -43,6 +43,8 @@ _TCP_TIMEOUTS: Final = {
 idle connection, for which the operating system would otherwise wait two hours. `tcp_user_timeout`
 covers a connection whose sent data is not acknowledged, for which it would otherwise wait 15
 minutes."""
+_MAX_REFUSAL_S: Final = 1.0
+"""A connection attempt that fails later may have waited for a silent server or name server."""
 
 _READ_START: Final = lazy_regex(r"\s*(?:SELECT|WITH)\b")
 
@@ -137,6 +139,7 @@ def _open(location: PostgresLocation, timeout: float | None) -> WatchedConnectio
     if forks.is_gevent_patched("select"):
         _wait_cooperatively()
     parameters.update(location.parameters, client_encoding="UTF8")
+    began_at = monotonic()
     try:
         opened = WatchedConnection.connect(
             **location.history.in_order(parameters),
@@ -148,6 +151,8 @@ def _open(location: PostgresLocation, timeout: float | None) -> WatchedConnectio
     except psycopg.OperationalError as error:
         if is_connection_limit(error):
             location.history.found_busy_at = monotonic()
+        elif monotonic() - began_at < _MAX_REFUSAL_S:
+            location.history.refused_at = monotonic()
         raise
     # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they
     # would record every poll of an idle queue.

@@ -22,6 +22,8 @@ class HostHistory:
         self.responded_at = 0.0
         self.found_busy_at = 0.0
         """When a server was last found running a slow statement, or at its connection limit."""
+        self.refused_at = 0.0
+        """When connecting last failed at once, as it does while a server restarts."""
         self._last_working: Address | None = None
         self._silent_at: dict[Address, float] = {}
 
