@@ -194,6 +194,22 @@ def test_a_silent_broker_delays_neither_end_of_the_block(monkeypatch, caplog):
     client.close()
 
 
+@pytest.mark.realtime
+def test_a_block_waits_for_a_long_migration(tmp_path, monkeypatch):
+    def open_slowly():
+        assert not has_begun.wait(2)
+        return mqlite.open(tmp_path / "mq.db")
+
+    async def serve(app):
+        async with app.amq, subscribed().background(app.amq):
+            has_begun.set()
+            await app.amq.publish("orders", "placed")
+
+    has_begun = threading.Event()
+    monkeypatch.setattr(runs, "_SILENCE_S", 1.5)
+    asyncio.run(serve(mqlite.App(open_slowly)))
+
+
 def test_an_async_block_begins_in_a_test_that_has_replaced_sleep(mq, monkeypatch):
     async def serve(app):
         async with app.amq, subscribed().background(app.amq) as consumers:
