@@ -210,3 +210,19 @@ def test_a_caller_is_not_listed_as_a_worker(tmp_path: Path) -> None:
         with pytest.raises(TimeoutError):
             mq.call("q", timeout="200ms")
         assert mq.list_workers() == []
+
+
+@pytest.mark.parametrize("way", ["sync"])
+def test_setting_up_a_reply_queue_is_no_change_by_an_operator(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "mqlite.operator")
+    workers = mqlite.Workers()
+    workers.worker("replies.mail")(lambda _: None)
+    with mqlite.open(tmp_path / "logged.db") as mq:
+        mq.create_queue("replies.mail")
+        mq.update_queue("replies.mail", default_ttl="1h")
+        with workers.background(mq):
+            mq.call("replies.mail")
+    [line] = [each for each in caplog.messages if "UpdateQueue" in each]
+    assert "replies.mail" in line

@@ -136,9 +136,17 @@ def current_operator() -> str:
     return f"user {escape_to_one_line(user)}".encode(errors="replace").decode()
 
 
+def _is_setup(request: Request[Any]) -> bool:
+    if isinstance(request, queues.UpdateQueue):  # `mq.call` creates its queue in two steps.
+        from mqlite.receiver.replies import REPLY_QUEUE_NAME  # A mere sender needs no receiver.
+
+        return bool(REPLY_QUEUE_NAME.fullmatch(request.name))
+    return isinstance(request, _SETUP_REQUESTS)
+
+
 def log_request(request: Request[Any], result: Any) -> None:
     """Logs a request of `LOGGED_FIELDS` that has succeeded."""
-    if not _is_logged.get() or (isinstance(request, _SETUP_REQUESTS) and not named_operator()):
+    if not _is_logged.get() or (_is_setup(request) and not named_operator()):
         return
     count = getattr(result, "count", None)
     if isinstance(request, bulk.BulkStep) and (request.dry_run or not count):

@@ -9,6 +9,7 @@ that it stops waiting. Other senders get no reply in that case.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
@@ -19,6 +20,7 @@ from mqlite.receiver.outcomes import Complete
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Claim
 from mqlite.requests.sending import message
+from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.quoting import escape_to_one_line
 from mqlite.types.messages import OutMessage
 
@@ -27,6 +29,8 @@ if TYPE_CHECKING:
 
 REPLY_QUEUE_PREFIX: Final = "replies."
 """The prefix of the temporary queues that receive replies to `mq.call`."""
+REPLY_QUEUE_NAME: Final = lazy_regex(re.escape(REPLY_QUEUE_PREFIX) + "[0-9a-f]{16}")
+"""Matches the names of reply queues. Any other queue belongs to the application."""
 ERROR_PROPERTY: Final = "error"
 """The property of a reply that holds the reason why the call failed."""
 _MAX_ERROR_CHARS: Final = 500

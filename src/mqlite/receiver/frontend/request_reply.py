@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import re
 import secrets
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
@@ -31,11 +30,10 @@ from mqlite.receiver.execution.payloads import decode_body
 from mqlite.receiver.frontend.receivers import AsyncReceiver, Receiver, create_receiver
 from mqlite.receiver.options import ReceiverOptions
 from mqlite.receiver.outcomes import InvalidPayload
-from mqlite.receiver.replies import ERROR_PROPERTY, REPLY_QUEUE_PREFIX
+from mqlite.receiver.replies import ERROR_PROPERTY, REPLY_QUEUE_NAME, REPLY_QUEUE_PREFIX
 from mqlite.requests.queues import DeleteQueue, build_temporary_deletion
 from mqlite.runtime import forks
 from mqlite.runtime.interrupts import InterruptibleEvent, run_uninterrupted
-from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.locks import new_lock
 from mqlite.serialization.decoders import make_decoder
 from mqlite.types.messages import Body, SendFields
@@ -44,8 +42,6 @@ from mqlite.types.times import Duration
 if TYPE_CHECKING:
     from mqlite.api.operations import AsyncBaseMQ, BaseHandle, BaseMQ
 
-_REPLY_QUEUE_NAME: Final = lazy_regex(re.escape(REPLY_QUEUE_PREFIX) + "[0-9a-f]{16}")
-"""Matches the names of reply queues. Any other queue belongs to the application."""
 _HEARTBEAT_INTERVAL_S: Final = 60
 _MESSAGE_TTL: Final = "1h"
 """The time to live (TTL) of messages in a reply queue, including the heartbeat. So the queue counts
@@ -278,7 +274,7 @@ class ReplyInbox:
 
 def _delete_orphaned_reply_queues(mq: BaseMQ) -> None:
     """Checks a random sample of the reply queues, and deletes the empty ones."""
-    reply_queues = [info for info in mq.list_queues() if _REPLY_QUEUE_NAME.fullmatch(info.name)]
+    reply_queues = [info for info in mq.list_queues() if REPLY_QUEUE_NAME.fullmatch(info.name)]
     for other in random.sample(reply_queues, min(len(reply_queues), _MAX_ORPHAN_CHECKS)):
         with suppress(MqliteError):  # it might be in use, or gone, by now
             if not mq.peek(other.name, max_messages=1):
