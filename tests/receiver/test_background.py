@@ -3,8 +3,9 @@
 import asyncio
 import signal
 import socket
+import sqlite3
 import threading
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing
 from functools import partial
 
 import pytest
@@ -208,6 +209,20 @@ def test_a_block_waits_for_a_long_migration(tmp_path, monkeypatch):
     has_begun = threading.Event()
     monkeypatch.setattr(runs, "_SILENCE_S", 1.5)
     asyncio.run(serve(mqlite.App(open_slowly)))
+
+
+@pytest.mark.realtime
+def test_a_block_waits_for_a_busy_database(tmp_path, monkeypatch):
+    async def serve(path):
+        async with await mqlite.open_async(path) as mq:
+            with closing(sqlite3.connect(path)) as other:
+                other.execute("BEGIN IMMEDIATE")
+                asyncio.get_running_loop().call_later(1, other.rollback)
+                async with subscribed().background(mq):
+                    assert await mq.list_subscriptions()
+
+    monkeypatch.setattr(runs, "_SILENCE_S", 0.1)
+    asyncio.run(serve(tmp_path / "mq.db"))
 
 
 def test_an_async_block_begins_in_a_test_that_has_replaced_sleep(mq, monkeypatch):

@@ -130,14 +130,11 @@ class WorkerRun:
                     while not response.done():
                         if self.is_stop_requested:
                             return
-                        if not mq._is_open:
-                            # Opening has its own timeouts, and may run a long migration. A block
-                            # that began meanwhile would publish before its subscriptions exist.
-                            report_at = time.monotonic() + _SILENCE_S
-                        elif time.monotonic() > report_at:
+                        # A database has its own timeouts, and may only be slow, as in a migration.
+                        # A block that began meanwhile would publish before its subscriptions exist.
+                        if mq._is_open and mq.remote and time.monotonic() > report_at:
                             report_at = inf
-                            server = "broker" if mq.remote else "database"
-                            self.report_retry(errors.MqliteError(f"the {server} does not respond"))
+                            self.report_retry(errors.MqliteError("the broker does not respond"))
                         yield PollPause(_STOP_POLL_S, until=response)
                 finally:
                     response.cancel()
