@@ -8,7 +8,7 @@ Messages are grouped at three levels:
 - A *batch* is a list of entries that a background thread writes in one transaction.
 
 A topic is *held* while one of its entries waits for an application's open transaction. Its entries
-are then set aside, in order, for a second thread, so that other topics do not wait.
+are then set aside, in order, for a thread of its own, so that other topics do not wait.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from time import monotonic
 from typing import ClassVar, Final, NamedTuple
@@ -62,6 +63,9 @@ _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
 _CLOSE_TIMEOUT_S: Final = 10.0
 """How long `flush_and_close` keeps retrying without a successful write."""
+_WAITS_OF_BUSY_TOPIC: Final = 2
+"""A held topic is *busy* after this many successful waits: its locks pass from one short transaction
+to the next. If each of its requests waited separately, it would never catch up."""
 _LASTING_REASONS: Final = ("disk_full", "read_only", "database_gone")
 """While a write fails for one of these reasons, which need an operator, no message is accepted."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
@@ -192,8 +196,8 @@ class BackgroundPublisher:
         """How many messages `flush_and_close` has dropped because a transaction holds their key."""
         self._drops_held_messages = False
         self._held: dict[str, deque[BufferEntry]] = {}
-        """The unwritten requests of each held topic, by its UUID. The topics take turns in this order."""
-        self._held_thread: threading.Thread | None = None
+        """The unwritten requests of each held topic, by its UUID."""
+        self._held_threads: dict[str, threading.Thread] = {}
         self._sets_aside = True
         """False at the end of `flush_and_close`, when only held topics are left."""
         self.meter = BufferMeter()
@@ -395,46 +399,46 @@ class BackgroundPublisher:
         for request in _split_by_request(entries):
             self._held.setdefault(request.topic.uuid, deque()).append(request)
         self._note_oldest_held()
-        if self._held and self._held_thread is None and not self._closing:
+        for uuid in self._held.keys() - self._held_threads.keys():
             with suppress(RuntimeError):  # The program is exiting, and will flush the buffer.
-                thread = new_daemon_thread(self._write_held_topics, "mqlite-publisher-held")
+                write = partial(self._write_held_topic, uuid)
+                thread = new_daemon_thread(write, "mqlite-publisher-held")
                 thread.start()
-                self._held_thread = thread
+                self._held_threads[uuid] = thread
 
     def _note_oldest_held(self) -> None:
         firsts = (requests[0].accepted_at for requests in self._held.values())
         self.meter.oldest_held_at_s = min(firsts, default=None)
 
-    def _write_held_topics(self) -> None:
-        """Gives each held topic a turn, until none is left or the buffer closes. A turn begins with
-        one request, so that a topic that is still held locks no other group or key."""
-        count = 1
-        while True:
+    def _write_held_topic(self, uuid: str) -> None:
+        """Writes until no request is left, or a wait fails while the buffer closes. Unless the topic is
+        busy, only its first request waits, so that no other group or key stays locked meanwhile."""
+        requests, written, waits = self._held[uuid], 0, 0
+        while monotonic() < self._give_up_at:
+            is_busy = waits >= _WAITS_OF_BUSY_TOPIC
+            # Batches grow slowly, because a failed try costs as much as many small writes.
+            count = _MAX_BATCH_MESSAGES if is_busy else 1 + written // 10
             with self._lock:
-                if self._closing or not self._held:
-                    self._held_thread = None
-                    return
-                uuid, requests = next(iter(self._held.items()))
                 batch = _first_requests(requests, count)
-            # On a busy site, short tries might never get all the locks of one large request.
-            unwritten = self._write(batch, may_wait=len(batch) == 1 and len(batch[0].messages) > 1)
-            ends_turn = unwritten or count >= _MAX_BATCH_MESSAGES
+            unwritten = batch if is_busy else self._write(batch)
+            # Short tries alone would never reach the front of a lock's queue.
+            if must_wait := bool(unwritten) and (is_busy or count == 1):
+                unwritten = self._write(unwritten, may_wait=True)
+                waits = 0 if unwritten else waits + 1
             with self._lock:
                 for _ in batch:
                     requests.popleft()
                 requests.extendleft(reversed(unwritten))
                 if not requests:
-                    del self._held[uuid]
-                elif ends_turn:
-                    self._held[uuid] = self._held.pop(uuid)
+                    del self._held[uuid], self._held_threads[uuid]
                 self._note_oldest_held()
-                count = 1 if ends_turn or not requests else count * 10
-            if unwritten:
-                time.sleep(_BATCH_PAUSE_S)
+            if not requests or (self._closing and must_wait and unwritten):
+                return
+            written = 0 if unwritten else written + len(batch)
 
     def _finish_held_topics(self) -> None:
         """Waits for the held requests until `_give_up_at`, and then drops those that are still held."""
-        if thread := self._held_thread:
+        for thread in self._held_threads.copy().values():
             thread.join()
         self._sets_aside = False
         with self._lock:
@@ -519,7 +523,7 @@ class BackgroundPublisher:
                 else:
                     batch = self._with_current_routes(batch)
                     operation = self._build_operation(batch)
-                    operation.fail_fast_if_locked = self._closing or not may_wait
+                    operation.fail_fast_if_locked = not may_wait
                     self._record_results(batch, self._store.run(operation))
                 self._record_flush("success", message_count, began)
                 if self._closing:  # Each successful write gives `flush_and_close` more time.
@@ -532,6 +536,8 @@ class BackgroundPublisher:
                 )
                 if is_held and self._sets_aside:
                     self._record_flush("retry", message_count, began)
+                    if self._closing:  # The database works, so other requests must get their try.
+                        self._give_up_at = max(self._give_up_at, monotonic() + _MAX_RETRY_DELAY_S)
                     return _Held()
                 self._record_flush("retry", message_count, began, error)
                 is_late = was_closing and monotonic() >= self._give_up_at

@@ -7,6 +7,7 @@ import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
+from threading import Event
 from urllib.request import Request, urlopen
 from uuid import uuid4
 
@@ -378,3 +379,29 @@ def test_a_held_topic_counts_toward_the_bound_and_is_written_by_close(site, own,
     own.commit()
     closing.result()
     assert texts(site, f"{name}.all") == ["own", "0", "1", "2"]
+
+
+def test_the_buffer_gets_its_turn_at_a_group_that_is_always_held(site, name):
+    topic, stop, commits = f"{name}.topic", Event(), []
+
+    def hold_repeatedly():
+        with site.connect()[0] as connection:
+            while not stop.is_set():
+                site.mq.join(connection).publish(topic, "own", group_id="g0")
+                stop.wait(0.2)
+                connection.commit()
+                commits.append(None)
+
+    holders = [start(hold_repeatedly) for _ in range(4)]
+    try:
+        eventually(lambda: commits)
+        with mqlite.open(site.url) as mq:
+            for n in range(40):
+                mq.publish(topic, str(n), group_id=f"g{n % 2}", wait=False)
+    finally:
+        stop.set()
+        for each in holders:
+            each.result()
+    stored = texts(site, f"{name}.all")
+    assert [each for each in stored if each != "own"] == [str(n) for n in range(40)]
+    assert "own" not in stored[stored.index("30") : stored.index("39")], "they share one wait"
