@@ -9,11 +9,14 @@ whole request or meets a lock, `requests/merged_sends.py` takes the batch apart.
 from __future__ import annotations
 
 import asyncio
+from bisect import insort
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
+from itertools import count
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -67,6 +70,8 @@ class SendDestination(msgspec.Struct, frozen=True):
 
 class QueuedSend(SingleSend):
     size_bytes: int
+    position: int
+    """It is higher for a later call."""
     is_strict: bool = False
     """Whether the broker has reported that it goes to a `strict_fifo` queue."""
 
@@ -105,6 +110,7 @@ class RequestBatcher:
         self._send_request = send_request
         self._backlogs: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._positions = count()
         self._waiting_limit = asyncio.Semaphore(_MAX_WAITING_REQUESTS)
         self._trying_limit = asyncio.Semaphore(MAX_REQUESTS_PER_DESTINATION)
         self._held_groups: dict[tuple[SendDestination, str], deque[QueuedSend]] = {}
@@ -128,8 +134,9 @@ class RequestBatcher:
             )
         )
         backlog = self._backlogs.get(destination)
+        position = next(self._positions)
         if backlog is not None:
-            queued = _new_queued_send(message, loop)
+            queued = _new_queued_send(message, loop, position)
             backlog.waiting.append(queued)
             self._schedule_next_batch(loop, destination, backlog)
             return [await queued.result_sink]
@@ -138,9 +145,9 @@ class RequestBatcher:
         backlog = self._backlogs[destination] = DestinationBacklog()
         try:
             await backlog.collect_for_one_iteration()
-            if not backlog.waiting:
+            if not (backlog.waiting or self._held_groups):
                 return await backlog.count_while_running(self._send_request(request))
-            queued = _new_queued_send(message, loop)
+            queued = _new_queued_send(message, loop, position)
             backlog.waiting.appendleft(queued)  # This send came before those that are waiting.
         finally:
             # Start the waiting sends or remove the idle backlog, even if this send was canceled.
@@ -229,6 +236,8 @@ class RequestBatcher:
             backlog.active_request_count -= 1
             self._schedule_next_batch(loop, destination, backlog)
 
+        if self._held_groups:
+            batch = [each for each in batch if not self._join_held_group(destination, each)]
         sender = _RequestSender(self, destination)
         try:
             held = await sender.try_batch(batch)
@@ -237,6 +246,14 @@ class RequestBatcher:
         if held:
             await asyncio.gather(*(self._finish_in_order(destination, part) for part in held))
 
+    def _join_held_group(self, destination: SendDestination, queued: QueuedSend) -> bool:
+        """Returns whether the send now waits behind others. A try of its own could pass them."""
+        group_id = queued.message.group_id
+        waiting = self._held_groups.get((destination, group_id)) if group_id else None
+        if waiting is not None:
+            _add_in_order(waiting, [queued])
+        return waiting is not None
+
     async def _finish_in_order(self, destination: SendDestination, part: list[QueuedSend]) -> None:
         """A group has one request at a time, because the waiters for a lock can pass each other."""
         sender, first = _RequestSender(self, destination), part[0]
@@ -244,7 +261,7 @@ class RequestBatcher:
         if not (first.is_strict or first.message.group_id):
             await sender.finish([part])
         elif key in self._held_groups:
-            self._held_groups[key] += part
+            _add_in_order(self._held_groups[key], part)
         else:
             waiting = self._held_groups[key] = deque(part)
             try:
@@ -326,8 +343,16 @@ class _RequestSender(BatchSender[QueuedSend]):
         return isinstance(error, _PER_MESSAGE_ERRORS)
 
 
-def _new_queued_send(message: OutMessage, loop: asyncio.AbstractEventLoop) -> QueuedSend:
-    return QueuedSend(message, loop.create_future(), _estimate_request_bytes(message))
+def _add_in_order(waiting: deque[QueuedSend], sends: list[QueuedSend]) -> None:
+    """Later calls may have joined the group while these sends had their try."""
+    for each in sends:
+        insort(waiting, each, key=attrgetter("position"))
+
+
+def _new_queued_send(
+    message: OutMessage, loop: asyncio.AbstractEventLoop, position: int
+) -> QueuedSend:
+    return QueuedSend(message, loop.create_future(), _estimate_request_bytes(message), position)
 
 
 def _estimate_request_bytes(message: OutMessage) -> int:

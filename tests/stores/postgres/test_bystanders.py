@@ -405,3 +405,22 @@ def test_the_buffer_gets_its_turn_at_a_group_that_is_always_held(site, name):
     stored = texts(site, f"{name}.all")
     assert [each for each in stored if each != "own"] == [str(n) for n in range(40)]
     assert "own" not in stored[stored.index("30") : stored.index("39")], "they share one wait"
+
+
+def test_a_new_call_does_not_pass_the_waiting_calls_of_its_group(site, own, name):
+    def send(mq, n):
+        return mq.send(name, str(n), group_id="held")
+
+    async def main():
+        async with callers(site, "async client") as begin:
+            calls = [begin(send, 1), begin(send, 2)]
+            await asyncio.sleep(0.5)
+            for n in range(3, 60):
+                calls.append(begin(send, n))
+                await asyncio.sleep(0.01)
+            own.commit()
+            await asyncio.gather(*calls)
+
+    send(site.mq.join(own), 0)
+    asyncio.run(main())
+    assert texts(site, name) == [str(n) for n in range(60)]
