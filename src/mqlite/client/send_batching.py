@@ -45,7 +45,7 @@ long for a lock in one of these requests, so the other one stays available."""
 _MAX_WAITING_REQUESTS: Final = 32
 """The held parts of batches leave half of the client's connections to other calls."""
 _TRY_TIMES_S: Final = (0.5, 1.5, 3, 5)
-"""When each further part tries again, instead of waiting in a request."""
+"""When each further part tries again, until it too may wait in a request."""
 
 _MESSAGE_OVERHEAD_BYTES: Final = 100
 _PER_MESSAGE_ERRORS: Final = (
@@ -112,6 +112,7 @@ class RequestBatcher:
         self._tasks: set[asyncio.Task[None]] = set()
         self._positions = count()
         self._waiting_limit = asyncio.Semaphore(_MAX_WAITING_REQUESTS)
+        self._successful_waits = 0
         self._trying_limit = asyncio.Semaphore(MAX_REQUESTS_PER_DESTINATION)
         self._held_groups: dict[tuple[SendDestination, str], deque[QueuedSend]] = {}
         """The sends that wait behind an earlier part of their FIFO group."""
@@ -272,18 +273,35 @@ class RequestBatcher:
 
     async def wait_for_lock(self, store: Callable[[bool], Awaitable[None]]) -> None:
         """`store` takes `may_wait`. Raises what its last call raises."""
-        if not self._waiting_limit.locked():
-            async with self._waiting_limit:
-                return await store(True)
         time = asyncio.get_running_loop().time
         *earlier, last = (time() + after_s for after_s in _TRY_TIMES_S)
+        successes = self._successful_waits
         for at in (each for each in earlier if each > time()):
-            await asyncio.sleep(at - time())
+            if await self._store_in_turn(store, at):
+                return
             async with self._trying_limit:
                 with suppress(SendsHeld):
                     return await store(False)
-        await asyncio.sleep(last - time())
-        return await store(False)
+        # If no other wait has succeeded, a late turn would only double the time until the error.
+        is_moving = self._successful_waits > successes
+        if not (is_moving and await self._store_in_turn(store, last + _TRY_TIMES_S[-1])):
+            await asyncio.sleep(last - time())
+            await store(False)
+
+    async def _store_in_turn(self, store: Callable[[bool], Awaitable[None]], until: float) -> bool:
+        """Waits in a request, because short tries never reach the front of a busy lock's queue.
+        Returns False if no request becomes available in time."""
+        try:
+            async with asyncio.timeout_at(until):
+                await self._waiting_limit.acquire()
+        except TimeoutError:
+            return False
+        try:
+            await store(True)
+        finally:
+            self._waiting_limit.release()
+        self._successful_waits += 1
+        return True
 
     async def request_batch(
         self, destination: SendDestination, messages: list[Any], *, may_wait: bool

@@ -6,7 +6,7 @@
 import asyncio
 import json
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from threading import Event
 from urllib.request import Request, urlopen
 from uuid import uuid4
@@ -381,27 +381,53 @@ def test_a_held_topic_counts_toward_the_bound_and_is_written_by_close(site, own,
     assert texts(site, f"{name}.all") == ["own", "0", "1", "2"]
 
 
-def test_the_buffer_gets_its_turn_at_a_group_that_is_always_held(site, name):
-    topic, stop, commits = f"{name}.topic", Event(), []
+@contextmanager
+def always_held(site, hold):
+    """Several brief transactions keep queuing for the locks of `hold(outbox)`."""
+    stop, has_committed = Event(), Event()
 
     def hold_repeatedly():
         with site.connect()[0] as connection:
             while not stop.is_set():
-                site.mq.join(connection).publish(topic, "own", group_id="g0")
+                hold(site.mq.join(connection))
                 stop.wait(0.2)
                 connection.commit()
-                commits.append(None)
+                has_committed.set()
 
     holders = [start(hold_repeatedly) for _ in range(4)]
     try:
-        eventually(lambda: commits)
-        with mqlite.open(site.url) as mq:
-            for n in range(40):
-                mq.publish(topic, str(n), group_id=f"g{n % 2}", wait=False)
+        eventually(has_committed.is_set)
+        yield
     finally:
         stop.set()
         for each in holders:
             each.result()
+
+
+def test_a_call_behind_many_waiters_gets_its_turn_at_a_group_that_is_always_held(site, own, name):
+    call = HOLDS["group of a send"](site.mq, name)
+
+    async def main():
+        async with callers(site, "async client") as begin:
+            calls = [begin(call, n) for n in range(32)]
+            await asyncio.sleep(1.5)
+            calls += [begin(call, 32), begin(call, 32)]
+            await asyncio.sleep(0.5)
+            own.commit()
+            await asyncio.gather(*calls)
+
+    for n in range(32):
+        call(site.mq.join(own), n)
+    with always_held(site, lambda outbox: call(outbox, 32)):
+        asyncio.run(main())
+
+
+def test_the_buffer_gets_its_turn_at_a_group_that_is_always_held(site, name):
+    topic = f"{name}.topic"
+    held = always_held(site, lambda outbox: outbox.publish(topic, "own", group_id="g0"))
+    with held, mqlite.open(site.url) as mq:
+        for n in range(40):
+            mq.publish(topic, str(n), group_id=f"g{n % 2}", wait=False)
     stored = texts(site, f"{name}.all")
     assert [each for each in stored if each != "own"] == [str(n) for n in range(40)]
     assert "own" not in stored[stored.index("30") : stored.index("39")], "they share one wait"
