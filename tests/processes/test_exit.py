@@ -37,9 +37,8 @@ mq.publish("t", wait=False)
 
 
 def test_a_generator_that_closes_the_queue_during_the_exit_does_not_hang(path):
-    subprocess.run(
-        [sys.executable, "-c", CLOSED_BY_FINALIZER, path], check=True, timeout=PATIENCE_S
-    )
+    command = [sys.executable, "-c", CLOSED_BY_FINALIZER, path]
+    assert subprocess.check_output(command, stderr=subprocess.STDOUT, timeout=PATIENCE_S) == b""
     with mqlite.open(path) as mq:
         assert mq.stats("s").active == 1
 

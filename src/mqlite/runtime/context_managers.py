@@ -104,7 +104,8 @@ def _finish_generator(
     `get_generator` is either a weak reference to the generator, or `_explicitly_entered.pop`.
     """
     generator = get_generator()
-    assert generator is not None
+    if generator is None:  # The garbage collector is closing it together with the caller's frame.
+        return
     try:
         if error is None:
             next(generator, None)
