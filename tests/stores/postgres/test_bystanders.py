@@ -220,6 +220,9 @@ def test_a_held_group_keeps_the_order_of_its_calls(site, own, way, mode):
 
     async def main():
         async with callers(site, way) as begin:
+            # Concurrent calls are merged in order only if their queue is cached. Each new connection
+            # empties that cache, so fill the pool first.
+            await asyncio.gather(*(begin(lambda mq: mq.stats(name)) for _ in range(50)))
             await begin(lambda mq: mq.stats(name))
             calls = [begin(send, n) for n in range(1, 40)]
             await asyncio.sleep(1)
