@@ -7,6 +7,8 @@ second connection, and ask whether the statement is still running. If it is, we 
 
 from __future__ import annotations
 
+import re
+import selectors
 from collections.abc import Callable, Generator
 from contextlib import closing, suppress
 from enum import Enum
@@ -33,6 +35,8 @@ _CLOSE_CHECK_TIMEOUT_S: Final = 2.0
 _MAX_INCONCLUSIVE_S: Final = 600.0
 """The call fails if the checks cannot learn the statement's state for this long. The time is long,
 because a server that refuses the check's login may still be running the call."""
+_REPORTS_TIMEOUTS: Final = [*map(int, re.findall(r"\d+", psycopg.__version__))] >= [3, 2, 11]
+"""Earlier versions of psycopg report a socket as ready even if their wait has timed out."""
 
 _IS_WORKING: Final = """
     (state IS NULL OR state = 'disabled' OR (
@@ -125,7 +129,7 @@ class WatchedConnection(psycopg.Connection[Row]):
             wait_request = next(gen)
             while True:
                 ready = yield wait_request
-                if ready:
+                if ready and (_REPORTS_TIMEOUTS or self._is_ready_for(wait_request)):
                     silence = None
                 elif silence is None:
                     silence = _Silence(self)
@@ -137,6 +141,12 @@ class WatchedConnection(psycopg.Connection[Row]):
                 self.history.responded_at = monotonic()
             result: T = end.value
             return result
+
+    def _is_ready_for(self, events: int) -> bool:
+        with suppress(OSError), selectors.DefaultSelector() as selector:
+            selector.register(self.pgconn.socket, events)
+            return bool(selector.select(0))
+        return True  # The process has no file descriptor left for the check.
 
 
 class _Silence:
