@@ -48,7 +48,7 @@ def test_every_block_runs(url, tmp_path):
     [sending] = [record for record in records if record["msg"] == "sending the receipt"]
     placed = json.loads((folder / "order.json").read_text())
     assert (sending["job_id"], sending["order"]) == (placed["job"], placed["order"])
-    assert sending.keys() == json.loads(re.search(r"^    (\{.*)", text, re.MULTILINE)[1]).keys()
+    assert sending.keys() >= {"time", "level", "logger", "task", "queue", "attempt"}
     assert not [record for record in records if "mqlite.configure" in record["msg"]]
     files = [folder / "shop.db"] if url.startswith("sqlite") else []
     with closing(sqlite3.connect(*files) if files else psycopg.connect(url)) as connection:

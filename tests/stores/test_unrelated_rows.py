@@ -42,6 +42,7 @@ DELIBERATE_SCANS = {
     "*: retention.SELECT_NEWEST_OVER_COUNT": "it counts a queue's dead letters, up to its bound",
 }
 HIGH_ESTIMATES = {
+    "*: unattended_queues.SELECT_QUEUES_OF_RECEIPTS": "it counts a rare lookup for each of 5,000 receipts",
     "fan_out: *: job_graph.SELECT_AWAITED": "the average parent has thousands of children",
     "fan_out: *: job_selection.SELECT_CREATED_CHILDREN": "the same",
     "limited: *: readiness.SELECT_QUEUE_WITH_WORK": "it includes a search that is skipped",

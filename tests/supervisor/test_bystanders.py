@@ -48,12 +48,18 @@ TROUBLES = {
 BATCH = {"batch": 20, "batch_per_group": 5, "batch_wait": 0.05}
 
 
+def on_file(host, trouble):
+    """Releasing thousands of messages in time needs a whole core."""
+    marks = [pytest.mark.realtime] if trouble == "another release" else []
+    return pytest.param("file", host, trouble, marks=marks)
+
+
 @pytest.mark.parametrize("options", [{}, BATCH], ids=["single", "batch"])
 @pytest.mark.parametrize(
     ("store", "host", "trouble"),
     [
-        *[("file", "worker", trouble) for trouble in TROUBLES],
-        *[("file", "background", trouble) for trouble in TROUBLES if trouble != "crashes"],
+        *[on_file("worker", trouble) for trouble in TROUBLES],
+        *[on_file("background", trouble) for trouble in TROUBLES if trouble != "crashes"],
         ("postgres", "worker", "raises"),
         ("postgres", "background", "undecodable"),
         ("http", "worker", "raises"),
