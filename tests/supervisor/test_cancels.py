@@ -62,7 +62,8 @@ def test_an_idle_process_pool_is_no_work_of_the_job_that_first_used_it(site):
 
 @pytest.mark.parametrize("action", ["consumer", "multiprocessing", "busy-pool", "anyio"])
 def test_a_process_that_other_jobs_may_use_ends_after_them_and_before_the_cleanup(site, action):
-    site.start(grace="200ms", drain_timeout=0, concurrency=2, **{"async": True})
+    # The handler itself must stop within the grace, or its neighbor is killed with it.
+    site.start(grace="1s", drain_timeout=0, concurrency=2, **{"async": True})
     site.enqueue("wait", "neighbor")
     site.until("began", "neighbor")
     enqueue_with_cleanup(site, action, "canceled")
