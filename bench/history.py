@@ -81,6 +81,10 @@ def search_arguments(mq: mqlite.Embedded) -> None:
         page = mq.find_jobs(arguments="needle", before_seq=page.next_before_seq)
 
 
+def preview_delete(mq: mqlite.Embedded) -> None:
+    assert mq.delete_matching(task="rare", jobs_only=True, dry_run=True) == 1
+
+
 def measure_requests(store: str, jobs: int) -> dict[str, str]:
     """Each request gets a new handle, as a command does. The figure is the median of three."""
     text = (
@@ -91,7 +95,7 @@ def measure_requests(store: str, jobs: int) -> dict[str, str]:
         requests = {
             "find a rare task": lambda mq: mq.find_jobs(task="rare").jobs[0],
             "find a rare property": lambda mq: mq.find_jobs(properties={"tenant": "rare"}).jobs[0],
-            "dry run of a delete by task": lambda mq: mq.delete_matching(task="rare", dry_run=True),
+            "dry run of a delete by task": preview_delete,
             "task statistics, fresh": lambda mq: mq.task_stats(fresh=True),
             "task statistics": lambda mq: mq.task_stats(),
             "search all arguments": search_arguments,

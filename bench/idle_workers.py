@@ -23,7 +23,8 @@ from bench import usage
 from bench.scale import print_columns
 from support.cluster import Cluster
 
-SECONDS = 10
+SECONDS = 60
+"""Some maintenance runs once a minute, and both periods must have the same amount of it."""
 APP = """
 import os, time, mqlite
 app = mqlite.App()
