@@ -142,6 +142,8 @@ class MQ(BaseMQ, Handle):
         - `batch`: the handler takes a list of up to this many messages.
         - `batch_per_group`: the most messages of one FIFO group in a batch, 1 by default.
         - `batch_wait`: how long the first message of a batch waits for the others, 0 by default.
+        - `last_attempt_alone`: whether a retried message's last attempt gets a batch of its own, so
+          that another message cannot make it a dead letter; true by default.
         - `type`: the type that the JSON body is decoded to before the handler gets it. A message
           whose body does not match is dead-lettered.
         - `timeout`: how long a handler may run before it fails. An async handler is canceled. A

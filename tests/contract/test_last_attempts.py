@@ -1,4 +1,6 @@
-"""A batch handler gets a message's last attempt alone."""
+"""A batch handler gets a message's last attempt alone, unless it has turned that off."""
+
+from contextlib import ExitStack
 
 import pytest
 
@@ -44,6 +46,44 @@ def test_a_last_attempt_does_not_wait_for_more_messages(is_remote):
             mq.publish_batch("t", texts)
             eventually(lambda: (stats := mq.stats("s")).total == stats.dead_lettered == 1)
     assert sizes == [4, 1, 1, 1, 1, 4]
+
+
+def test_without_last_attempt_alone_a_bad_message_fails_its_whole_batch():
+    workers = failing(sizes := [], max_delivery_count=3, last_attempt_alone=False)
+    with testing.open_memory() as mq:
+        workers.prepare(mq)
+        mq.publish_batch("t", ["good", "bad", "good", "good"])
+        testing.work(mq, workers)
+        assert (sizes, mq.stats("s").dead_lettered) == ([4, 4, 4], 4)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("way", ["work", "drain", "background", "broker"])
+@pytest.mark.parametrize(("alone", "calls"), [(False, [50] * 4), (True, [1] * 200)])
+def test_the_calls_that_a_backlog_needs_after_an_outage(way, alone, calls):
+    options, sizes = {"batch": 50, "last_attempt_alone": alone}, []
+
+    def upload(messages):
+        sizes.append(len(messages))
+
+    workers = mqlite.Workers()
+    workers.worker("q", **options)(upload)
+    with mqlite.open(":memory:") as mq, ExitStack() as stack:
+        mq.create_queue("q", max_delivery_count=2)
+        mq.send_batch("q", ["row"] * 200)
+        for message in mq.receive("q", max_messages=200):
+            message.abandon(error="the service is down")
+        if way == "work":
+            testing.work(mq, workers)
+        elif way == "drain":
+            testing.drain(mq, "q", upload, **options)
+        elif way == "background":
+            stack.enter_context(workers.background(mq))
+        else:
+            client = mqlite.connect(stack.enter_context(mq.serving(tokens="off")))
+            stack.enter_context(workers.background(stack.enter_context(client)))
+        eventually(lambda: not mq.stats("q").total)
+    assert sizes == calls
 
 
 def test_a_batch_that_has_begun_gets_no_last_attempt(mq):

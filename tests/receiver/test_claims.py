@@ -133,6 +133,8 @@ def test_a_transient_error_is_retried(
         ({"prefetch": -1}, "prefetch must be an integer from 0"),
         ({"batch": 0}, "batch must be an integer from 1"),
         ({"batch_wait": 1}, "batch_wait requires batch"),
+        ({"last_attempt_alone": False}, "last_attempt_alone requires batch"),
+        ({"batch": 5, "last_attempt_alone": 0}, "last_attempt_alone must be True or False"),
         ({"batch": 5, "prefetch": 5}, "prefetch cannot be combined with batch"),
         ({"wait": "21s"}, "wait must be at most 20"),
         ({"retry_delay": "soon"}, "retry_delay is not a duration"),

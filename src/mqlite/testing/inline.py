@@ -108,7 +108,7 @@ class InlineRunner:
         request = Receive(
             queue=self.queue, max_messages=batch_size, max_per_group=lane.settings.batch_per_group
         )
-        if batch_size > 1:
+        if lane.settings.last_attempt_alone:
             request.last_alone, request.max_last_deliveries = True, 1
         messages = self._mq._receive(request)
         if not messages and isinstance(self._mq, Embedded):

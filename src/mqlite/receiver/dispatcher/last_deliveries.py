@@ -11,7 +11,8 @@ message then fails for good, without having run. The worker takes three precauti
 3. A task has its own limit on attempts, which the database does not know. So a worker prefetches
    only first attempts, and only of tasks that it knows to have a retry.
 
-A batch handler instead gets each last delivery in a call of its own; see `Receive.last_alone`.
+By default, a batch handler instead gets each last delivery in a call of its own; see
+`Receive.last_alone`.
 """
 
 from __future__ import annotations

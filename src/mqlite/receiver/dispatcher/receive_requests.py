@@ -197,7 +197,7 @@ class ReceiveSender:
             request.worker = pending.lane.settings.auto_renew
             if pending.max_last_deliveries < pending.max_messages:
                 request.max_last_deliveries = pending.max_last_deliveries
-            if lane.settings.batch > 1 and not self._broker_lacks_last_alone:
+            if lane.settings.last_attempt_alone and not self._broker_lacks_last_alone:
                 request.last_alone = True
                 request.max_last_deliveries = 0 if pending.partial_batch else 1
         try:
