@@ -51,6 +51,7 @@ class ErrorHeader(msgspec.Struct):
     step: str = ""
     kind: str = "raised"
     is_strict: bool = False
+    warnings: dict[str, str] = {}
 
     @property
     def is_replayed(self) -> bool:

@@ -111,6 +111,10 @@ def read(seq: int, kind: NoteKind) -> OperationSteps[list[bytes]]:
     return (yield from fetch(bytes, SELECT_OF_KIND, seq, kind))
 
 
+def has_any(kind: NoteKind, seqs: Sequence[int]) -> OperationSteps[bool]:
+    return bool((yield Statement(SELECT_OF_JOBS, (kind, json.dumps(seqs)))))
+
+
 def read_reruns(seq: int) -> OperationSteps[list[str]]:
     return [*map(msgspec.json.decode, (yield from read(seq, "rerun")))]
 
