@@ -10,6 +10,8 @@ import pytest
 
 import mqlite
 from mqlite import testing
+from mqlite.embedded.enqueueing import tasks_with_shared_jobs
+from support import insight
 
 
 @pytest.fixture
@@ -85,9 +87,11 @@ def warns_of_tenant():
 
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("options", [{}, {"debounce": "1m"}, {"keep_arguments": False}])
-def test_a_duplicate_of_another_tenant_warns(tmp_path, options):
+def test_a_duplicate_of_a_paused_tenants_job_warns(tmp_path, options):
     with closing(mqlite.App(tmp_path / "q.db", inherit_properties=["tenant"])) as app:
         rebuild = declare_rebuild(app, **options)
+        for tenant in "abc":  # A debounce gives the job each caller's value.
+            app.mq.pause_property("tenant", tenant)
         with warns_of_tenant():
             app.enqueue_batch(rebuild(tenant).job() for tenant in "aba")
         assert rebuild("a", request="not inherited").enqueue().duplicate
@@ -97,6 +101,8 @@ def test_a_duplicate_of_another_tenant_warns(tmp_path, options):
             asyncio.run(rebuild("c").aenqueue())
         with warns_of_tenant():
             asyncio.run(app.aenqueue_batch([rebuild(None).job()]))
+        if "debounce" in options:
+            rebuild("a").enqueue()  # The job has no tenant now, so nothing is paused.
         with closing(sqlite3.connect(tmp_path / "q.db")) as connection, warns_of_tenant():
             connection.execute("BEGIN IMMEDIATE")
             asyncio.run(rebuild("d").using(on=connection).aenqueue())
@@ -112,10 +118,36 @@ def test_a_broker_compares_properties_only_for_a_key_that_may_read_them(mq):
             assert declare_rebuild(app)("b").enqueue().duplicate
 
     declare_rebuild(mqlite.App(mq))("a").enqueue()
+    mq.pause_property("tenant", "a")
     with mq.serving(tokens=["admin-token-0123456789"]) as url:
         enqueue_with("send")
         with warns_of_tenant():
             enqueue_with("send", "listen")
+
+
+@pytest.mark.filterwarnings("error")
+def test_request_ids_in_an_applications_transaction_are_logged_once(tmp_path, caplog):
+    tasks_with_shared_jobs.reset()
+    with (
+        closing(mqlite.App(tmp_path / "q.db", inherit_properties=["request"])) as app,
+        closing(sqlite3.connect(tmp_path / "q.db")) as connection,
+    ):
+        rebuild = declare_rebuild(app)
+        rebuild("a", request="first").enqueue()
+        connection.execute("BEGIN IMMEDIATE")
+        for number in range(20):
+            assert rebuild("a", request=number).using(on=connection).enqueue().duplicate
+    assert caplog.text.count("share one unique job") == 1
+
+
+def test_only_differing_values_cost_a_lookup_of_pauses(mq):
+    rebuild = declare_rebuild(mqlite.App(mq, inherit_properties=["tenant"]))
+    rebuild("a").enqueue()
+    insight.record_statements(mq.core.store, statements := [])
+    rebuild("a").enqueue()
+    same = len(statements)
+    rebuild("b").enqueue()
+    assert len(statements) == 2 * same + 1
 
 
 def test_none_leaves_a_property_out_except_for_a_child(mq):

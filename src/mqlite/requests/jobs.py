@@ -103,7 +103,7 @@ class Enqueue(Request[list[Job]]):
     that its first try created are then not reported as duplicates.
 
     A duplicate by unique key gets a `warning` if it differs from the earlier job in one of the
-    `inherited_properties`."""
+    `inherited_properties`, and that job's value is paused."""
 
     jobs: list[OutJob] = []
     call_id: Int64 = 0

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
+from mqlite.embedded.enqueueing import tasks_with_shared_jobs
 from mqlite.errors import InvalidArgument, JobFailed, NotFound
 from mqlite.receiver.execution.attempts import OwnHook
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
@@ -48,6 +49,7 @@ def use_inline_connection(
     """Replaces the app's connection with an `InlineConnection` for the duration of the block."""
     connection = InlineConnection(app, mq, raise_errors=raise_errors, run_hooks=run_hooks)
     process_warnings.reset()
+    tasks_with_shared_jobs.reset()
     real_connection, app._connection = app._connection, connection
     try:
         with ExitStack() as stack:

@@ -26,6 +26,7 @@ from mqlite.engine.jobs import cancel_call_storing, job_tracking, unique_jobs
 from mqlite.engine.jobs.job_insertion import insert_jobs
 from mqlite.engine.jobs.job_validation import check_jobs, is_clearly_valid
 from mqlite.engine.jobs.single_job import prepare_insert
+from mqlite.engine.jobs.unique_jobs import PropertyCheck
 from mqlite.engine.messages import send
 from mqlite.engine.messages.insertion import PreparedEnqueue
 from mqlite.engine.sizes import metadata_length
@@ -57,7 +58,7 @@ SELECT_CALL_IDS: Final = Sql.no_lock(
 
 
 def enqueue(
-    jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0, inherited_names: Sequence[str] = ()
+    jobs: Sequence[OutJob], max_bytes: int, call_id: int = 0, check: PropertyCheck | None = None
 ) -> Operation[list[Job]]:
     """Returns an operation that enqueues the jobs in one transaction. For each job, the result has
     the new job, or the stored job that it duplicates.
@@ -69,7 +70,7 @@ def enqueue(
     The operation raises InvalidArgument, MessageTooLarge, NotFound or GroupRequired.
     """
     call_id = markers.INDEXED_SIGN * min(abs(call_id or new_call_id()), MAX_INT64)
-    create_steps = partial(_enqueue, jobs, max_bytes, call_id, inherited_names)
+    create_steps = partial(_enqueue, jobs, max_bytes, call_id, check)
     if (
         len(jobs) != 1
         or (job := jobs[0]).unique
@@ -99,7 +100,7 @@ def estimate_bytes(jobs: Sequence[OutJob]) -> int:
 
 
 def _enqueue(
-    jobs: Sequence[OutJob], max_bytes: int, call_id: int, inherited_names: Sequence[str]
+    jobs: Sequence[OutJob], max_bytes: int, call_id: int, check: PropertyCheck | None
 ) -> OperationSteps[list[Job]]:
     check_jobs(jobs, max_bytes)
     now: int = yield GET_TIME
@@ -133,9 +134,7 @@ def _enqueue(
     queues: dict[str, Queue] = {}
     for name in dict.fromkeys(job.queue for job in jobs_with_new_ids):
         queues[name] = yield from require_queue(name)
-    deduplicated = yield from unique_jobs.deduplicate_jobs(
-        jobs_with_new_ids, queues, now, inherited_names
-    )
+    deduplicated = yield from unique_jobs.deduplicate_jobs(jobs_with_new_ids, queues, now, check)
     yield from insert_jobs(deduplicated.new_jobs, queues, now, call_id)
     if any(job.on_cancel for job in jobs):
         new_ids = {job.id for job in deduplicated.new_jobs}

@@ -9,7 +9,7 @@ debounced duplicate is merged into its original instead of being ignored.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -21,7 +21,23 @@ from mqlite.engine.jobs.key_holders import KeyHolderLookup
 from mqlite.engine.jobs.unique_keys import KeyHolder, UniqueKey, key_with_job_id
 from mqlite.engine.state.jobs import job_properties
 from mqlite.engine.steps import OperationSteps
+from mqlite.runtime.quoting import quote_name
 from mqlite.types.jobs import OutJob
+
+
+class PropertyCheck(NamedTuple):
+    """Compares each duplicate with its original in the inherited properties `names`."""
+
+    names: Sequence[str]
+    report: Callable[[str, str], None]
+    """Gets the task and a description of each difference that no pause makes worth a warning. Most
+    are harmless, such as two request ids."""
+
+
+class _Difference(NamedTuple):
+    duplicate: OutJob
+    name: str
+    original_value: str | None
 
 
 class DeduplicatedJobs(NamedTuple):
@@ -39,14 +55,14 @@ class DeduplicatedJobs(NamedTuple):
     cannot be merged into A, so B is inserted. A retry of A could then overwrite B's work.
     """
     warnings: dict[str, str]
-    """By the id of each duplicate that differs from its original in an inherited property."""
+    """By the id of each duplicate that differs from its original in a property that is paused."""
 
 
 def deduplicate_jobs(
     jobs: Sequence[OutJob],
     queues: Mapping[str, Queue],
     now: int,
-    inherited_names: Sequence[str] = (),
+    check: PropertyCheck | None = None,
 ) -> OperationSteps[DeduplicatedJobs]:
     """Separates new jobs from duplicates, and merges debounced duplicates into their originals. The
     ids of `jobs` must all be new to the database."""
@@ -98,7 +114,7 @@ def deduplicate_jobs(
             yield CountMessageEvent("deduplicated", queues[job.queue].id)
     # This comes before the merge, which replaces the properties of a debounced original.
     warnings = yield from _compare_properties(
-        jobs, original_id_by_duplicate_id, original_seqs, inherited_names
+        jobs, original_id_by_duplicate_id, original_seqs, check
     )
     yield from debouncing.merge_into_stored_jobs(
         last_debounced_duplicates, holders.payload_id_by_unstarted_seq, now
@@ -116,24 +132,43 @@ def _compare_properties(
     jobs: Sequence[OutJob],
     original_ids: Mapping[str, str],
     stored_seqs: set[int],
-    names: Sequence[str],
+    check: PropertyCheck | None,
 ) -> OperationSteps[dict[str, str]]:
-    """Returns warnings by duplicate id. They contain no values, which may be another tenant's."""
-    if not (names and original_ids):
+    """Returns warnings by duplicate id, and reports the other differences. No text contains a value,
+    which may be another tenant's."""
+    if not (check and original_ids):
         return {}
     properties = {job.id: job.message.properties for job in jobs}
     if stored_seqs:
         properties |= yield from job_properties.read_from_messages(stored_seqs)
-    compared, warnings = set(names), {}
-    for job in jobs:
-        original = properties.get(original_ids.get(job.id, ""))
-        if original is None:
-            continue
-        differing = {name for name, _ in original.items() ^ job.message.properties.items()}
-        if name := min(differing & compared, default=""):
-            warnings[job.id] = (
-                f"calls that differ in the property {name!r} share one unique job of"
-                f" {job.message.subject or job.queue!r}, so pausing or erasing one value affects them all;"
-                f" put the value in the unique key, or enqueue with using(properties={{{name!r}: None}})"
-            )
+    differences = [
+        _Difference(job, name, original.get(name))
+        for job in jobs
+        if (original := properties.get(original_ids.get(job.id, ""))) is not None
+        for name in sorted(_differing_names(original, job).intersection(check.names))
+    ]
+    paused = yield from job_properties.find_paused(
+        {(name, value) for _, name, value in differences if value is not None}
+    )
+    warnings: dict[str, str] = {}
+    for job, name, value in differences:
+        if (name, value) in paused:
+            effect = "and the stored job's value is paused"
+            warnings.setdefault(job.id, _describe_shared_job(job, name, effect))
+    for job, name, _ in differences:
+        if job.id not in warnings:
+            effect = "so pausing or erasing one value affects them all"
+            check.report(job.message.subject or job.queue, _describe_shared_job(job, name, effect))
     return warnings
+
+
+def _differing_names(original: Mapping[str, str], duplicate: OutJob) -> set[str]:
+    return {name for name, _ in original.items() ^ duplicate.message.properties.items()}
+
+
+def _describe_shared_job(job: OutJob, name: str, effect: str) -> str:
+    name, task = quote_name(name), quote_name(job.message.subject or job.queue)
+    return (
+        f"calls that differ in the property {name} share one unique job of {task}, {effect};"
+        f" put the value in the unique key, or enqueue with using(properties={{{name}: None}})"
+    )

@@ -69,6 +69,9 @@ SELECT_TO_COPY: Final = Sql.no_lock(f"""
 SET_SHOWN: Final = Sql.write(
     "UPDATE mqlite_job_properties SET properties = ? WHERE seq = ? AND properties <> ''"
 )
+SELECT_PAUSED: Final = Sql.no_lock(
+    f"SELECT digest FROM mqlite_paused_properties WHERE {in_list('digest')}"
+)
 SELECT_WITH_OWNERS: Final = Sql.no_lock("""
     SELECT own.seq, own.job_id, (SELECT j.seq FROM mqlite_jobs AS j WHERE j.seq = own.seq)
       FROM mqlite_job_properties AS own WHERE own.seq > ? ORDER BY own.seq LIMIT ?
@@ -141,6 +144,15 @@ def read_from_messages(seqs: Iterable[int]) -> OperationSteps[dict[str, dict[str
     """Returns the properties, hidden or not, of those jobs that still have a message, by job id."""
     rows = yield Statement(SELECT_TO_COPY, (json.dumps([*seqs]),))
     return {job_id: decode(stored) for _, job_id, _, _, stored in rows if stored is not None}
+
+
+def find_paused(pairs: Iterable[tuple[str, str]]) -> OperationSteps[set[tuple[str, str]]]:
+    """Returns those of the pairs of a property's name and value that are paused."""
+    pair_by_digest = {digests({name: value})[0]: (name, value) for name, value in pairs}
+    if not pair_by_digest:
+        return set()
+    rows = yield Statement(SELECT_PAUSED, (json.dumps([*pair_by_digest]),))
+    return {pair_by_digest[digest] for (digest,) in rows}
 
 
 def find_unknown_digests(job_id: str, known: Mapping[str, str]) -> OperationSteps[set[str]]:
