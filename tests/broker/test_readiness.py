@@ -10,7 +10,7 @@ import mqlite
 from broker.support import Api
 from support import libsql, postgres
 from support.patience import eventually
-from support.pooler import pooler
+from support.pooler import only_session_taken, pooler
 from support.relay import Relay
 
 pytestmark = pytest.mark.realtime
@@ -50,11 +50,22 @@ def test_a_silent_postgresql_is_not_ready_until_it_is_back(has_receiver):
         eventually(lambda: probe() == 200)
 
 
-def test_a_pooler_without_its_server_is_not_ready():
-    with pooler() as url, broker(f"{url}schema=readiness") as probe:
-        with postgres.frozen():
+def test_a_pooler_whose_server_has_stopped_is_not_ready():
+    with pooler(server_login_retry=1) as url, broker(f"{url}schema=readiness") as probe:
+        with postgres.stopped():
             expect_outage(probe)
+            assert {time.sleep(0.02) or probe() for _ in range(200)} == {503}
         eventually(lambda: probe() == 200)
+
+
+@pytest.mark.parametrize("query_wait_timeout", [120, 2])
+def test_a_full_pooler_stays_ready(query_wait_timeout):
+    with (
+        pooler(1, query_wait_timeout=query_wait_timeout) as url,
+        broker(f"{url}schema=readiness") as probe,
+        only_session_taken(url),
+    ):
+        expect_to_stay_ready(probe)
 
 
 def test_a_stopped_libsql_is_not_ready_until_it_is_back(tmp_path):

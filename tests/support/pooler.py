@@ -34,7 +34,7 @@ min_pool_size = {minimum}
 
 
 @contextmanager
-def pooler(size: int = 20) -> Iterator[str]:
+def pooler(size: int = 20, **changes: object) -> Iterator[str]:
     """The URL of the test server through PgBouncer, which gives each transaction another session."""
     server = postgres.folder()
     port = free_port()
@@ -47,11 +47,20 @@ def pooler(size: int = 20) -> Iterator[str]:
             _SETTINGS.format(
                 server=server, port=port, folder=folder, size=size, minimum=min(size, 4)
             )
+            + "".join(f"{name} = {value}\n" for name, value in changes.items())
         )
         # It does not run as root, and the server's socket belongs to the server's user.
         user = ["-u", server.owner()] if os.geteuid() == 0 else []
         with _running([program("pgbouncer"), "-q", *user, str(settings)], port) as url:
             yield url
+
+
+@contextmanager
+def only_session_taken(url: str) -> Iterator[None]:
+    """Keeps a pooler of size 1 full until the block ends."""
+    with psycopg.connect(url) as connection:
+        connection.execute("SELECT 1")
+        yield
 
 
 @contextmanager

@@ -2,16 +2,18 @@
 
 import asyncio
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext
 from time import monotonic
 
 import psycopg
 import pytest
 
 import mqlite
+from mqlite.stores.postgres.location import parse_location
 from receiver.test_background import subscribed
 from support import postgres
-from support.patience import eventually
+from support.patience import PATIENCE_S, eventually
+from support.pooler import only_session_taken, pooler
 from support.relay import Relay
 
 pytestmark = pytest.mark.realtime
@@ -88,12 +90,64 @@ def test_a_locked_table_still_gets_the_last_outcome():
         assert mq.stats("billing").total == 0
 
 
-def test_a_restarting_server_still_gets_the_last_outcome():
+@contextmanager
+def through_pooler(url, **settings):
+    """Yields the URL of a pooler with one session, and that of the queue behind it."""
+    with pooler(1, **settings) as pooled:
+        yield pooled, f"{pooled}schema={parse_location(url).schema}"
+
+
+@pytest.mark.parametrize(
+    ("is_async", "query_wait_timeout"), [(False, 120), (True, 120), (False, 2)]
+)
+def test_a_full_pooler_still_gets_every_outcome_and_buffered_publish(is_async, query_wait_timeout):
+    def handle(message):
+        handled.append(message.seq_number)
+        assert is_full.wait(PATIENCE_S)
+
+    def fill_the_pool():
+        eventually(lambda: len(handled) == 40)
+        crowd.enter_context(only_session_taken(pooled))
+        end_of_crowd.start()
+        is_full.set()
+
+    def serve():
+        with mqlite.open(pooled_queue) as mq, workers.background(mq):
+            fill_the_pool()
+            mq.publish_batch("audit", ["stopping"] * 100, wait=False)
+
+    async def serve_async():
+        app = mqlite.App(pooled_queue)
+        async with app.amq, workers.background(app.amq):
+            await asyncio.to_thread(fill_the_pool)
+            await app.amq.publish_batch("audit", ["stopping"] * 100, wait=False)
+
+    url, handled, is_full = postgres.fresh_schema(), [], threading.Event()
+    workers = subscribed(handle, concurrency=40)
+    with (
+        mqlite.open(url) as direct,
+        through_pooler(url, query_wait_timeout=query_wait_timeout) as (pooled, pooled_queue),
+        ExitStack() as crowd,
+    ):
+        end_of_crowd = threading.Timer(14, crowd.close)  # That outlasts a whole check.
+        workers.prepare(direct)
+        direct.subscribe("audit", "log")
+        direct.publish_batch("orders", ["placed"] * 40)
+        asyncio.run(serve_async()) if is_async else serve()
+        left, logged = direct.stats("billing").total, direct.stats("log").total
+        end_of_crowd.join()
+    assert (len(handled), left, logged) == (40, 0, 100)
+
+
+@pytest.mark.parametrize("is_pooled", [False, True])
+def test_a_restarting_server_still_gets_the_last_outcome(is_pooled):
     def restart(_):
         outage.enter_context(postgres.stopped())
         end_of_outage.start()
 
-    with mqlite.open(postgres.fresh_schema()) as mq, ExitStack() as outage:
+    url = postgres.fresh_schema()
+    way = through_pooler(url, server_login_retry=1) if is_pooled else nullcontext((url, url))
+    with way as (_, url), mqlite.open(url) as mq, ExitStack() as outage:
         end_of_outage = threading.Timer(10, outage.close)
         workers = subscribed(restart)
         workers.prepare(mq)

@@ -104,7 +104,6 @@ def connect(location: PostgresLocation, timeout: float | None = None) -> Connect
     info = connection.info
     connection.address = info.hostaddr or info.host, str(info.port)
     connection.opened_at = monotonic()
-    connection.history = location.history
     location.history.record_success(connection.address)
     return connection
 
@@ -157,6 +156,7 @@ def _open(location: PostgresLocation, timeout: float | None) -> WatchedConnectio
     # Tracing tools wrap the connection in a proxy, or replace its cursor class. Undo both, or they
     # would record every poll of an idle queue.
     connection: WatchedConnection = strip_tracing_proxies(opened)
+    connection.history = location.history
     connection.cursor_factory = _PrimaryCursor
     connection.isolation_level = IsolationLevel.READ_COMMITTED
     return connection

@@ -23,7 +23,8 @@ class HostHistory:
         self.found_busy_at = 0.0
         """When a server was last found running a slow statement, or at its connection limit."""
         self.held_back_at = 0.0
-        """When a pooler that had accepted a login was last found holding back its statement."""
+        """When a pooler that had accepted a login was last found holding back its statement, as a
+        full pooler does. It is reset if the pooler then reports another cause."""
         self.refused_at = 0.0
         """When connecting last failed at once, or the other side ended a call's connection. Both
         happen while a server restarts."""
@@ -32,13 +33,8 @@ class HostHistory:
 
     @property
     def seen_at(self) -> float:
-        """When a server last responded, or was found busy.
-
-        A pooler holds back statements while it is full, but also until it finds that its server has
-        stopped. So a held statement counts only if no refusal has followed it.
-        """
-        held_back_at = self.held_back_at if self.held_back_at > self.refused_at else 0.0
-        return max(self.responded_at, self.found_busy_at, held_back_at)
+        """When a server last responded, or was found busy."""
+        return max(self.responded_at, self.found_busy_at, self.held_back_at)
 
     def record_success(self, address: Address) -> None:
         self._last_working = address

@@ -3,6 +3,9 @@
 That happens, for example, if the connection leads to a proxy whose server is gone. A plain timeout
 would also cut off long statements. So after a period of silence we *check* the server: we open a
 second connection, and ask whether the statement is still running. If it is, we keep waiting.
+
+A full pooler accepts the check's login, and then holds back its statement too. The server then
+counts as busy, although a frozen server behind a pooler looks the same.
 """
 
 from __future__ import annotations
@@ -35,6 +38,9 @@ _CLOSE_CHECK_TIMEOUT_S: Final = 2.0
 _MAX_INCONCLUSIVE_S: Final = 600.0
 """The call fails if the checks cannot learn the statement's state for this long. The time is long,
 because a server that refuses the check's login may still be running the call."""
+_POOL_TIMEOUT_TEXT: Final = "query_wait_timeout"
+"""PgBouncer's error for a statement that it has held back for too long. All its errors have the same
+SQLSTATE."""
 _REPORTS_TIMEOUTS: Final = [*map(int, re.findall(r"\d+", psycopg.__version__))] >= [3, 2, 11]
 """Earlier versions of psycopg report a socket as ready even if their wait has timed out."""
 
@@ -93,6 +99,7 @@ class WatchedConnection(psycopg.Connection[Row]):
     """Whether the whole session has that setting; see `jit.py`."""
     check_timeout_s = 0.0
     """How long a check connection waits for a response."""
+    was_closed_for_silence = False
     history: HostHistory
     address: Address
     opened_at: float
@@ -116,7 +123,17 @@ class WatchedConnection(psycopg.Connection[Row]):
         except psycopg.Error as error:
             if self.closed:
                 mark_connection_lost(error)
+                if not self.was_closed_for_silence:
+                    self._record_disconnect(error)
             raise
+
+    def _record_disconnect(self, error: psycopg.Error) -> None:
+        self.history.refused_at = monotonic()
+        if _POOL_TIMEOUT_TEXT in str(error):
+            self.history.held_back_at = monotonic()
+        elif error.sqlstate:
+            # A pooler also holds back statements until it finds that its server has stopped.
+            self.history.held_back_at = 0.0
 
     def _watched(self, gen: Generator[Any, Any, T]) -> Generator[Any, Any, T]:
         """Wraps psycopg's I/O generator, to notice silence.
@@ -125,19 +142,21 @@ class WatchedConnection(psycopg.Connection[Row]):
         whether the socket is ready. A false value means that the server is still silent.
         """
         silence: _Silence | None = None
+        has_response = False  # Some of psycopg's calls only send, and some do no I/O at all.
         try:
             wait_request = next(gen)
             while True:
                 ready = yield wait_request
                 if ready and (_REPORTS_TIMEOUTS or self._is_ready_for(wait_request)):
                     silence = None
+                    has_response = has_response or bool(ready & selectors.EVENT_READ)
                 elif silence is None:
                     silence = _Silence(self)
                 else:
                     silence.on_still_silent()
                 wait_request = gen.send(ready)
         except StopIteration as end:
-            if self.open_check_connection and not self.closed:
+            if has_response and not self.closed:
                 self.history.responded_at = monotonic()
             result: T = end.value
             return result
@@ -173,10 +192,14 @@ class _Silence:
         """
         if self._reason_to_give_up is not None:
             self._give_up(self._reason_to_give_up)
+        is_check_connection = self._connection.open_check_connection is None
+        if is_check_connection:
+            # A shutdown waits less long than a check does, so it needs this fact immediately.
+            self._connection.history.held_back_at = monotonic()
         if (started := monotonic()) < self._next_check_at:
             return
-        if self._connection.open_check_connection is None:
-            # This is itself a check connection. Make its call fail, without opening a third one.
+        if is_check_connection:
+            # Make the check fail, without opening a third connection.
             self._reason_to_give_up = _Finding.NOT_RUNNING
             return
         finding = self._check_server()
@@ -234,6 +257,7 @@ class _Silence:
                 checker.execute(_END_SESSION, (pid, application_name))
         if connection.open_check_connection is not None:
             connection.history.record_silence(connection.address)
+        connection.was_closed_for_silence = True
         connection.pgconn.finish()
         seconds = monotonic() - self._began
         raise psycopg.OperationalError(f"no response for {seconds:.0f} s, and {reason.value}")
