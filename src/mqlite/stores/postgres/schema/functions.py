@@ -6,10 +6,14 @@ replaced whenever its source in the database differs from this version's.
 
 from __future__ import annotations
 
+import logging
 from typing import Final, NamedTuple
+
+import psycopg
 
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.notifications.channels import common_channel
+from mqlite.stores.postgres.schema import function_settings
 from mqlite.stores.postgres.schema.send_function_source import (
     CHANNEL_PLACEHOLDER,
     OPTIONAL_ARGUMENTS,
@@ -17,6 +21,8 @@ from mqlite.stores.postgres.schema.send_function_source import (
     SEND_TEXT_SOURCE,
 )
 from mqlite.stores.postgres.statements import qualify_tables
+
+_log: Final = logging.getLogger("mqlite")
 
 
 class _SendOverload(NamedTuple):
@@ -50,7 +56,22 @@ def are_up_to_date(connection: Connection, schema: str) -> bool:
 
 
 def install(connection: Connection, schema: str) -> None:
-    """Creates or replaces all overloads."""
+    """Creates or replaces all overloads, with the settings that an administrator has given them.
+    If this role cannot restore one of those, it leaves the installed overloads, and logs that."""
+    earlier_settings = function_settings.read(connection, schema)
+    with connection.transaction():
+        _create_or_replace(connection, schema)
+        if refused := function_settings.restore(connection, schema, earlier_settings):
+            _log.warning(
+                "mqlite_send in the schema %s was not updated, because this role cannot set %s: run"
+                " `mqlite migrate` as a role that can, or reset the setting",
+                schema,
+                " or ".join(dict.fromkeys(refused)),
+            )
+            raise psycopg.Rollback
+
+
+def _create_or_replace(connection: Connection, schema: str) -> None:
     optional = ", ".join(
         f"{name} {declaration}" for name, declaration in OPTIONAL_ARGUMENTS.items()
     )

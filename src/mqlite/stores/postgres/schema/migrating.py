@@ -32,7 +32,13 @@ from mqlite.stores.postgres import settings
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.location import PostgresLocation
 from mqlite.stores.postgres.locking import blockers, catalog_lock, exclusive_tries
-from mqlite.stores.postgres.schema import content_statistics, functions, indexes, privileges
+from mqlite.stores.postgres.schema import (
+    content_statistics,
+    function_settings,
+    functions,
+    indexes,
+    privileges,
+)
 from mqlite.stores.postgres.schema.triggers import TRIGGERS_BY_MIGRATION
 from mqlite.stores.postgres.statements import qualify_tables
 from mqlite.stores.postgres.translation import number_parameters, translate_schema
@@ -201,14 +207,7 @@ def _apply_missing(
     with privileges.inherited_by_new_objects(connection, location.schema):
         connection.execute(_CREATE_LEDGER_AND_CATALOG + translate_schema(CREATE_ADDITIONS_TABLE))
         _lock_out_writers(connection, ledger, wait_ms)
-        for migration in ledger.pending:
-            script = (
-                indexes.script_without_builds(migration) if ledger.applied else migration.script
-            )
-            triggers = TRIGGERS_BY_MIGRATION.get(migration.name, "")
-            connection.execute(translate_schema(script) + triggers)
-            insert, row = migration.ledger_insert(now)
-            connection.execute(number_parameters(insert), row)
+        _run_migrations(connection, location, ledger, now)
         if not ledger.applied:
             connection.execute(_TUNE_BUSY_TABLES)
             content_statistics.turn_off(connection, location.schema)
@@ -217,6 +216,25 @@ def _apply_missing(
         if not functions.are_up_to_date(connection, location.schema):
             functions.install(connection, location.schema)
     return ledger.pending
+
+
+def _run_migrations(
+    connection: Connection, location: PostgresLocation, ledger: Ledger, now: int
+) -> None:
+    earlier_settings = function_settings.read(connection, location.schema)
+    for migration in ledger.pending:
+        script = indexes.script_without_builds(migration) if ledger.applied else migration.script
+        triggers = TRIGGERS_BY_MIGRATION.get(migration.name, "")
+        connection.execute(translate_schema(script) + triggers)
+        insert, row = migration.ledger_insert(now)
+        connection.execute(number_parameters(insert), row)
+    # Unlike `mqlite_send`, a trigger's function cannot stay as it was, because its migration needs it.
+    for setting in function_settings.restore(connection, location.schema, earlier_settings):
+        _log.warning(
+            "the upgrade of %s has reset the setting %s: set it again with ALTER FUNCTION",
+            location,
+            setting,
+        )
 
 
 def _wait_for_other_migrations(connection: Connection, location: PostgresLocation) -> None:
