@@ -1,5 +1,8 @@
 """A worker cancels the scheduled message of a revoked task, and reports it as Celery does."""
 
+import signal
+import time
+
 import pytest
 from celery import chord
 from celery.exceptions import ChordError
@@ -29,6 +32,21 @@ mqlite.Embedded.cancel = cancel
 def revoked(request, **_):
     print(f"signal for {request.id} {request.args} on {threading.current_thread().name}")
 """
+SLOW_SEARCH = """
+import time, mqlite
+
+def peek(self, queue, *, original=mqlite.Embedded.peek, **options):
+    page = original(self, queue, **options)
+    if queue == "celery" and options.get("state") == "scheduled" and options["max_messages"] > 1:
+        if not options["from_seq"]:
+            time.sleep(1.5)
+            print("a full search")
+        print("<read>" * len(page))
+    return page
+
+mqlite.Embedded.peek = peek
+"""
+"""Makes a full search so slow that its pause outlasts a test, and logs what each search reads."""
 
 
 def tomorrow(site, name, **stamps):
@@ -113,3 +131,67 @@ def test_a_revocation_outlasts_an_outage_and_a_lost_response(make_site):
     until(lambda: "signal for a [1, 2] on MainThread" in site.log())
     assert waiting(site) == []
     assert site.log().count("cannot cancel revoked tasks") == 1
+
+
+def pausing_worker(site, *arguments):
+    """Returns a worker that has finished a full search."""
+    (site.folder / "slow_search.py").write_text(SLOW_SEARCH)
+    worker = site.worker("--include", "slow_search", *arguments)
+    first = tomorrow(site, "first").delay()
+    first.revoke()
+    until(lambda: "Discarding revoked task: add[first]" in site.log())
+    return worker
+
+
+def test_revocations_of_other_tasks_do_not_reread_the_scheduled_ones(make_site):
+    site = make_site()
+    site.mq.create_queue("celery")
+    site.mq.send_batch("celery", [mqlite.message("reminder")] * 1000, delay="24h")
+    pausing_worker(site, "-P", "solo")
+    for number in range(200):
+        site.app.control.revoke(f"finished {number}")
+        time.sleep(0.05)
+    tomorrow(site, "last").delay().revoke()
+    until(lambda: "Discarding revoked task: add[last]" in site.log())
+    assert (site.log().count("a full search"), site.log().count("<read>")) == (1, 1002)
+
+
+def test_a_task_that_is_due_during_the_pause_is_canceled_before(make_site):
+    """Once it is due, it could go to a worker that has missed the revocation."""
+    site = make_site()
+    tomorrow(site, "by id").set(countdown=70).delay()
+    tomorrow(site, "by stamp", order="7").set(countdown=70).delay()
+    tomorrow(site, "kept", order="8").set(countdown=70).delay()
+    pausing_worker(site, "-P", "solo")
+    tomorrow(site, "new").set(countdown=70).delay()
+    site.app.control.revoke(["by id", "new"])
+    site.app.control.revoke_by_stamped_headers({"order": "7"})
+    until(lambda: waiting(site) == ["kept"] and site.log().count("Discarding revoked task") == 4)
+    assert site.log().count("a full search") == 1
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGQUIT], ids=["warm", "cold"])
+def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop, pool):
+    site = make_site()
+    reminders = [tomorrow(site, f"reminder {number}").delay() for number in range(100)]
+    worker = pausing_worker(site, "-P", pool)
+    for reminder in reminders[1:]:
+        reminder.revoke()
+    site.app.control.broadcast("ping", **CONFIRMED)
+    assert site.mq.stats("celery").total == 100
+    worker.send_signal(stop)
+    worker.wait(PATIENCE_S)
+    assert waiting(site) == ["reminder 0"]
+    assert site.log().count("Discarding revoked task: add[reminder") == 99
+
+
+def test_the_pause_ends_before_celery_forgets_a_revocation(make_site):
+    site = make_site()
+    (site.folder / "forgetful.py").write_text(
+        "from celery.worker import state; state.REVOKE_EXPIRES = 20"
+    )
+    reminder = tomorrow(site, "reminder").delay()
+    pausing_worker(site, "-P", "solo", "--include", "slow_search,forgetful")
+    reminder.revoke()
+    until(lambda: not waiting(site))

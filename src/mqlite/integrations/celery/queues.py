@@ -128,9 +128,8 @@ class QueueAdmin:
             return any(message.subject for message in self.peek_all(name))
         return False
 
-    def peek_all(self, name: str, **criteria: Any) -> Iterator[MessageData]:
+    def peek_all(self, name: str, from_seq: int = 0, **criteria: Any) -> Iterator[MessageData]:
         """Yields the queue's messages that match the `criteria` of `mq.peek`, page by page."""
-        from_seq = 0
         while True:
             page = self._database.mq.peek(
                 name,

@@ -5,9 +5,13 @@ database until it is due, and by then the workers may have forgotten the revocat
 searches its queues for such tasks. The worker whose cancel succeeds reports the task. Making the
 message due instead would hand it to any worker, even one that has missed the revocation.
 
-No index has a task's id or stamps, so a search reads all scheduled messages. It therefore runs in
-a thread, and serves all revocations so far. The reports run on the consumer's thread, because
-Celery's event buffer and the application's signal handlers expect that.
+No index has a task's id or stamps, so a *full search* reads all scheduled messages. It therefore
+runs in a thread, serves all revocations so far, and is followed by a long pause. A task must not
+become due unnoticed during that pause. So a revocation then starts a *quick search*, which covers
+only the tasks that are new or due soon, and leaves the others to the next full search.
+
+The reports run on the consumer's thread, because Celery's event buffer and the application's signal
+handlers expect that.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import wraps
+from math import inf
 from time import monotonic, sleep
 from typing import Any, Final
 
@@ -30,24 +35,31 @@ from celery.worker.control import Panel
 from mqlite.errors import NotFound, OutcomeUnknown
 from mqlite.integrations.celery import envelope
 from mqlite.integrations.celery.database import SharedDatabase, is_transient, logger
-from mqlite.integrations.celery.queues import QueueAdmin
+from mqlite.integrations.celery.scheduled_tasks import ScheduledTask, ScheduledTaskReader
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.types.limits import MAX_PEEK_MESSAGES
 from mqlite.types.messages import MessageData
 
 _COMMANDS: Final = ("revoke", "terminate", "revoke_by_stamped_headers", "hello")
 """The commands that bring revocations. With `hello`, a starting worker shares those that it knows."""
-_MIN_PAUSE_S: Final = 0.5
-_MAX_PAUSE_S: Final = 10.0
-_PAUSE_FACTOR: Final = 3
-"""The thread pauses this many times as long as its search took, while new revocations collect."""
+_PAUSE_FACTOR: Final = 50
+"""The pause after a full search is this many times as long as the search took, without its cancels."""
+_MAX_PAUSE_SHARE: Final = 0.1
+"""The longest pause, as a share of the time for which Celery remembers a revocation."""
+_MAX_PAUSE_S: Final = 1080.0
+"""The longest pause if Celery remembers revocations forever, or longer than by default."""
+_MIN_GAP_S: Final = 0.5
+_MAX_GAP_S: Final = 10.0
+_GAP_FACTOR: Final = 3
+"""After any search, even a quick or failed one, the thread waits this many times as long."""
 _MIN_REPEAT_S: Final = 5.0
 _REPEAT_FACTOR: Final = 100
-"""The same for a search without a new revocation. It finds the tasks that were scheduled after they
-were revoked, such as the retry of a task that was running."""
+"""Like `_PAUSE_FACTOR`, for a search without a new revocation. It finds the tasks that were scheduled
+after they were revoked, such as the retry of a task that was running."""
 _MAX_REPORT_LAG: Final = 10
 """While more reports are waiting, the thread pauses after each cancel for as long as that took."""
 _SHUTDOWN_TIMEOUT_S: Final = 10.0
+"""A shutdown gives up on a search that has made no progress for this long."""
 
 
 def search_after_commands() -> None:
@@ -80,11 +92,14 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         self._task_consumer: Any = None
         """kombu's consumer of the task queues. Celery drops its own reference while it reconnects."""
         self._requests: deque[set[str]] = deque()
-        """The ids of each revocation that awaits a complete search. Celery may forget them first."""
+        """The ids of each revocation that awaits a full search. Celery may forget them first."""
         self._unreported: deque[MessageData] = deque()
         self._unconfirmed: tuple[str, MessageData] | None = None
         """The queue and message of a cancel whose response was lost."""
         self._repeat_until = 0.0
+        self._paused_until = 0.0
+        self._full_search_s = 0.0
+        self._progress_at = 0.0
         self._wakeup = threading.Event()
         self._closing = threading.Event()
         self._is_closed = False
@@ -105,6 +120,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         self._repeat_until = monotonic() + worker_state.REVOKE_EXPIRES
         self._wakeup.set()
         if self._thread is None and self._task_consumer is not None:
+            self._reader = ScheduledTaskReader(self._database)
             self._thread = new_daemon_thread(self._run, "mqlite celery revocations")
             self._thread.start()
 
@@ -114,9 +130,11 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             return
         self._closing.set()
         self._wakeup.set()
-        self._thread.join(_SHUTDOWN_TIMEOUT_S)
+        self._progress_at = monotonic()
+        while self._thread.is_alive() and monotonic() - self._progress_at < _SHUTDOWN_TIMEOUT_S:
+            self._thread.join(_MIN_GAP_S)
         self._is_closed = True
-        self._thread.join(_MIN_PAUSE_S)  # for a cancel that is in progress
+        self._thread.join(_MIN_GAP_S)  # for a cancel that is in progress
         self._report_canceled()
         if consumer.event_dispatcher is not None:
             consumer.event_dispatcher.flush()
@@ -131,47 +149,74 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             self._wakeup.clear()
             is_last_try, started = self._closing.is_set(), monotonic()
             try:
-                self._search()
+                if is_last_try or started >= self._paused_until:
+                    self._search_all()
+                else:
+                    requests = self._requests.copy()
+                    self._search(self._reader.read_urgent(self._queue_names()), requests)
                 is_failing = False
             except Exception as error:
                 if not is_failing:
                     logger.warning("cannot cancel revoked tasks; retrying: %s", error)
                 is_failing = True
-            duration_s = monotonic() - started
-            self._closing.wait(min(max(_PAUSE_FACTOR * duration_s, _MIN_PAUSE_S), _MAX_PAUSE_S))
+            gap_s = _GAP_FACTOR * (monotonic() - started)
+            self._closing.wait(min(max(gap_s, _MIN_GAP_S), _MAX_GAP_S))
             if self._unreported:
                 self._consumer.call_soon(self._report_canceled)
-            if self._closing.is_set() or is_failing:
-                continue
-            repeats = self._unreported or monotonic() < self._repeat_until
-            self._wakeup.wait(max(_REPEAT_FACTOR * duration_s, _MIN_REPEAT_S) if repeats else None)
+            if not (self._closing.is_set() or is_failing):
+                self._wakeup.wait(self._seconds_until_full_search())
 
-    def _search(self) -> None:
-        if self._unconfirmed is not None:
-            self._cancel(*self._unconfirmed)
+    def _seconds_until_full_search(self) -> float | None:
+        """Returns None if only a new revocation can make a search necessary."""
+        if self._requests:
+            return max(self._paused_until - monotonic(), 0)
+        if self._unreported or monotonic() < self._repeat_until:
+            return max(_REPEAT_FACTOR * self._full_search_s, _MIN_REPEAT_S)
+        return None
+
+    def _queue_names(self) -> list[str]:
+        return [queue.name for queue in self._task_consumer.queues]
+
+    def _search_all(self) -> None:
         requests = self._requests.copy()
-        task_ids = set[str]().union(*requests)
-        admin = self._database.get_or_create_service(QueueAdmin)
-        for queue in self._task_consumer.queues:
-            with suppress(NotFound):  # The queue was deleted.
-                for count, message in enumerate(admin.peek_all(queue.name, state="scheduled"), 1):
-                    if self._is_closed:
-                        return
-                    if _is_revoked(message, task_ids):
-                        self._read_and_cancel(queue.name, message.seq_number)
-                    if count % MAX_PEEK_MESSAGES == 0:
-                        if self._closing.is_set() and not requests:
-                            return  # A mere repetition must not delay the shutdown.
-                        sleep(0.001)  # Under gevent, nothing else would let the tasks run.
+        max_pause_s = min(_MAX_PAUSE_SHARE * worker_state.REVOKE_EXPIRES or inf, _MAX_PAUSE_S)
+        tasks = self._reader.read_all(self._queue_names(), _seconds_at_risk(max_pause_s))
+        if (duration_s := self._search(tasks, requests)) is None:
+            return
         for _ in requests:
             self._requests.popleft()
+        pause_s = min(_PAUSE_FACTOR * duration_s, max_pause_s)
+        self._full_search_s, self._paused_until = duration_s, monotonic() + pause_s
+        self._reader.remember_only(_seconds_at_risk(pause_s))
+
+    def _search(self, tasks: Iterable[ScheduledTask], requests: deque[set[str]]) -> float | None:
+        """Cancels the revoked ones among `tasks`. Returns how long that took without the cancels,
+        or None if a shutdown has ended the search."""
+        if self._unconfirmed is not None:
+            self._cancel(*self._unconfirmed)
+        task_ids = set[str]().union(*requests)
+        started, canceling_s = monotonic(), 0.0
+        for count, task in enumerate(tasks, 1):
+            if self._is_closed:
+                return None
+            self._progress_at = monotonic()
+            if _is_revoked(task, task_ids):
+                self._read_and_cancel(task.queue, task.seq_number)
+                self._reader.forget(task)
+                canceling_s += monotonic() - self._progress_at
+            if count % MAX_PEEK_MESSAGES == 0:
+                if self._closing.is_set() and not requests:
+                    return None  # A mere repetition must not delay the shutdown.
+                sleep(0.001)  # Under gevent, nothing else would let the tasks run.
+        return monotonic() - started - canceling_s
 
     def _read_and_cancel(self, queue: str, seq_number: int) -> None:
         """The search omits bodies, but the report needs the task's arguments and chord."""
         mq = self._database.mq
-        for message in mq.peek(queue, state="scheduled", from_seq=seq_number, max_messages=1):
-            if message.seq_number == seq_number:
-                self._cancel(queue, message)
+        with suppress(NotFound):  # The queue was deleted.
+            for message in mq.peek(queue, state="scheduled", from_seq=seq_number, max_messages=1):
+                if message.seq_number == seq_number:
+                    self._cancel(queue, message)
 
     def _cancel(self, queue: str, message: MessageData) -> None:
         started = monotonic()
@@ -189,7 +234,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         # cancels, the worker would start no task until the search has ended.
         self._consumer.call_soon(self._report_canceled, 1)
         if len(self._unreported) > _MAX_REPORT_LAG:
-            self._closing.wait(min(monotonic() - started, _MIN_PAUSE_S))
+            self._closing.wait(min(monotonic() - started, _MIN_GAP_S))
 
     # The consumer's thread
 
@@ -225,19 +270,16 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             request.revoked()
 
 
-def _is_revoked(message: MessageData, task_ids: set[str]) -> bool:
+def _seconds_at_risk(pause_s: float) -> float:
+    """Returns how far ahead a task can become due before the search after this pause reaches it."""
+    return 2 * pause_s + _MAX_GAP_S
+
+
+def _is_revoked(task: ScheduledTask, task_ids: set[str]) -> bool:
     """Decides as Celery's `Request.revoked` does, but without reporting the task."""
-    _, headers, _ = envelope.unpack(message)
-    try:
-        if "task" not in headers:
-            return False
-        if headers["id"] in task_ids or headers["id"] in worker_state.revoked:
-            return True
-        return any(
-            stamp in maybe_list(worker_state.revoked_stamps[name])
-            for name in headers.get("stamped_headers") or ()
-            if name in worker_state.revoked_stamps
-            for stamp in maybe_list(headers["stamps"].get(name)) or ()
-        )
-    except (AttributeError, KeyError, TypeError):  # One malformed task must not end the search.
-        return False
+    if task.id in task_ids or task.id in worker_state.revoked:
+        return True
+    return any(
+        value in (maybe_list(worker_state.revoked_stamps.get(name)) or ())
+        for name, value in task.stamps
+    )

@@ -1,0 +1,84 @@
+"""Reads the scheduled tasks of a worker's queues, for the search in `revocations.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable, Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from celery.utils.functional import maybe_list
+
+from mqlite.errors import NotFound
+from mqlite.integrations.celery import envelope
+from mqlite.integrations.celery.database import SharedDatabase
+from mqlite.integrations.celery.queues import QueueAdmin
+from mqlite.types.messages import MessageData
+
+
+class ScheduledTask(NamedTuple):
+    queue: str
+    seq_number: int
+    due_at_ms: int
+    id: Hashable
+    """None if the message is no task, or a malformed one."""
+    stamps: tuple[tuple[str, Any], ...] = ()
+    """The name and value of each stamp."""
+
+
+class ScheduledTaskReader:
+    """Remembers the tasks that are due soon, so that they can be checked without reading all."""
+
+    def __init__(self, database: SharedDatabase) -> None:
+        self._database = database
+        self._due_soon: dict[tuple[str, int], ScheduledTask] = {}
+        self._soon_until_ms = 0
+        self._next_seq_by_queue: dict[str, int] = {}
+
+    def read_all(self, queues: Iterable[str], soon_s: float) -> Iterator[ScheduledTask]:
+        """Yields every task. From now on, those that are due within `soon_s` are remembered."""
+        self._due_soon, self._next_seq_by_queue = {}, {}
+        self.remember_only(soon_s)
+        return self._read_new(queues)
+
+    def read_urgent(self, queues: Iterable[str]) -> Iterator[ScheduledTask]:
+        """Yields the remembered tasks, and those that were scheduled since the last read."""
+        yield from [*self._due_soon.values()]
+        yield from self._read_new(queues)
+
+    def remember_only(self, soon_s: float) -> None:
+        """Forgets the tasks that are not due within `soon_s`."""
+        self._soon_until_ms = self._database.mq.clock.now() + int(soon_s * 1000)
+        self._due_soon = {
+            key: task
+            for key, task in self._due_soon.items()
+            if task.due_at_ms <= self._soon_until_ms
+        }
+
+    def forget(self, task: ScheduledTask) -> None:
+        self._due_soon.pop((task.queue, task.seq_number), None)
+
+    def _read_new(self, queues: Iterable[str]) -> Iterator[ScheduledTask]:
+        admin = self._database.get_or_create_service(QueueAdmin)
+        for queue in queues:
+            from_seq = self._next_seq_by_queue.get(queue, 0)
+            with suppress(NotFound):  # The queue was deleted.
+                for message in admin.peek_all(queue, from_seq, state="scheduled"):
+                    task = _to_task(queue, message)
+                    if task.due_at_ms <= self._soon_until_ms:
+                        self._due_soon[queue, task.seq_number] = task
+                    yield task
+                    # This follows the yield, so that a search that fails gets the task again.
+                    self._next_seq_by_queue[queue] = task.seq_number + 1
+
+
+def _to_task(queue: str, message: MessageData) -> ScheduledTask:
+    _, headers, _ = envelope.unpack(message)
+    task_id, stamps = None, []
+    try:
+        if "task" in headers and isinstance(headers["id"], Hashable):
+            task_id = headers["id"]
+            for name in headers.get("stamped_headers") or ():
+                stamps += [(name, each) for each in maybe_list(headers["stamps"].get(name)) or ()]
+    except (AttributeError, KeyError, TypeError):
+        pass  # One malformed task must not end the search.
+    return ScheduledTask(queue, message.seq_number, message.visible_at_ms, task_id, (*stamps,))
