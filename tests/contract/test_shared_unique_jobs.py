@@ -3,7 +3,7 @@
 import pytest
 
 import mqlite
-from mqlite.embedded.enqueueing import tasks_with_shared_jobs
+from mqlite.embedded.shared_jobs import tasks_with_shared_jobs
 from mqlite.requests.jobs import Enqueue
 
 
@@ -13,7 +13,9 @@ def forget_logged_tasks():
 
 
 def call(task="index", debounce=None, **properties):
-    return mqlite.job("q", subject=task, unique=repr(task), debounce=debounce, properties=properties)
+    return mqlite.job(
+        "q", subject=task, unique=repr(task), debounce=debounce, properties=properties
+    )
 
 
 def warnings_of(mq, *calls):

@@ -266,11 +266,13 @@ class Cases(SimpleTestCase):
         testing.work(self.mq)
         assert len(self.mq.list_jobs(properties={"tenant": "heir"})) == 3
 
-    def test_a_duplicate_of_another_tenant_warns(self) -> None:
+    def test_a_duplicate_of_a_paused_tenants_job_warns(self) -> None:
         self.configure(INHERIT_PROPERTIES=["tenant"])
         first = job(prompt, 1)
         first.message.properties |= {"tenant": "a"}
         self.mq.enqueue_batch([first])
+        self.mq.pause_property("tenant", "a")
+        self.addCleanup(self.mq.resume_property, "tenant", "a")
         with pytest.warns(UserWarning, match="differ in the property 'tenant'"):
             assert prompt.enqueue(1).id == first.id
 

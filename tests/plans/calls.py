@@ -316,6 +316,8 @@ def pauses(mq, name):
     mq.pause_task(name)
     mq.pause_property("tenant", name)
     mq.enqueue("own", subject=name, properties={"tenant": name})
+    calls = [mqlite.job("own", unique=name, properties={"tenant": each}) for each in (name, "b")]
+    mq.do(jobs.Enqueue(calls, inherited_properties=["tenant"]))
     mq.list_paused_tasks()
     mq.list_paused_properties()
     mq.resume_task(name)

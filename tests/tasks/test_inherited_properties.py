@@ -10,7 +10,7 @@ import pytest
 
 import mqlite
 from mqlite import testing
-from mqlite.embedded.enqueueing import tasks_with_shared_jobs
+from mqlite.embedded.shared_jobs import tasks_with_shared_jobs
 from support import insight
 
 

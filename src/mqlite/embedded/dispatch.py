@@ -13,13 +13,15 @@ from typing import Any, Final, Protocol, TypeVar
 
 from mqlite.embedded import plans, settlements
 from mqlite.embedded.core import OpenDatabase
-from mqlite.embedded.enqueueing import build_enqueue
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.embedded.operator_log import LOGGED_FIELDS, log_request
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.request_tables import build_plan, operation_builders, write_value
 from mqlite.embedded.sending import SendOperationBuilder, SendOrPublish, target_name
+from mqlite.embedded.shared_jobs import log_shared_job
 from mqlite.embedded.watches import watch, watch_async
+from mqlite.engine.jobs import job_enqueueing
+from mqlite.engine.jobs.unique_jobs import PropertyCheck
 from mqlite.engine.messages import deferred_receives, receive
 from mqlite.engine.state import stored_values
 from mqlite.engine.steps import Operation
@@ -128,7 +130,10 @@ def dispatch(
     if type(request) is sending.Send:  # Checked first, for speed.
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
-        enqueue = build_enqueue(request, database.max_message_bytes)
+        check = _property_check(request) if request.inherited_properties else None
+        enqueue = job_enqueueing.enqueue(
+            request.jobs, database.max_message_bytes, request.call_id, check
+        )
         return store.run(enqueue)  # type: ignore[return-value]  # Jobs need no preparation.
     if isinstance(request, receiving.Receive):
         return database.claimer.receive(request, context.long_polls, deliver)
@@ -195,7 +200,10 @@ async def dispatch_async(
     elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
     elif type(request) is jobs.Enqueue:
-        enqueue = build_enqueue(request, database.max_message_bytes)
+        check = _property_check(request) if request.inherited_properties else None
+        enqueue = job_enqueueing.enqueue(
+            request.jobs, database.max_message_bytes, request.call_id, check
+        )
         return await store.run_async(enqueue)
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.long_polls)
@@ -257,7 +265,10 @@ def operation_for_transaction(
         routes = sender.compute_routes(request, target)
         return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
-        enqueue: Operation[Any] = build_enqueue(request, sender.max_message_bytes)
+        check = _property_check(request) if request.inherited_properties else None
+        enqueue: Operation[Any] = job_enqueueing.enqueue(
+            request.jobs, sender.max_message_bytes, request.call_id, check
+        )
         return enqueue
     if isinstance(request, values.SetValue | values.AppendItem):
         return write_value(request, sender.max_message_bytes)
@@ -272,3 +283,7 @@ def operation_for_transaction(
     merges_operations = False  # Work in this transaction cannot be batched with that of others.
     builders = operation_builders(merges_operations, sender.max_result_bytes)
     return builders[type(request)](request)
+
+
+def _property_check(request: jobs.Enqueue) -> PropertyCheck:
+    return PropertyCheck(request.inherited_properties, log_shared_job)

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from mqlite.durations import MAX_MS, to_ms
 from mqlite.embedded import AsyncEmbedded, Embedded
-from mqlite.embedded.enqueueing import tasks_with_shared_jobs
+from mqlite.embedded.shared_jobs import tasks_with_shared_jobs
 from mqlite.errors import InvalidArgument, JobFailed, NotFound
 from mqlite.receiver.execution.attempts import OwnHook
 from mqlite.receiver.frontend.lifecycle_hooks import Hooks
