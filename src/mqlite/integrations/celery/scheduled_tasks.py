@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+import msgspec
 from celery.utils.functional import maybe_list
 
 from mqlite.errors import NotFound
@@ -13,6 +14,19 @@ from mqlite.integrations.celery import envelope
 from mqlite.integrations.celery.database import SharedDatabase
 from mqlite.integrations.celery.queues import QueueAdmin
 from mqlite.types.messages import MessageData
+from mqlite.wire.celery import ENVELOPE_PROPERTY
+
+
+class _UnstampedHeaders(msgspec.Struct):
+    task: str
+    id: str
+    stamped_headers: tuple[()] | None = None
+
+
+_UNSTAMPED_ENVELOPE: Final = msgspec.json.Decoder(
+    tuple[msgspec.Raw, _UnstampedHeaders, msgspec.Raw]
+)
+"""Decodes the usual task several times as fast as kombu, whose decoder would dominate a search."""
 
 
 class ScheduledTask(NamedTuple):
@@ -72,6 +86,10 @@ class ScheduledTaskReader:
 
 
 def _to_task(queue: str, message: MessageData) -> ScheduledTask:
+    position = queue, message.seq_number, message.visible_at_ms
+    with suppress(KeyError, ValueError, msgspec.DecodeError):
+        _, usual, _ = _UNSTAMPED_ENVELOPE.decode(message.properties[ENVELOPE_PROPERTY])
+        return ScheduledTask(*position, usual.id)
     _, headers, _ = envelope.unpack(message)
     task_id, stamps = None, []
     try:
@@ -81,4 +99,4 @@ def _to_task(queue: str, message: MessageData) -> ScheduledTask:
                 stamps += [(name, each) for each in maybe_list(headers["stamps"].get(name)) or ()]
     except (AttributeError, KeyError, TypeError):
         pass  # One malformed task must not end the search.
-    return ScheduledTask(queue, message.seq_number, message.visible_at_ms, task_id, (*stamps,))
+    return ScheduledTask(*position, task_id, (*stamps,))
