@@ -103,9 +103,9 @@ class AsyncClient(BaseBrokerClient, AsyncMQ):
         finally:
             self._connections.end_call()
 
-    async def _run_unbatched(self, request: Request[T]) -> T:
+    async def _run_unbatched(self, request: Request[T], lock_queue_ms: int = 0) -> T:
         """Runs one request. Starts to undo a receive that is canceled, or aborted by `close`."""
-        call = ClientCall(request)
+        call = ClientCall(request, lock_queue_ms)
         try:
             return await self._run_with_retries(call)
         except BaseException as error:

@@ -51,9 +51,9 @@ field to its default leaves it out of the JSON."""
 class ClientCall(Generic[T]):
     """One request of the application to a broker. With retries, it may be sent several times."""
 
-    __slots__ = ("request", "rpc", "undo_call", "wait_ms")
+    __slots__ = ("lock_queue_ms", "request", "rpc", "undo_call", "wait_ms")
 
-    def __init__(self, request: Request[T]) -> None:
+    def __init__(self, request: Request[T], lock_queue_ms: int = 0) -> None:
         self.rpc: Rpc = contract.RPC_BY_REQUEST_TYPE[type(request)]
         """The request's entry in the table of the HTTP API: its path, response type and retry
         rules."""
@@ -62,6 +62,8 @@ class ClientCall(Generic[T]):
         """How long the broker may delay its response while it has nothing to return. A call with a
         value above 0 is a long poll.
         """
+        self.lock_queue_ms = lock_queue_ms
+        """How long the request may queue in the broker, behind others that wait for locks."""
         self.undo_call: ClientCall[None] | None = None
         """Set only if this call receives messages. If the caller is interrupted before it gets the
         messages, the client sends `undo_call` to return them to their queue."""

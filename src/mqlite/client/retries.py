@@ -64,8 +64,8 @@ _HTTP_REQUEST_TIMEOUT: Final = 408
 
 class ClientTimeouts(NamedTuple):
     response_ms: int
-    """How long to wait for a response. The time that the broker may spend waiting for a message, or
-    working on a bulk request, is added to it."""
+    """How long to wait for a response. The time that the broker may spend waiting for a message,
+    queuing for a lock, or working on a bulk request, is added to it."""
     retry_ms: int
     """How long to keep retrying after a response was lost."""
     connect_ms: int
@@ -156,7 +156,8 @@ def plan_attempts(
     while True:
         sent_at_ms = clock.elapsed()
         body = call.encode_request(waited_ms=sent_at_ms - started_at_ms)
-        timeout_s = (call.wait_ms + call.rpc.work_ms + timeouts.response_ms) / 1000
+        expected_ms = call.wait_ms + call.lock_queue_ms + call.rpc.work_ms
+        timeout_s = (expected_ms + timeouts.response_ms) / 1000
         outcome: AttemptResult = yield Attempt(
             call.rpc.path, body, timeout_s, call.is_aborted_by_close
         )

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 from bisect import insort
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -31,7 +31,13 @@ from mqlite.errors import (
     Unsupported,
 )
 from mqlite.requests.base import Request
-from mqlite.requests.merged_sends import STRICT_PART, BatchSender, SendsHeld, SingleSend
+from mqlite.requests.merged_sends import (
+    STRICT_PART,
+    BatchSender,
+    SendsHeld,
+    SingleSend,
+    is_one_part,
+)
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.types.messages import OutMessage, get_text_fields
@@ -41,11 +47,13 @@ MAX_BATCH_BYTES: Final = 1024 * 1024
 MAX_REQUESTS_PER_DESTINATION: Final = 2
 """The limit on concurrent requests for one destination. With two, the client can build the next
 request while the broker works on the first. Only a send that has found its destination idle can wait
-long for a lock in one of these requests, so the other one stays available."""
+for an application's lock in one of these requests, so the other one stays available."""
 _MAX_WAITING_REQUESTS: Final = 32
 """The held parts of batches leave half of the client's connections to other calls."""
-_TRY_TIMES_S: Final = (0.5, 1.5, 3, 5)
+_TRY_TIMES_S: Final = (0.5, 1.5, 3)
 """When each further part tries again, until it too may wait in a request."""
+_LOCK_TIMEOUT_S: Final = 5
+"""How long a broker waits for a lock while no other wait succeeds."""
 
 _MESSAGE_OVERHEAD_BYTES: Final = 100
 _PER_MESSAGE_ERRORS: Final = (
@@ -106,12 +114,14 @@ class DestinationBacklog:
 class RequestBatcher:
     """Batches single sends into requests. Use it from one event loop only."""
 
-    def __init__(self, send_request: Callable[[Request[Any]], Awaitable[Any]]) -> None:
+    def __init__(self, send_request: Callable[[Request[Any], int], Awaitable[Any]]) -> None:
+        """`send_request` also takes the call's `lock_queue_ms`."""
         self._send_request = send_request
         self._backlogs: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._positions = count()
         self._waiting_limit = asyncio.Semaphore(_MAX_WAITING_REQUESTS)
+        self._held_part_count = 0
         self._successful_waits = 0
         self._trying_limit = asyncio.Semaphore(MAX_REQUESTS_PER_DESTINATION)
         self._held_groups: dict[tuple[SendDestination, str], deque[QueuedSend]] = {}
@@ -147,7 +157,7 @@ class RequestBatcher:
         try:
             await backlog.collect_for_one_iteration()
             if not (backlog.waiting or self._held_groups):
-                return await backlog.count_while_running(self._send_request(request))
+                return await backlog.count_while_running(self._send_request(request, 0))
             queued = _new_queued_send(message, loop, position)
             backlog.waiting.appendleft(queued)  # This send came before those that are waiting.
         finally:
@@ -190,11 +200,14 @@ class RequestBatcher:
             self._schedule_next_batch(loop, destination, backlog)
             return
         backlog.active_request_count += 1
-        task = loop.create_task(self._send_and_resolve(loop, destination, backlog, batch))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._start_task(loop, self._send_and_resolve(loop, destination, backlog, batch))
         # Some sends may not have fit into this batch.
         self._schedule_next_batch(loop, destination, backlog)
+
+    def _start_task(self, loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, None]) -> None:
+        task = loop.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def _take_batch(self, waiting: deque[QueuedSend]) -> list[QueuedSend]:
         """Removes and returns the sends for the next request, in order. Canceled sends are
@@ -233,19 +246,26 @@ class RequestBatcher:
         backlog: DestinationBacklog,
         batch: list[QueuedSend],
     ) -> None:
+        """Sends a batch, and then its free part. A part that may be held gets a task of its own, so
+        that it does not count toward the destination's requests."""
+
         def free_slot() -> None:
             backlog.active_request_count -= 1
             self._schedule_next_batch(loop, destination, backlog)
 
-        if self._held_groups:
-            batch = [each for each in batch if not self._join_held_group(destination, each)]
         sender = _RequestSender(self, destination)
         try:
-            held = await sender.try_batch(batch)
+            while batch:
+                if self._held_groups:
+                    batch = [each for each in batch if not self._join_held_group(destination, each)]
+                parts, batch = await sender.try_batch(batch), []
+                for part in parts:
+                    if part[0].is_strict or is_one_part([each.message for each in part]):
+                        self._start_task(loop, self._finish_in_order(destination, part))
+                    else:
+                        batch += part
         finally:
             loop.call_soon(free_slot)  # The senders that have a result can join the next batch.
-        if held:
-            await asyncio.gather(*(self._finish_in_order(destination, part) for part in held))
 
     def _join_held_group(self, destination: SendDestination, queued: QueuedSend) -> bool:
         """Returns whether the send now waits behind others. A try of its own could pass them."""
@@ -272,21 +292,41 @@ class RequestBatcher:
                 del self._held_groups[key]
 
     async def wait_for_lock(self, store: Callable[[bool], Awaitable[None]]) -> None:
-        """`store` takes `may_wait`. Raises what its last call raises."""
-        time = asyncio.get_running_loop().time
-        *earlier, last = (time() + after_s for after_s in _TRY_TIMES_S)
-        successes = self._successful_waits
-        for at in (each for each in earlier if each > time()):
-            if await self._store_in_turn(store, at):
-                return
+        """Stores a held part. `store` takes `may_wait`. Raises what its last call raises.
+
+        As in a store, the timeout starts again while other waits succeed. A part may then need several
+        of an application's commits, but it does not fail only because many others came before it.
+        """
+        self._held_part_count += 1
+        try:
+            while True:
+                successes, began_at = self._successful_waits, asyncio.get_running_loop().time()
+                if await self._wait_for_turn_or_free_lock(store, began_at):
+                    return
+                if self._successful_waits == successes:
+                    # The earlier parts will soon time out. A turn after them would double the time
+                    # until this part's error.
+                    await _sleep_until(began_at + _LOCK_TIMEOUT_S)
+                if self._successful_waits == successes:
+                    return await store(False)
+        finally:
+            self._held_part_count -= 1
+
+    async def _wait_for_turn_or_free_lock(
+        self, store: Callable[[bool], Awaitable[None]], began_at: float
+    ) -> bool:
+        """Returns whether the part was stored. Until it may wait in a request, it makes short tries,
+        because its own lock can become free while the earlier parts still wait."""
+        for after_s in _TRY_TIMES_S:
+            if (try_at := began_at + after_s) <= asyncio.get_running_loop().time():
+                continue
+            if await self._store_in_turn(store, try_at):
+                return True
             async with self._trying_limit:
                 with suppress(SendsHeld):
-                    return await store(False)
-        # If no other wait has succeeded, a late turn would only double the time until the error.
-        is_moving = self._successful_waits > successes
-        if not (is_moving and await self._store_in_turn(store, last + _TRY_TIMES_S[-1])):
-            await asyncio.sleep(last - time())
-            await store(False)
+                    await store(False)
+                    return True
+        return False
 
     async def _store_in_turn(self, store: Callable[[bool], Awaitable[None]], until: float) -> bool:
         """Waits in a request, because short tries never reach the front of a busy lock's queue.
@@ -320,8 +360,11 @@ class RequestBatcher:
                 merged=not may_wait,
             )
         )
+        # A broker lets only a few requests wait for locks at a time. So this one may have to wait
+        # for those of the other parts first, and its outcome would be unknown after a timeout.
+        other_waits = min(self._held_part_count, _MAX_WAITING_REQUESTS) - 1 if may_wait else 0
         try:
-            return [*await self._send_request(request)]
+            return [*await self._send_request(request, other_waits * _LOCK_TIMEOUT_S * 1000)]
         except UnknownField as error:
             self._broker_lacks_per_message_results |= error.field == "results"
             raise
@@ -359,6 +402,10 @@ class _RequestSender(BatchSender[QueuedSend]):
             # A key for named queues may be denied one message's `reply_to` or property.
             return any(each.message.reply_to or each.message.properties for each in batch)
         return isinstance(error, _PER_MESSAGE_ERRORS)
+
+
+async def _sleep_until(loop_time: float) -> None:
+    await asyncio.sleep(loop_time - asyncio.get_running_loop().time())
 
 
 def _add_in_order(waiting: deque[QueuedSend], sends: list[QueuedSend]) -> None:

@@ -22,7 +22,7 @@ from mqlite.embedded.open_options import (
 from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.embedded.receiving import MessageClaimer
 from mqlite.embedded.recent_counts import CountCache
-from mqlite.embedded.send_batching import SendBatcher
+from mqlite.embedded.send_batching import SendBatcher, limit_lock_wait
 from mqlite.embedded.sending import (
     SendOperationBuilder,
     SendOrPublish,
@@ -256,15 +256,16 @@ class OpenDatabase:
             return self._publish_buffered(request, current, routes)
         if request.merged and routes and routes.has_reduced_limits:
             raise InvalidArgument("the filters need too much work for a merged request")
-        is_short_try = request.merged and self.store.has_concurrent_writers
-        if len(request.messages) == 1 and target is not None and not is_short_try:
+        may_be_split = request.merged and self.store.has_concurrent_writers
+        if len(request.messages) == 1 and target is not None and not may_be_split:
             return SequenceNumbers(await self.send_batcher.send(request, routes))
         operation = self.send_builder.build_operation(request, request.messages, routes)
-        operation.combines_requests = is_short_try
+        if may_be_split:
+            limit_lock_wait(operation, request.messages)
         try:
             return await self.store.run_async(operation)
-        except LockContended:
-            parts = await self.send_batcher.number_parts(name, request.messages, routes)
+        except LockContended as error:
+            parts = await self.send_batcher.number_parts(name, request.messages, routes, error)
             raise SendsHeld(parts) from None
         except OutcomeUnknown as error:
             raise error_with_message_ids(error, request.messages) from error.__cause__

@@ -30,13 +30,21 @@ from mqlite.engine.catalog import Topic, look_up
 from mqlite.engine.messages.routing import Routes, merge_routes
 from mqlite.engine.messages.send import SequenceNumbers, estimate_bytes, fits_one_statement
 from mqlite.engine.sizes import metadata_length
+from mqlite.engine.statements import LockKeySpec
 from mqlite.engine.steps import MergeSpec, Operation, OperationSteps
 from mqlite.errors import InTransaction, MqliteError, OutcomeUnknown, Unavailable
-from mqlite.requests.merged_sends import STRICT_PART, BatchSender, SendsHeld, SingleSend, split
+from mqlite.requests.merged_sends import (
+    BatchSender,
+    SendsHeld,
+    SingleSend,
+    is_one_part,
+    number_parts,
+    split,
+)
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
 from mqlite.runtime.lazy_imports import asyncio
-from mqlite.stores.store import LockContended, Store
+from mqlite.stores.store import KeysContended, LockContended, Store
 from mqlite.stores.tickets import ResultSink
 from mqlite.types.messages import OutMessage
 
@@ -87,6 +95,14 @@ def _may_concern_one_send(error: BaseException) -> bool:
     )
 
 
+def limit_lock_wait(operation: Operation[Any], messages: Sequence[OutMessage]) -> None:
+    """Keeps the operation of several callers' messages from waiting for an application's lock."""
+    operation.combines_requests = not is_one_part(messages)
+    # A single part cannot be split, so the store need not find out who holds its lock. The caller
+    # makes it wait, in a way that delays no other part.
+    operation.is_short_try = not operation.combines_requests
+
+
 class SendBatch:
     """The sends of one loop iteration.
 
@@ -129,15 +145,17 @@ class SendBatch:
         estimated_bytes = estimate_bytes(messages)
         is_to_queue = isinstance(self._request, Send) and self.sends[0].routes is None
         needs_one_insert = is_to_queue and fits_one_statement(messages, estimated_bytes)
-        return Operation(
+        operation = Operation(
             "send",
             self._create_steps,
             estimated_bytes=estimated_bytes,
-            combines_requests=not may_wait,
             is_quick=True,  # It may run on the event loop's thread.
             # SQLite can run a single insert without an explicit transaction.
             try_without_write_lock=needs_one_insert,
         )
+        if not may_wait:
+            limit_lock_wait(operation, messages)
+        return operation
 
     def _create_steps(self) -> OperationSteps[Any]:
         """The store calls this method again if it retries the transaction."""
@@ -172,7 +190,7 @@ class SendBatch:
         if not is_divisible or len(self.sends) == 1:
             self._fail_all(error)
         elif self._batcher.store.merges_operations:  # Its threads would reorder single sends.
-            self._batcher.retry_in_parts(self._request, self.sends)
+            self._batcher.retry_in_parts(self._request, self.sends, error)
         else:
             for pending in self.sends:
                 if not pending.result_sink.done():
@@ -190,23 +208,24 @@ class _PartSender(BatchSender[PendingSend]):
         self._batcher = batcher
         self._request = request
 
-    async def split_and_finish(self, batch: list[PendingSend]) -> None:
-        await self.finish(split(batch, await self._number_parts(batch)))
+    async def split_and_finish(self, batch: list[PendingSend], error: BaseException) -> None:
+        await self.finish(split(batch, await self._number_parts(batch, error)))
 
-    async def _number_parts(self, batch: list[PendingSend]) -> list[int]:
+    async def _number_parts(self, batch: list[PendingSend], error: BaseException) -> list[int]:
         routes = [each.routes for each in batch if each.routes is not None]
         return await self._batcher.number_parts(
             target_name(self._request),
             [each.message for each in batch],
             merge_routes(routes) if routes else None,
+            error,
         )
 
     async def _store(self, batch: list[PendingSend], *, may_wait: bool) -> None:
         part = SendBatch(self._batcher, self._request, batch)
         try:
             results = await self._batcher.store.run_async(part.build_operation(may_wait=may_wait))
-        except LockContended:
-            raise SendsHeld(await self._number_parts(batch)) from None
+        except LockContended as error:
+            raise SendsHeld(await self._number_parts(batch, error)) from None
         part.set_result(results)
 
     def _may_concern_one(self, error: BaseException, batch: list[PendingSend]) -> bool:
@@ -267,20 +286,31 @@ class SendBatcher:
         if not batch.done():
             batch.submit(is_only_request=not self._open_batches)
 
-    def retry_in_parts(self, request: SendOrPublish, sends: list[PendingSend]) -> None:
-        retry = _PartSender(self, request).split_and_finish(sends)
+    def retry_in_parts(
+        self, request: SendOrPublish, sends: list[PendingSend], error: BaseException
+    ) -> None:
+        retry = _PartSender(self, request).split_and_finish(sends, error)
         task = asyncio.create_task(retry, context=Context())
         self._retries.add(task)
         task.add_done_callback(self._retries.discard)
 
     async def number_parts(
-        self, name: str, messages: Sequence[OutMessage], routes: Routes | None
+        self, name: str, messages: Sequence[OutMessage], routes: Routes | None, error: BaseException
     ) -> list[int]:
-        """Returns a number for each message. Those that must stay in order get the same one."""
+        """Returns the number of each message's part, after the error of their batch."""
+        strict_indexes = await self._find_strict_messages(name, len(messages), routes)
+        held_keys = error.held_keys if isinstance(error, KeysContended) else ()
+        held_ids = {*map(LockKeySpec.without_queue_id, held_keys)}
+        return number_parts(messages, strict_indexes, held_ids)
+
+    async def _find_strict_messages(
+        self, name: str, count: int, routes: Routes | None
+    ) -> list[int]:
+        """Returns the indexes of the messages that go to a `strict_fifo` queue."""
         target = routes.topic if routes else self.store.name_cache.get_by_name(name)
         with suppress(MqliteError):  # The sends themselves will meet that error.
             target = target or await self.store.run_async(look_up(name))
-        everything = range(len(messages))
+        everything = range(count)
         modes: Iterable[tuple[str, Iterable[int]]] = ()
         if routes:
             modes = ((to.ordering_mode, indexes) for to, indexes in routes.indexes_by_subscription)
@@ -288,14 +318,7 @@ class SendBatcher:
             modes = ((to.ordering_mode, everything) for to in target.subscriptions)
         elif target:
             modes = [(target.config.ordering_mode, everything)]
-        groups = [message.group_id or index for index, message in enumerate(messages)]
-        numbers = {
-            groups[index]: STRICT_PART
-            for mode, indexes in modes
-            if mode == "strict_fifo"
-            for index in indexes
-        }
-        return [numbers.setdefault(group, index) for index, group in enumerate(groups, 1)]
+        return [index for mode, indexes in modes if mode == "strict_fifo" for index in indexes]
 
     def build_merge_spec(self, request: SendOrPublish, routes: Routes | None) -> MergeSpec:
         """Returns what a store needs to batch this send with those of other threads."""

@@ -129,6 +129,11 @@ class LockKeySpec(msgspec.Struct, frozen=True):
         prefix = "" if self.lists_full_names else f"{name}\n"
         return [prefix + text for text in json.loads(values[self.json_list_index])]
 
+    @staticmethod
+    def without_queue_id(lock_name: str) -> str:
+        """Returns the group or the message id after which a send has named a lock."""
+        return lock_name.partition("\n")[2] or lock_name
+
 
 class Sql(msgspec.Struct, frozen=True, eq=False, gc=False):
     """A statement in SQLite's dialect. Create it with one of the class methods, and only once, as a

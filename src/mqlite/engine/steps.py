@@ -379,9 +379,11 @@ class Operation(msgspec.Struct, Generic[T], eq=False):
     merge_spec: MergeSpec | None = None
     """If set, the store can batch this operation with similar operations."""
     combines_requests: bool = False
-    """Whether the operation does the work of several requests. One of the requests may need a lock
-    that another transaction holds. The store may then raise LockContended instead of waiting, so
-    that the caller can retry each request separately."""
+    """Whether the operation does the work of several requests that could run separately. It waits
+    for mqlite's own transactions as a whole. If an application's transaction holds one of its keys,
+    or its wait for a key times out, the store raises KeysContended, so that the caller can split it."""
+    is_short_try: bool = False
+    """Whether the store raises LockContended instead of waiting long for any lock."""
     is_lock_probe: bool = False
     """Whether this try gives up almost at once if a lock is still held; see `stores/thread_pool.py`."""
     is_quick: bool = False

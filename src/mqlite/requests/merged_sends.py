@@ -1,14 +1,18 @@
 """Takes a batch of several callers' sends apart, if one of them is refused or needs a held lock.
 
-Such a batch gets only a short try at its locks. If that fails, it is split into *parts*. A part has
-the sends of one FIFO group, which must stay in order, or a single send without a group. The parts
-then continue independently, and only a held one waits.
+Such a batch waits as a whole for mqlite's own transactions, which are short. Once an application's
+transaction is seen to hold one of its keys, the batch is split into *parts*. A part has the sends of
+one FIFO group, which must stay in order, or a single send without a group. The parts then continue
+independently, and only a held one waits. Those that need no held key stay together, as the *free part*.
+
+Several held groups never wait in one transaction. It would keep the locks of some while it waits for
+the others, and so could deadlock with the application.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence, Set
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -31,11 +35,35 @@ S = TypeVar("S", bound=SingleSend)
 
 
 class SendsHeld(Exception):
-    """A short try has met a lock, and has stored nothing. `parts` numbers each message's part."""
+    """A batch has met a lock, and has stored nothing. `parts` numbers each message's part."""
 
     def __init__(self, parts: list[int]) -> None:
         super().__init__()
         self.parts = parts
+
+
+def is_one_part(messages: Sequence[OutMessage]) -> bool:
+    """Whether there is only one message, or all are in one FIFO group."""
+    return len({each.group_id or index for index, each in enumerate(messages)}) <= 1
+
+
+def number_parts(
+    messages: Sequence[OutMessage], strict_indexes: Iterable[int], held_ids: Set[str]
+) -> list[int]:
+    """Returns the number of each message's part. `strict_indexes` are the messages that go to a
+    `strict_fifo` queue, and `held_ids` the groups and message ids that an application holds."""
+    groups = [message.group_id or index for index, message in enumerate(messages)]
+    numbers = {groups[index]: STRICT_PART for index in strict_indexes}
+    held_groups = {
+        group
+        for group, message in zip(groups, messages, strict=True)
+        if message.group_id in held_ids or message.message_id in held_ids
+    }
+    # Unless a message is known to be held, any of them may be the cause, so none counts as free.
+    if held_groups:
+        free_part = len(messages) + 1
+        numbers = dict.fromkeys({*groups} - held_groups, free_part) | numbers
+    return [numbers.setdefault(group, number) for number, group in enumerate(groups, 1)]
 
 
 def split(batch: Sequence[S], part_keys: Iterable[Hashable]) -> list[list[S]]:

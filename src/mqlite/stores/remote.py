@@ -137,8 +137,7 @@ class RemoteStore(Store):
             ticket = AsyncTicket(operation, monotonic() + timeout, on_abandoned)
             self._pool_for(ticket).enqueue(ticket)
             result: T | LockContended = await self._deadline_watchers.wait(ticket)
-        # The pool returns LockContended as the result if the operation combines several requests,
-        # and one of them needs a held lock. Raise it, so that our caller retries them separately.
+        # The pool returns LockContended as the result if it leaves the wait for a lock to our caller.
         if isinstance(result, LockContended):
             raise result
         return result

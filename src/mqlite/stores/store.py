@@ -61,14 +61,20 @@ def parse_synchronous(text: str) -> str:
 
 
 class LockContended(Unavailable):
-    """An operation needs a lock that another transaction holds, and did not wait for it.
-
-    One operation can combine the requests of several callers. After this error, those requests
-    should be retried one by one.
-    """
+    """An operation needs a lock that another transaction holds, and did not wait for it."""
 
     def __init__(self) -> None:
         super().__init__("another transaction holds a required lock", reason="database_locked")
+
+
+class KeysContended(LockContended):
+    """An operation that `combines_requests` did not get the locks of its keys, such as FIFO groups.
+    Some of its requests may not need the key that is taken."""
+
+    def __init__(self, held_keys: Sequence[str]) -> None:
+        super().__init__()
+        self.held_keys = held_keys
+        """The keys that an application's transaction holds, as `LockKeySpec` names them."""
 
 
 class Store(ABC):
@@ -220,8 +226,8 @@ class Store(ABC):
 
         - `set_result(result)` if the operation has committed.
         - `set_exception(error)` if the operation has failed.
-        - `set_result(LockContended())` if the operation combines several requests and ran into a
-          lock. The requests have not failed: the caller must submit each of them separately.
+        - `set_result(LockContended())` if the operation `combines_requests` or `is_short_try`, and
+          has left the wait for a lock to its caller. The requests have not failed.
 
         Set `is_only_request` if this iteration of the loop will submit nothing else that could
         share the commit. The store may then run the operation before this method returns.

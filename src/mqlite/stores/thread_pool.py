@@ -11,6 +11,7 @@ from one lane, and runs the batch as one transaction. There are three kinds of l
   if it needs a database lock that is held. Its ticket ends up in this lane, where it may wait for
   the lock. Only some of the threads can serve this lane at a time, so other work can continue. The
   tickets behind those take turns at a *probe*, a very short try, because their own locks may be free.
+  An operation that `combines_requests` leaves this lane as soon as an application holds one of its keys.
 
 The pool never runs a merged batch on a caller's thread. There, an exception such as
 KeyboardInterrupt could stop the batch halfway, which would also affect its other callers.
@@ -31,10 +32,11 @@ from msgspec.structs import replace
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
+from mqlite.requests.merged_sends import lock_timeout_error
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.backlog import BacklogLimits
-from mqlite.stores.store import LockContended
+from mqlite.stores.store import KeysContended, LockContended
 from mqlite.stores.tickets import (
     LockTries,
     QueueProgress,
@@ -103,6 +105,15 @@ class _PriorityLevel:
         self.ready_lanes: deque[_Lane] = deque()
         """The lanes that wait for a thread to take their next batch. They are served in turn."""
         self.running_batch_count = 0
+
+
+def _record_lock_try(ticket: Ticket, error: LockContended) -> LockTries:
+    now = monotonic()
+    began_at = ticket.lock_tries.began_at if ticket.lock_tries else now
+    # If a wait for keys times out, the caller splits its requests, because some may not need them.
+    timeout_error = error if isinstance(error, KeysContended) else lock_timeout_error()
+    ticket.lock_tries = LockTries(began_at, now, timeout_error)
+    return ticket.lock_tries
 
 
 class OperationPool:
@@ -420,22 +431,20 @@ class OperationPool:
         finished = tickets
         if len(tickets) == 1:
             [ticket] = tickets
-            try:
-                self._run_single(ticket, lane)
-            except LockContended:
-                ticket.lock_tries = ticket.lock_tries or LockTries()
-                ticket.lock_tries.tried_at = monotonic()
+            if not self._try_run_single(ticket, lane):
                 return [(ticket, lane.priority.lock_wait_lane)]
         elif not self._try_run_merged(tickets):
             # Retry each ticket separately, unless its caller has stopped waiting.
             to_retry = [ticket for ticket in tickets if ticket.is_wanted]
             finished = [ticket for ticket in tickets if ticket not in to_retry]
         lane.progress.record(finished)
+        if lane.may_wait_long:  # On a busy key, only this lane may succeed while the others queue.
+            lane.priority.progress.record(finished)
         deliver_outcomes(finished)
         return [(ticket, lane.priority.unmerged_lane) for ticket in to_retry]
 
-    def _run_single(self, ticket: Ticket, lane: _Lane) -> None:
-        """Runs one ticket, and stores its result or error. Raises LockContended if it must run
+    def _try_run_single(self, ticket: Ticket, lane: _Lane) -> bool:
+        """Runs one ticket. Returns True if it now has its result or error, and False if it must run
         again in a lane that waits for locks."""
         operation = ticket.operation
         assert operation is not None
@@ -444,17 +453,19 @@ class OperationPool:
         try:
             ticket.result = self._run(operation, ticket.deadline, lane.may_wait_long)
         except LockContended as error:
-            if operation.combines_requests:
+            if operation.is_short_try or (isinstance(error, KeysContended) and error.held_keys):
                 # The caller has itself combined several sends into this operation. They should not
-                # all wait for a lock that perhaps only one needs, but the pool cannot split them.
-                # A LockContended result makes the caller retry each send separately.
+                # all wait for a lock that perhaps only one needs, but only the caller can split them.
                 ticket.result = error
-            elif ticket.is_wanted:
-                raise
-            else:  # the caller has stopped waiting, so do not run the ticket again
-                ticket.error = error
+                return True
+            tries = _record_lock_try(ticket, error)
+            has_timed_out = lane.may_wait_long and tries.tried_at >= ticket.deadline
+            if ticket.is_wanted and not has_timed_out:
+                return False
+            ticket.error = tries.timeout_error
         except BaseException as error:
             ticket.error = error
+        return True
 
     def _try_run_merged(self, tickets: Sequence[Ticket]) -> bool:
         """Runs the tickets as one operation. Returns True if each ticket now has its result or

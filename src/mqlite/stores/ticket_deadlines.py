@@ -12,7 +12,6 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from mqlite.errors import Unavailable
-from mqlite.requests.merged_sends import lock_timeout_error
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.stores.tickets import AsyncTicket, RemoveTicket
@@ -76,7 +75,8 @@ class TicketDeadlineWatcher:
             now = monotonic()
             for ticket in [candidate for candidate in self._tickets if candidate.deadline <= now]:
                 if ticket.is_wanted and self._withdraw(ticket):
-                    ticket.error = lock_timeout_error() if ticket.lock_tries else self._on_timeout()
+                    tries = ticket.lock_tries
+                    ticket.error = tries.timeout_error if tries else self._on_timeout()
                     ticket.deliver()
         finally:
             self._timer_is_set = bool(self._tickets)

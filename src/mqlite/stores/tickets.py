@@ -16,11 +16,10 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from math import inf
 from time import monotonic
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from mqlite.engine.steps import Operation
 from mqlite.errors import OutcomeUnknown, Unavailable
-from mqlite.requests.merged_sends import lock_timeout_error
 from mqlite.runtime.interrupts import try_acquire
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
@@ -67,11 +66,13 @@ class QueueProgress:
 _NOT_QUEUED: Final = QueueProgress()
 
 
-class LockTries:
+class LockTries(NamedTuple):
     """When a ticket first met a held lock on a server, and when it last did, in monotonic seconds."""
 
-    def __init__(self) -> None:
-        self.began_at = self.tried_at = monotonic()
+    began_at: float
+    tried_at: float
+    timeout_error: Unavailable
+    """The error that the ticket gets at its deadline."""
 
 
 class Ticket:
@@ -210,7 +211,7 @@ class SyncTicket(Ticket):
                     error = self.error
                     break
             else:
-                error = lock_timeout_error() if self.lock_tries else on_timeout()
+                error = self.lock_tries.timeout_error if self.lock_tries else on_timeout()
                 if not withdraw(self):  # the operation has started, so wait for its outcome
                     with self._pending_lock:
                         error = self.error

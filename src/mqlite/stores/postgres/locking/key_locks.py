@@ -12,8 +12,8 @@ application's transaction, which may stay open for a long time. So there are two
   blocks no other key, and unlike an advisory lock it uses none of the server's shared memory.
 
 Most keys also get a *legacy lock*: an advisory lock in shared mode. Only mqlite 0.2 took it in
-exclusive mode, so it now blocks nothing. It is part of the lock statements that the previous release
-and the installed function `mqlite_send` also run, so remove it only from all of them together.
+exclusive mode, so it now blocks nothing. But unlike a row lock, it is visible in `pg_locks`, where
+`stores/postgres/held_keys.py` looks for it.
 """
 
 from __future__ import annotations
@@ -76,34 +76,39 @@ def row_lock_key(kind: LockKind, key: str) -> str:
     return f"{'group_send' if kind == 'group_order' else kind} {key}"
 
 
-_LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
+def key_of_row_lock(row_key: str) -> str:
+    """The reverse of `row_lock_key`."""
+    return row_key.partition(" ")[2]
+
+
+LOCK_NAMESPACE: Final = "'mqlite_messages'::regclass::oid::int4"
 """An advisory lock is identified by two integers: a namespace and a bucket. The namespace is
 the object id of an mqlite table, so that installations in different schemas have separate locks."""
-_BUCKET_COUNT: Final = 1024
+BUCKET_COUNT: Final = 1024
 """The number of buckets for each type of advisory lock. A key's hash selects its bucket. Buckets
 0 to 1023 are the legacy locks, and buckets 1024 to 2047 are the coarse locks."""
 
 
-def _legacy_bucket_sql(key_sql: str) -> str:
-    return f"(hashtextextended({key_sql}, 0) & {_BUCKET_COUNT - 1})::int"
+def legacy_bucket_sql(key_sql: str) -> str:
+    return f"(hashtextextended({key_sql}, 0) & {BUCKET_COUNT - 1})::int"
 
 
 def _coarse_bucket_sql(key_sql: str) -> str:
-    return f"{_BUCKET_COUNT} + {_legacy_bucket_sql(key_sql)}"
+    return f"{BUCKET_COUNT} + {legacy_bucket_sql(key_sql)}"
 
 
 def try_coarse_lock_sql(key_sql: str) -> str:
     """Returns an SQL condition that tries to take a key's legacy lock and its coarse lock."""
-    return f"""(pg_try_advisory_xact_lock_shared({_LOCK_NAMESPACE}, {_legacy_bucket_sql(key_sql)})
-        AND pg_try_advisory_xact_lock({_LOCK_NAMESPACE}, {_coarse_bucket_sql(key_sql)}))"""
+    return f"""(pg_try_advisory_xact_lock_shared({LOCK_NAMESPACE}, {legacy_bucket_sql(key_sql)})
+        AND pg_try_advisory_xact_lock({LOCK_NAMESPACE}, {_coarse_bucket_sql(key_sql)}))"""
 
 
 # The next three statements share their parameters: `$1`, `$2` and `$3` are the three fields of
 # `KeyLocks`, as arrays.
 LOCK_ADVISORY: Final = f"""
-    SELECT count(CASE WHEN bucket < {_BUCKET_COUNT} THEN pg_advisory_xact_lock_shared({_LOCK_NAMESPACE}, bucket)
-                      ELSE pg_advisory_xact_lock({_LOCK_NAMESPACE}, bucket) END)
-      FROM (SELECT {_legacy_bucket_sql("name")} AS bucket FROM unnest($1::text[]) AS name
+    SELECT count(CASE WHEN bucket < {BUCKET_COUNT} THEN pg_advisory_xact_lock_shared({LOCK_NAMESPACE}, bucket)
+                      ELSE pg_advisory_xact_lock({LOCK_NAMESPACE}, bucket) END)
+      FROM (SELECT {legacy_bucket_sql("name")} AS bucket FROM unnest($1::text[]) AS name
              UNION
             SELECT {_coarse_bucket_sql("name")} FROM unnest($2::text[]) AS name
              ORDER BY bucket) AS buckets
