@@ -222,7 +222,6 @@ def workflows(mq, name):
         take(mq).complete(result=1)
     message = take(mq)
     mq.do(resumable.ReadHistory(seq_number=message.seq_number, lock_token=message.lock_token))
-    mq.do(resumable.ReadHistory(*message.lease, check_gather="pages", last_record=2**62))
     message.complete(result=2)
     mq.do(events.ReadEvents(id=job.id))
     mq.do(activity.GetTimeline(id=job.id, related=[name + "a"]))

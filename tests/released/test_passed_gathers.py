@@ -126,41 +126,23 @@ def test_what_0_7_has_passed_is_replayed_and_new_work_is_checked(site, through_b
     assert not any(site.mq.get_job(id_).warning for id_ in waiting)
 
 
-def test_a_worker_of_0_7_has_passed_through_a_newer_broker(site):
-    ids = [site.enqueue(then, then) for then in ("wait", "end")]
-    broker = site.serve("0.8.0")
-    site.work("0.7.0", broker)
-    site.approve("wait")
-    site.mq.rerun_job("end", from_step="mail", id="rerun")
-    site.work(None)
-    assert site.results(*ids, "rerun") == [[None]] * 3
-
-
-def test_0_8_0_keeps_its_fallbacks_and_a_job_that_it_failed_can_be_retried(site):
+def test_a_job_that_0_8_0_has_failed_there_can_be_retried_and_its_fallbacks_stay(site):
     site.enqueue("failed", "wait", has_fallback=False)
-    site.enqueue("diverted", "wait")
     site.work("0.7.0")
-    site.approve("failed", "diverted")
+    site.approve("failed")
     for then in "wait", "end":
         site.enqueue(then, then)
-    site.enqueue("refused", "wait", has_fallback=False)
     site.work("0.8.0")
+    assert "not of its return type" in site.mq.get_job("failed").error
+    site.mq.retry_job("failed")
     site.approve("wait")
-    for id_ in "failed", "refused":
-        site.mq.retry_job(id_)
     site.mq.rerun_job("end", from_step="mail", id="rerun")
-    site.mq.rerun_job("diverted", from_step="replay", id="diverted again")
     site.work(None)
-    assert site.results("wait", "rerun", "diverted again") == [["fallback"]] * 3
-    assert site.results("failed") == [[None]]
-    assert "not of its return type" in site.mq.get_job("refused").error
+    assert site.results("failed", "wait", "rerun") == [[None], ["fallback"], ["fallback"]]
 
 
-def test_0_8_0_works_as_the_broker_and_as_the_next_worker(site):
-    site.enqueue("marked", "wait")
-    site.work(None)
-    site.enqueue("end", "end")
-    site.work(None, site.serve("0.8.0"))
-    site.approve("marked")
-    site.work("0.8.0")
-    assert site.results("marked", "end") == [["fallback"]] * 2
+def test_the_child_itself_still_reports_its_mismatch(site):
+    site.enqueue("wait", "wait")
+    site.work("0.7.0")
+    [child] = site.mq.list_jobs(state="completed")
+    assert site.mq.get_job(child.id).result_mismatch

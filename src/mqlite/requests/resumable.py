@@ -82,18 +82,12 @@ class ReadHistory(Request[HistoryPage]):
 
     With `from_gather`, the page instead has the children of the gather with that number and of the
     following ones, as far as whole gathers fit.
-
-    With `check_gather`, the page only says whether an earlier run has passed the gather of that name
-    although a child's None does not fit its type. `last_record` is the number of those runs' last
-    record.
     """
 
     seq_number: Int64 = 0
     lock_token: str = ""
     after: Int64 = 0
     from_gather: Int64 = 0
-    check_gather: str = ""
-    last_record: Int64 = 0
 
 
 class Park(Release):

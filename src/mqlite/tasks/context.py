@@ -36,7 +36,6 @@ from mqlite.tasks.steps.run_failures import prepare_retry, stop_run
 from mqlite.tasks.steps.step_runner import StepCall
 from mqlite.tasks.steps.step_warnings import warn_once
 from mqlite.tasks.unawaited_calls import must_be_awaited
-from mqlite.types.job_steps import UNFITTING_CHILD_CAUSE
 from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
 
@@ -471,7 +470,7 @@ class TaskContext:
         try:
             return [self._result_of(child) for child in children]
         except JobFailed as error:
-            self._job_run.warn_on_job(UNFITTING_CHILD_CAUSE, name, error.job.id)
+            self._job_run.warn_on_job("unfitting child", name, error.job.id)
             raise
 
     def _result_of(self, job: Job) -> Any:

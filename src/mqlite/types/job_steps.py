@@ -19,8 +19,6 @@ StepState = Literal["completed", "waiting", "timed_out", "failed", "abandoned"]
 MAX_STEPS: Final = 10_000
 """The most records that one job can store. Signals are counted separately: a job can also receive
 this many signals."""
-UNFITTING_CHILD_CAUSE: Final = "unfitting child"
-"""The key under which a worker stores the warning that a gather has refused a child's result."""
 
 
 class JobStep(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -107,5 +105,3 @@ class HistoryPage(msgspec.Struct, kw_only=True, omit_defaults=True):
     children: dict[int, list[Job]] = {}
     """The children of each gather, by its `number`."""
     next_after: int = 0
-    was_passed: bool = False
-    """The response to `ReadHistory.check_gather`."""

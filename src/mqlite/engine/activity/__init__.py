@@ -18,7 +18,6 @@ if not TYPE_CHECKING:
         "job_reruns",
         "limit_overrides",
         "name_hints",
-        "passed_gathers",
         "pausing",
         "property_pauses",
         "related_jobs",

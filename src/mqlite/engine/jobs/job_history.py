@@ -50,8 +50,11 @@ def read(seq: int, token: str, after_id: int, from_gather: int) -> OperationStep
     """Returns a page of a leased job's records. With `from_gather`, it instead returns a page of
     children, starting at the gather with that id. Raises InvalidArgument, LockLost."""
     check_range("from_gather", from_gather, 0, -_BEFORE_ALL_IDS // MAX_JOBS_PER_ENQUEUE)
-    job_id, has_records = yield from find_leased_job(seq, token)
-    if not has_records:
+    rows = yield FinalStatement(Statement(SELECT_JOB_AND_ANY_RECORD, (seq, token)))
+    if not rows:
+        raise settle.lock_lost_error(seq)
+    [(job_id, any_record_id)] = rows
+    if any_record_id is None:
         return HistoryPage()
     if from_gather:
         return HistoryPage(children=(yield from _read_children(job_id, from_gather)))
@@ -67,15 +70,6 @@ def read(seq: int, token: str, after_id: int, from_gather: int) -> OperationStep
         elif kind == hidden_records.CALL_DIGESTS:
             page.calls[record.name] = record.value
     return page
-
-
-def find_leased_job(seq: int, token: str) -> OperationSteps[tuple[str, bool]]:
-    """Returns the job's id, and whether it has records. Raises LockLost."""
-    rows = yield FinalStatement(Statement(SELECT_JOB_AND_ANY_RECORD, (seq, token)))
-    if not rows:
-        raise settle.lock_lost_error(seq)
-    [(job_id, any_record_id)] = rows
-    return job_id, any_record_id is not None
 
 
 def _read_children(job_id: str, gather_id: int) -> OperationSteps[dict[int, list[Job]]]:

@@ -33,6 +33,7 @@ from mqlite.engine.steps import (
 from mqlite.errors import InvalidArgument, NotFound
 from mqlite.runtime.quoting import quote_name
 from mqlite.types.jobs import MAX_NOTE_CHARS, Job
+from mqlite.types.stored_errors import reports_null_result
 
 _FIELD_SQL: Final = {
     "id": "j.job_id",
@@ -192,6 +193,7 @@ def get_job(job_id: str, *, is_outermost: bool = False) -> OperationSteps[Job]:
     if has_warnings:
         notes = yield from job_notes.read(job.seq_number, "warning")
         job.warning = ". ".join(map(msgspec.json.decode, notes))
+        job.result_mismatch = job.state == "completed" and reports_null_result(job.warning)
         yield from job_notes.load_result_mismatches([job])
     job.rerun_of = msgspec.json.decode(rerun_of) if rerun_of else ""
     if has_reruns:

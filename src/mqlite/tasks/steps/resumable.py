@@ -69,8 +69,6 @@ class JobRecordCache:
 
     def __init__(self, message: Any, step_errors: StepErrorLog) -> None:
         self.call_digests: dict[str, list[str]] = {}
-        self.last_loaded = 0
-        """The number of the last record or error that earlier runs have stored."""
         self.history_request = partial(
             ReadHistory, seq_number=message.seq_number, lock_token=message.lock_token
         )
@@ -107,8 +105,6 @@ class JobRecordCache:
             if self._records is None:  # another thread may have loaded them meanwhile
                 for page in pages:
                     self.call_digests |= page.calls
-                    numbers = [each.number for each in page.steps + page.errors]
-                    self.last_loaded = max([self.last_loaded, *numbers])
                 if errors := [error for page in pages for error in page.errors]:
                     self._step_errors.load(errors, records.values())
                 self._counted_keys = {key for key in records if key[0] != "signal"}

@@ -23,10 +23,10 @@ from mqlite.runtime.locks import new_rlock
 from mqlite.tasks.steps.concurrency import current_caller
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StoredError
 
-MarkKind = Literal["failed", "began", "received", "passed", "refused"]
-"""A *mark* notes something that leaves no other record. Three show `rerun_job` a place: a step that
-has failed its run, the start of a step that writes checkpoints, and the receipt of a signal that had
-already arrived. The last two say how a gather treats a None that does not fit its child's type."""
+MarkKind = Literal["failed", "began", "received"]
+"""A *mark* steers no run. It shows `rerun_job` the place of something that leaves no other record:
+a step that has failed its run, the start of a step that writes checkpoints, or the receipt of a
+signal that had already arrived."""
 _MAX_INDEX_OF_MARK: Final = MAX_STEPS // 10
 """Marks share their indexes with errors, and must leave most of them free."""
 
@@ -160,9 +160,6 @@ class StepErrorLog:
                 self._marks.add((kind, name))
                 self._changes[self._next_index] = ErrorData(name, kind=kind)
                 self._next_index += 1
-
-    def has_mark(self, kind: MarkKind, name: str) -> bool:
-        return (kind, name) in self._marks
 
     def _note_repeated(self, error: StepError) -> None:
         self._repeated.setdefault(error.data.step, error)

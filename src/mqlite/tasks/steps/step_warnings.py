@@ -6,7 +6,6 @@ from typing import Any, Final
 
 from mqlite.receiver.outcomes import Reject
 from mqlite.receiver.reports import log, warn_once_in_worker
-from mqlite.types.job_steps import UNFITTING_CHILD_CAUSE
 from mqlite.types.jobs import WRONG_RESULT_CAUSE
 
 _TEXT_BY_CAUSE: Final = {
@@ -27,7 +26,7 @@ _TEXT_BY_CAUSE: Final = {
         " %r has completed since its error; to poll, catch the error inside the step, and use sleep"
     ),
     WRONG_RESULT_CAUSE: "%s",
-    UNFITTING_CHILD_CAUSE: (
+    "unfitting child": (
         "gather %r raised JobFailed although its child %r has completed, because the result does not"
         " fit the return type; a fallback may repeat that child's work, so correct the type"
     ),

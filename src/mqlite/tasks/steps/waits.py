@@ -29,13 +29,13 @@ import msgspec
 
 from mqlite.durations import to_epoch_ms, to_ms
 from mqlite.engine.jobs.call_digests import digest_calls, match_calls
-from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge, Unsupported
+from mqlite.errors import InvalidArgument, JobFailed, MessageTooLarge
 from mqlite.requests import jobs
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.resumable import Gather, Park
 from mqlite.tasks.steps.resumable import JobRun
 from mqlite.tasks.steps.step_calls import decode_stored_value
-from mqlite.types.job_steps import HistoryPage, JobStep, StepKind
+from mqlite.types.job_steps import JobStep, StepKind
 from mqlite.types.jobs import (
     HANDLER_NOT_NEEDED_ERROR,
     MAX_JOBS_PER_ENQUEUE,
@@ -194,29 +194,9 @@ def gather(run: JobRun, name: str, calls: Iterable[OutJob]) -> RequestGenerator[
         run.park(Gather(**run.lease_fields, name=name), waiting_for=f"children {name!r}")
     unsuccessful_child = _find_unsuccessful_child(children)
     if unsuccessful_child is None:
-        nulls = [child for child in children if child.result_mismatch and child.result is None]
-        if nulls and (yield from _was_passed_with_nulls(run, name)):
-            for child in nulls:
-                child.result_mismatch = False
         return _in_order_of_calls(run, name, children, new_jobs)
     record = yield from _store_failure(run, "gather", name, msgspec.to_builtins(unsuccessful_child))
     _raise_child_failure(run, record)
-
-
-def _was_passed_with_nulls(run: JobRun, name: str) -> RequestGenerator[bool]:
-    """Whether the job has gone on with a None that does not fit its child's type, as workers up to
-    0.7 let it do. The verdict is stored, because the job's later records would change it."""
-    marks = run.step_errors
-    if marks.has_mark("passed", name) or marks.has_mark("refused", name):
-        return marks.has_mark("passed", name)
-    request = run.records.history_request(check_gather=name, last_record=run.records.last_loaded)
-    try:
-        page: HistoryPage = yield request
-    except Unsupported:  # A broker of 0.8.0 cannot tell, but one may after an upgrade.
-        return False
-    marks.mark("passed" if page.was_passed else "refused", name)
-    yield from run.save_errors()
-    return page.was_passed
 
 
 def _in_order_of_calls(

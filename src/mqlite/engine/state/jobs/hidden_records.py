@@ -51,7 +51,6 @@ class ErrorHeader(msgspec.Struct):
     step: str = ""
     kind: str = "raised"
     is_strict: bool = False
-    warnings: dict[str, str] = {}
 
     @property
     def is_replayed(self) -> bool:

@@ -20,7 +20,6 @@ from mqlite.engine.steps import (
     fetch,
 )
 from mqlite.types.jobs import Job
-from mqlite.types.stored_errors import reports_null_result
 
 OperatorNoteKind = Literal["canceled_by", "updated_by"]
 LinkKind = Literal["rerun", "rerun_of"]
@@ -111,24 +110,19 @@ def read(seq: int, kind: NoteKind) -> OperationSteps[list[bytes]]:
     return (yield from fetch(bytes, SELECT_OF_KIND, seq, kind))
 
 
-def has_any(kind: NoteKind, seqs: Sequence[int]) -> OperationSteps[bool]:
-    return bool((yield Statement(SELECT_OF_JOBS, (kind, json.dumps(seqs)))))
-
-
 def read_reruns(seq: int) -> OperationSteps[list[str]]:
     return [*map(msgspec.json.decode, (yield from read(seq, "rerun")))]
 
 
 def load_result_mismatches(jobs: Iterable[Job]) -> OperationSteps[None]:
-    """Sets `result_mismatch`. It comes with a warning, so callers leave out the jobs without one."""
+    """Sets `result_mismatch`. It comes with a warning, so callers leave out the jobs without one.
+
+    Version 0.7 stored only the warning. That does not count here, because its `gather` returned such a
+    child's NaN as None, and a job that has gone on with the None must get it again.
+    """
     if job_by_seq := {job.seq_number: job for job in jobs if job.state == "completed"}:
         seqs = json.dumps([*job_by_seq])
-        notes, warnings = yield (
-            Statement(SELECT_OF_JOBS, ("result_mismatch", seqs)),
-            Statement(SELECT_OF_JOBS, ("warning", seqs)),
-        )
-        older = [(seq, text) for seq, text in warnings if reports_null_result(text.decode())]
-        for seq, _ in (*notes, *older):
+        for seq, _ in (yield Statement(SELECT_OF_JOBS, ("result_mismatch", seqs))):
             job_by_seq[seq].result_mismatch = True
 
 
