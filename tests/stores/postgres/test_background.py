@@ -100,7 +100,7 @@ def through_pooler(url, **settings):
 @pytest.mark.parametrize(
     ("is_async", "query_wait_timeout"), [(False, 120), (True, 120), (False, 2)]
 )
-def test_a_full_pooler_still_gets_every_outcome_and_buffered_publish(is_async, query_wait_timeout):
+def test_a_full_pooler_still_gets_every_outcome(is_async, query_wait_timeout):
     def handle(message):
         handled.append(message.seq_number)
         assert is_full.wait(PATIENCE_S)
@@ -114,13 +114,11 @@ def test_a_full_pooler_still_gets_every_outcome_and_buffered_publish(is_async, q
     def serve():
         with mqlite.open(pooled_queue) as mq, workers.background(mq):
             fill_the_pool()
-            mq.publish_batch("audit", ["stopping"] * 100, wait=False)
 
     async def serve_async():
         app = mqlite.App(pooled_queue)
         async with app.amq, workers.background(app.amq):
             await asyncio.to_thread(fill_the_pool)
-            await app.amq.publish_batch("audit", ["stopping"] * 100, wait=False)
 
     url, handled, is_full = postgres.fresh_schema(), [], threading.Event()
     workers = subscribed(handle, concurrency=40)
@@ -131,12 +129,26 @@ def test_a_full_pooler_still_gets_every_outcome_and_buffered_publish(is_async, q
     ):
         end_of_crowd = threading.Timer(14, crowd.close)  # That outlasts a whole check.
         workers.prepare(direct)
-        direct.subscribe("audit", "log")
         direct.publish_batch("orders", ["placed"] * 40)
         asyncio.run(serve_async()) if is_async else serve()
-        left, logged = direct.stats("billing").total, direct.stats("log").total
+        left = direct.stats("billing").total
         end_of_crowd.join()
-    assert (len(handled), left, logged) == (40, 0, 100)
+    assert (len(handled), left) == (40, 0)
+
+
+def test_closing_next_to_a_full_pooler_writes_the_buffered_publishes():
+    url = postgres.fresh_schema()
+    with mqlite.open(url) as direct, through_pooler(url) as (pooled, queue), ExitStack() as crowd:
+        direct.subscribe("audit", "log")
+        end_of_crowd = threading.Timer(6, crowd.close)
+        with mqlite.open(queue) as mq:
+            mq.publish("audit", "started")
+            crowd.enter_context(only_session_taken(pooled))
+            end_of_crowd.start()
+            mq.publish_batch("audit", ["stopping"] * 100, wait=False)
+        logged = direct.stats("log").total
+        end_of_crowd.join()
+    assert logged == 101
 
 
 @pytest.mark.parametrize("is_pooled", [False, True])
