@@ -119,9 +119,9 @@ class RequestBatcher:
         self._send_request = send_request
         self._backlogs: dict[SendDestination, DestinationBacklog] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        """One for each batch in progress, and for each held part."""
         self._positions = count()
         self._waiting_limit = asyncio.Semaphore(_MAX_WAITING_REQUESTS)
-        self._held_part_count = 0
         self._successful_waits = 0
         self._trying_limit = asyncio.Semaphore(MAX_REQUESTS_PER_DESTINATION)
         self._held_groups: dict[tuple[SendDestination, str], deque[QueuedSend]] = {}
@@ -297,20 +297,16 @@ class RequestBatcher:
         As in a store, the timeout starts again while other waits succeed. A part may then need several
         of an application's commits, but it does not fail only because many others came before it.
         """
-        self._held_part_count += 1
-        try:
-            while True:
-                successes, began_at = self._successful_waits, asyncio.get_running_loop().time()
-                if await self._wait_for_turn_or_free_lock(store, began_at):
-                    return
-                if self._successful_waits == successes:
-                    # The earlier parts will soon time out. A turn after them would double the time
-                    # until this part's error.
-                    await _sleep_until(began_at + _LOCK_TIMEOUT_S)
-                if self._successful_waits == successes:
-                    return await store(False)
-        finally:
-            self._held_part_count -= 1
+        while True:
+            successes, began_at = self._successful_waits, asyncio.get_running_loop().time()
+            if await self._wait_for_turn_or_free_lock(store, began_at):
+                return
+            if self._successful_waits == successes:
+                # The earlier parts will soon time out. A turn after them would double the time
+                # until this part's error.
+                await _sleep_until(began_at + _LOCK_TIMEOUT_S)
+            if self._successful_waits == successes:
+                return await store(False)
 
     async def _wait_for_turn_or_free_lock(
         self, store: Callable[[bool], Awaitable[None]], began_at: float
@@ -362,7 +358,7 @@ class RequestBatcher:
         )
         # A broker lets only a few requests wait for locks at a time. So this one may have to wait
         # for those of the other parts first, and its outcome would be unknown after a timeout.
-        other_waits = min(self._held_part_count, _MAX_WAITING_REQUESTS) - 1 if may_wait else 0
+        other_waits = min(len(self._tasks), _MAX_WAITING_REQUESTS) - 1 if may_wait else 0
         try:
             return [*await self._send_request(request, other_waits * _LOCK_TIMEOUT_S * 1000)]
         except UnknownField as error:
