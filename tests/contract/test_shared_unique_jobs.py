@@ -36,6 +36,14 @@ def test_only_a_pause_of_the_stored_value_warns(mq):
     assert warnings_of(mq, call(request="5", tenant="c")) == []
 
 
+def test_a_debounce_warns_if_it_moves_the_job_into_a_pause_or_out_of_one(mq):
+    mq.create_queue("q")
+    mq.pause_property("tenant", "paused")
+    tenants = "a", "b", "paused", "paused", "a", "b"
+    counts = [len(warnings_of(mq, call(debounce="1m", tenant=each))) for each in tenants]
+    assert counts == [0, 0, 1, 0, 1, 0]
+
+
 @pytest.mark.parametrize("debounce", [None, "1m"])
 def test_hundreds_of_request_ids_are_one_line_for_each_task(mq, caplog, debounce):
     mq.create_queue("q")

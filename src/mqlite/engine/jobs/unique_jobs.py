@@ -39,6 +39,14 @@ class _Difference(NamedTuple):
     name: str
     original_value: str | None
 
+    def stored_properties(self) -> set[tuple[str, str]]:
+        """Returns the property as the stored job has it before and after the call. A debounce replaces
+        the job's properties, so it can move the job into a pause, or out of one."""
+        values = [self.original_value]
+        if self.duplicate.debounce_ms:
+            values.append(self.duplicate.message.properties.get(self.name))
+        return {(self.name, value) for value in values if value is not None}
+
 
 class DeduplicatedJobs(NamedTuple):
     new_jobs: list[OutJob]
@@ -148,11 +156,12 @@ def _compare_properties(
         for name in sorted(_differing_names(original, job).intersection(check.names))
     ]
     paused = yield from job_properties.find_paused(
-        {(name, value) for _, name, value in differences if value is not None}
+        {pair for each in differences for pair in each.stored_properties()}
     )
     warnings: dict[str, str] = {}
-    for job, name, value in differences:
-        if (name, value) in paused:
+    for difference in differences:
+        if difference.stored_properties() & paused:
+            job, name, _ = difference
             effect = "and the stored job's value is paused"
             warnings.setdefault(job.id, _describe_shared_job(job, name, effect))
     for job, name, _ in differences:
