@@ -102,7 +102,10 @@ def test_a_duplicate_of_a_paused_tenants_job_warns(tmp_path, options):
         with warns_of_tenant():
             asyncio.run(app.aenqueue_batch([rebuild(None).job()]))
         if "debounce" in options:
-            rebuild("a").enqueue()  # The job has no tenant now, so nothing is paused.
+            with (
+                warns_of_tenant()
+            ):  # The job has no tenant now, and this call moves it into a pause.
+                rebuild("a").enqueue()
         with closing(sqlite3.connect(tmp_path / "q.db")) as connection, warns_of_tenant():
             connection.execute("BEGIN IMMEDIATE")
             asyncio.run(rebuild("d").using(on=connection).aenqueue())
