@@ -102,9 +102,8 @@ def test_a_duplicate_of_a_paused_tenants_job_warns(tmp_path, options):
         with warns_of_tenant():
             asyncio.run(app.aenqueue_batch([rebuild(None).job()]))
         if "debounce" in options:
-            with (
-                warns_of_tenant()
-            ):  # The job has no tenant now, and this call moves it into a pause.
+            # The job has no tenant now, and this call moves it into a pause.
+            with warns_of_tenant():
                 rebuild("a").enqueue()
         with closing(sqlite3.connect(tmp_path / "q.db")) as connection, warns_of_tenant():
             connection.execute("BEGIN IMMEDIATE")
