@@ -60,7 +60,7 @@ _READING_COMMANDS: Final = (
         "task-stats",
     ),
     *("tasks list", "workers list", "health", "schedules next", "schedules runs"),
-    *("backup", "copy", "doctor", "console", "mcp"),
+    *("backup", "restore", "copy", "doctor", "console", "mcp"),
 )
 """The commands that leave the schema of their database as it is."""
 

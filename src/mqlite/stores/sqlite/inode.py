@@ -1,14 +1,16 @@
 """Places mqlite's own locks on a SQLite database file.
 
-These locks solve two problems:
+These locks solve three problems:
 
 - A hard link or a bind mount can give one database two paths. Each path would have its own lock
   file, so lock files cannot keep other processes out. `lock_database_under_one_name` therefore
   locks the database file itself (its inode), which is the same through every path.
 - SQLite uses POSIX locks. A process loses all its POSIX locks on a file as soon as it closes any
   descriptor of that file. So `duplicate_sqlite_locks` takes extra locks that are not lost this way.
+- An application's own connections ignore mqlite's lock files. `exclude_sqlite_connections` finds
+  them by SQLite's locks, and works even if the file is too damaged for SQLite to open.
 
-Both functions use the open file description (OFD) locks of Linux and macOS. An OFD lock covers a
+These functions use the open file description (OFD) locks of Linux and macOS. An OFD lock covers a
 range of bytes, which may lie beyond the end of the file. The lock belongs to one `open` call, so
 closing a descriptor from another `open` call does not release it.
 """
@@ -196,6 +198,39 @@ def duplicate_sqlite_locks(database: Path, cleanup: ExitStack) -> InodeLock | No
             # This system has no OFD locks, so a helper process holds POSIX locks for us.
             cleanup.callback(LockKeeper(byte_by_path).release)
     return None
+
+
+def exclude_sqlite_connections(database: Path, cleanup: ExitStack) -> bool:
+    """Keeps all SQLite connections from reading or writing the database until `cleanup` is closed.
+    Returns False if a connection is using it.
+
+    A connection holds no lock before its first statement. On a file without a write-ahead log, it
+    holds none between transactions either. Only Windows reveals such a connection, but Windows
+    keeps no new one out. Raises OSError.
+    """
+    for suffix, byte in _SQLITE_IN_USE_BYTES.items():
+        path = database.with_name(database.name + suffix)
+        if path.exists() and not _try_lock_exclusively(path, byte, cleanup):
+            return False
+    return True
+
+
+def _try_lock_exclusively(path: Path, byte: int, cleanup: ExitStack) -> bool:
+    if sys.platform == "win32":
+        try:
+            path.rename(path)  # Windows refuses to rename an open file, even to its own name.
+        except PermissionError:
+            return False
+        return True
+    try:
+        try:
+            cleanup.callback(InodeLock(path, byte).release)
+        except NotImplementedError:
+            file = cleanup.enter_context(path.open("rb+"))
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, byte)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def _set_lock(descriptor: int, lock_type: str, start: int, length: int = 1) -> None:

@@ -1,4 +1,4 @@
-"""Tools for operators: backup, copy, import, integrity check and health probes."""
+"""Tools for operators: backup, restore, copy, import, integrity check and health probes."""
 
 from typing import TYPE_CHECKING
 

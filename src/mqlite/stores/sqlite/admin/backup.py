@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import sqlite3
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -25,7 +26,8 @@ from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import STORAGE_SUFFIXES, SqliteLocation
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 
-_LOG_SUFFIXES: Final = ("-wal", "-journal")
+LOG_SUFFIXES: Final = ("-wal", "-journal")
+"""The suffixes of the logs that SQLite applies to a file when it opens it."""
 
 
 class Snapshot(NamedTuple):
@@ -34,6 +36,8 @@ class Snapshot(NamedTuple):
     sha256: str
     orphan_tables: list[str]
     """The application's tables that have rows which violate a foreign key."""
+    has_checksum: bool = True
+    """Whether a checksum file lies next to it."""
 
 
 def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
@@ -54,23 +58,24 @@ def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
             connection.execute("VACUUM INTO ?", (str(temporary),))
         orphan_tables = _check_and_find_orphan_tables(temporary, f"the snapshot of {source_path}")
         _fsync_file(temporary)
-        digest = _compute_sha256(temporary)
+        digest = compute_sha256(temporary)
         _rename_into_place(temporary, target_path, digest)
     return Snapshot(target_path, target_path.stat().st_size, digest, orphan_tables)
 
 
-def verify_snapshot(location: SqliteLocation) -> Snapshot:
-    """Verifies a snapshot that `take_snapshot` wrote, without changing it. Raises InvalidArgument,
-    SchemaMismatch, Unavailable, and OSError."""
+def verify_snapshot(location: SqliteLocation, *, needs_checksum: bool = True) -> Snapshot:
+    """Verifies a snapshot, without changing it. Only those of `take_snapshot` have a checksum file.
+    Raises InvalidArgument, SchemaMismatch, Unavailable, and OSError."""
     path = require_existing_path(location)
     _refuse_if_log_exists(path)
-    digest = _compute_sha256(path)
-    if _read_recorded_sha256(path) != digest:
+    digest = compute_sha256(path)
+    has_checksum = needs_checksum or os.path.lexists(_checksum_path_of(path))
+    if has_checksum and _read_recorded_sha256(path) != digest:
         raise Unavailable(f"{path} does not match {_checksum_path_of(path)}", reason="storage")
     check_file(location)
     size_bytes = path.stat().st_size
     orphan_tables = _check_and_find_orphan_tables(path, display_name=str(path))
-    return Snapshot(path, size_bytes, digest, orphan_tables)
+    return Snapshot(path, size_bytes, digest, orphan_tables, has_checksum)
 
 
 def _checked_target_path(location: SqliteLocation) -> Path:
@@ -93,7 +98,7 @@ def _checked_target_path(location: SqliteLocation) -> Path:
 def _refuse_if_log_exists(path: Path) -> None:
     """Refuses a path with a write-ahead log or rollback journal next to it, which SQLite would
     apply to the snapshot."""
-    for suffix in _LOG_SUFFIXES:
+    for suffix in LOG_SUFFIXES:
         log_path = path.with_name(path.name + suffix)
         if log_path.exists():
             raise InvalidArgument(
@@ -122,9 +127,18 @@ def _check_and_find_orphan_tables(path: Path, display_name: str) -> list[str]:
     # With `immutable`, SQLite creates no files next to the snapshot.
     uri = SqliteLocation(path).uri(mode="ro", immutable=1)
     with open_interruptible(uri, display_name) as connection:
-        require_mqlite_database(connection, path)
-        require_integrity(connection, display_name)
-        orphan_tables = {table for table, *_ in connection.execute("PRAGMA foreign_key_check")}
+        [(page_size,)] = connection.execute("PRAGMA page_size")
+        if path.stat().st_size % page_size:  # SQLite would read the rest of the page as zeros.
+            raise Unavailable(f"{display_name} is damaged (it is truncated)", reason="storage")
+        return check_contents(connection, path, display_name)
+
+
+def check_contents(connection: sqlite3.Connection, path: Path, display_name: str) -> list[str]:
+    """Runs a snapshot's checks on an open file, and returns what `Snapshot.orphan_tables` holds.
+    Raises SchemaMismatch, Unavailable."""
+    require_mqlite_database(connection, path)
+    require_integrity(connection, display_name)
+    orphan_tables = {table for table, *_ in connection.execute("PRAGMA foreign_key_check")}
     mqlite_tables = sorted(table for table in orphan_tables if table.startswith("mqlite_"))
     if mqlite_tables:
         raise Unavailable(
@@ -139,7 +153,7 @@ def _fsync_file(path: Path) -> None:
         os.fsync(file.fileno())
 
 
-def _compute_sha256(path: Path) -> str:
+def compute_sha256(path: Path) -> str:
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
@@ -173,11 +187,13 @@ def _rename_into_place(temporary: Path, target: Path, digest: str) -> None:
     except BaseException:
         checksum.unlink()
         raise
-    if os.name == "posix":
-        _fsync_directory(target.parent)
+    fsync_directory(target.parent)
 
 
-def _fsync_directory(directory: Path) -> None:
+def fsync_directory(directory: Path) -> None:
+    """Makes the directory's renames and deletions durable. Windows has no call for that."""
+    if os.name != "posix":
+        return
     descriptor = os.open(directory, os.O_RDONLY)
     try:
         os.fsync(descriptor)

@@ -84,7 +84,7 @@ def check_file(
     if path is None or not path.exists() or path.stat().st_size == 0:
         return
     try:
-        uri = location.uri(mode="ro") if in_use else _inspection_uri(location, path)
+        uri = location.uri(mode="ro") if in_use else inspection_uri(location, path)
         connection = sqlite3.Connection(uri, uri=True, isolation_level=None)
         try:
             connection.execute("BEGIN")  # Another process may be migrating.
@@ -101,7 +101,7 @@ def check_file(
         raise
 
 
-def _inspection_uri(location: SqliteLocation, path: Path) -> str:
+def inspection_uri(location: SqliteLocation, path: Path) -> str:
     """Returns the URI that opens the file with the fewest side effects.
 
     - If there is a write-ahead log, SQLite must read it too, so the file is opened read-only.

@@ -1,0 +1,396 @@
+"""`mqlite restore`: what it installs, keeps, prints and refuses, and what a kill leaves."""
+
+import gzip
+import json
+import os
+import re
+import shlex
+import shutil
+import sqlite3
+import stat
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import mqlite
+from mqlite.clock import ManualClock
+from support.patience import PATIENCE_S
+from support.smalldisk import on_small_disk
+
+pytestmark = pytest.mark.costly
+
+RELEASES = sorted((Path(__file__).parents[1] / "released").glob("*/sqlite.db.gz"))
+SNAPSHOT_TEXTS = ["first"]
+OLD_TEXTS = ["first", "in the file", "in the log"]
+SERVICE_USER = (10001, 10002)
+needs_root = pytest.mark.skipif(
+    not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give a file away"
+)
+
+
+@pytest.fixture
+def database(tmp_path, monkeypatch, database):
+    """The database has a folder of its own, so that a test sees every file next to it."""
+    (tmp_path / "data").mkdir()
+    monkeypatch.setenv("MQLITE_DB", str(tmp_path / "data/mq.db"))
+    return tmp_path / "data/mq.db"
+
+
+@pytest.fixture
+def snapshot(database, tmp_path, ok):
+    """A snapshot with SNAPSHOT_TEXTS. The database has OLD_TEXTS, and is as a crash leaves it."""
+    snapshot = tmp_path / "mq-1.db"
+    with mqlite.open(database) as mq:
+        mq.create_queue("q")
+        mq.send("q", "first")
+        ok("backup", str(snapshot))
+        mq.send("q", "in the file")
+    with mqlite.open(database, clock=ManualClock()) as mq:
+        mq.send("q", "in the log")
+        crashed = {path: path.read_bytes() for path in (database, log_of(database))}
+    for path, content in crashed.items():
+        path.write_bytes(content)
+    return snapshot
+
+
+def log_of(database):
+    return database.with_name(database.name + "-wal")
+
+
+def texts(database):
+    with mqlite.open(database) as mq:
+        return [message.text for message in mq.peek("q")]
+
+
+def files_in(folder):
+    """The contents of all files, except the log's index, which any reader may write."""
+    found = (path for path in folder.rglob("*") if not path.name.endswith("-shm"))
+    return {str(path.relative_to(folder)): path.is_file() and path.read_bytes() for path in found}
+
+
+def kept_folders(database):
+    return sorted(database.parent.glob("mq.db-before-*"))
+
+
+def permissions(path):
+    found = path.stat()
+    return found.st_uid, found.st_gid, stat.S_IMODE(found.st_mode)
+
+
+def overwrite(path, offset, content):
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(content)
+
+
+def damage_a_table(path):
+    """Damages a table that a program does not read when it starts."""
+    with closing(sqlite3.connect(f"file:{path}?immutable=1", uri=True)) as connection:
+        [(page,)] = connection.execute(
+            "SELECT rootpage FROM sqlite_master WHERE name = 'mqlite_values'"
+        )
+        [(page_size,)] = connection.execute("PRAGMA page_size")
+    overwrite(path, (page - 1) * page_size, b"\xff" * page_size)
+
+
+DAMAGES = {
+    "a table": damage_a_table,
+    "overwritten": lambda path: path.write_bytes(b"no database" * 10_000),
+    "cut in half": lambda path: os.truncate(path, path.stat().st_size // 2),
+    "cut by a byte": lambda path: os.truncate(path, path.stat().st_size - 1),
+    "empty": lambda path: os.truncate(path, 0),
+    "missing": Path.unlink,
+}
+
+
+def test_it_installs_the_snapshot_and_keeps_the_old_file_whole(database, snapshot, cli):
+    before = files_in(snapshot.parent)["mq-1.db"]
+    result = cli("restore", str(snapshot))
+    assert (result.code, result.err) == (0, "")
+    assert database.read_bytes() == snapshot.read_bytes() == before
+    [kept] = kept_folders(database)
+    assert re.fullmatch(r"mq\.db-before-\d{8}T\d{6}Z", kept.name)
+    assert {path.name for path in database.parent.iterdir()} == {"mq.db", "mq.db.lock", kept.name}
+    assert [path.name for path in kept.iterdir()] == ["mq.db"]
+    assert (texts(database), texts(kept / "mq.db")) == (SNAPSHOT_TEXTS, OLD_TEXTS)
+
+
+def test_the_printed_command_goes_back_and_every_state_stays(database, snapshot, cli, ok):
+    folder = database.parent.rename(database.parent.with_name("it's [my] data"))
+    database = folder / "mq.db"
+    printed = ok("restore", "--db", str(database), str(snapshot))
+    with mqlite.open(database) as mq:
+        mq.send("q", "after the restore")
+    [command] = re.findall(r"(?m)^to go back: +mqlite (.*)$", printed)
+    [first] = kept_folders(database)
+    result = cli(*shlex.split(command))
+    assert result.code == 0, result.err
+    assert f"kept earlier:  {first}\n" in result.out
+    assert texts(database) == OLD_TEXTS
+    kept = [texts(each / "mq.db") for each in kept_folders(database)]
+    assert kept == [OLD_TEXTS, ["first", "after the restore"]]
+
+
+@pytest.mark.parametrize("damage", [name for name in DAMAGES if name != "cut by a byte"])
+def test_a_damaged_file_is_kept_as_found_with_its_log(database, snapshot, ok, damage):
+    DAMAGES[damage](database)
+    found = {name: data for name, data in files_in(database.parent).items() if "lock" not in name}
+    assert "mq.db-wal" in found
+    printed = ok("restore", str(snapshot))
+    [kept] = kept_folders(database)
+    assert files_in(kept) == found
+    assert f"kept as found, with any log, in {kept}" in printed
+    assert "mqlite restore --db" not in printed
+    assert texts(database) == SNAPSHOT_TEXTS
+
+
+@pytest.mark.parametrize("has_checksum", [True, False])
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_damaged_snapshot_changes_nothing(database, snapshot, cli, damage, has_checksum):
+    DAMAGES[damage](snapshot)
+    if not has_checksum:
+        snapshot.with_suffix(".db.sha256").unlink()
+    before = files_in(snapshot.parent)
+    result = cli("restore", str(snapshot))
+    assert (result.code, result.out) == (1, "")
+    assert str(snapshot) in result.err
+    assert files_in(snapshot.parent) == before
+
+
+@pytest.mark.parametrize(
+    ("words", "problem"),
+    [
+        ("{database}", "is the database itself"),
+        ("{with_log}", "-wal exists"),
+        ("{snapshot} --db :memory:", "give a path"),
+        ("{snapshot} --endpoint http://127.0.0.1:1", "stop the broker"),
+        ("{snapshot} --db postgresql://app:secret@127.0.0.1:1/app", "'Dump and restore'"),
+    ],
+)
+def test_other_refusals_change_nothing(database, snapshot, cli, words, problem):
+    with_log = shutil.copy(snapshot, snapshot.with_name("mq-2.db"))
+    shutil.copy(log_of(database), log_of(with_log))
+    before = files_in(snapshot.parent)
+    names = {"database": database, "snapshot": snapshot, "with_log": with_log}
+    result = cli("restore", *(word.format(**names) for word in words.split()))
+    assert result.code == 1
+    assert problem in result.err
+    assert "secret" not in result.err
+    assert files_in(snapshot.parent) == before
+
+
+@pytest.mark.slow
+def test_it_refuses_a_file_that_mqlite_has_open(database, snapshot, process):
+    with mqlite.open(database) as mq:
+        done = process("restore", str(snapshot))
+        mq.send("q", "later")
+    assert done.returncode == 1
+    assert "is already open" in done.stderr
+    assert (texts(database), kept_folders(database)) == ([*OLD_TEXTS, "later"], [])
+
+
+@pytest.mark.parametrize("state", ["whole", "damaged", "deleted", "without a log"])
+@pytest.mark.slow
+def test_it_refuses_a_file_that_an_application_has_open(database, snapshot, process, state):
+    if state == "damaged":
+        damage_a_table(database)
+    with closing(sqlite3.connect(database, isolation_level=None)) as application:
+        if state == "without a log":
+            application.executescript("PRAGMA journal_mode = DELETE; BEGIN")
+        application.execute("SELECT * FROM sqlite_master").fetchall()
+        if state == "deleted":
+            database.unlink()
+        names = sorted(os.listdir(database.parent))
+        done = process("restore", str(snapshot))
+        assert sorted(os.listdir(database.parent)) == names
+    assert done.returncode == 1
+    assert "another connection has" in done.stderr
+
+
+@pytest.mark.slow
+def test_a_program_that_starts_meanwhile_is_refused(database, snapshot, ok, process, monkeypatch):
+    link, attempts = os.link, []
+
+    def start_programs_and_link(*paths):
+        attempts.append(process("send", "q", "meanwhile").stderr)
+        attempts.append(process("restore", str(snapshot)).stderr)
+        with (
+            closing(sqlite3.connect(database, timeout=0)) as application,
+            pytest.raises(sqlite3.OperationalError, match="locked"),
+        ):
+            application.execute("CREATE TABLE orders (id)")
+        link(*paths)
+
+    monkeypatch.setattr(os, "link", start_programs_and_link)
+    ok("restore", str(snapshot))
+    assert f"is open in process {os.getpid()}" in attempts[0]
+    assert "needs exclusive access" in attempts[1]
+    assert texts(database) == SNAPSHOT_TEXTS
+
+
+@pytest.mark.slow
+def test_it_refuses_if_space_is_short(database, snapshot, tmp_path):
+    disk = tmp_path / "disk"
+    script = """cp "$1"/* . && head -c 9999999 /dev/zero > full 2>/dev/null
+        truncate -s -100000 full && cksum * > "$2.before"
+        "$0" -m mqlite restore --db mq.db "$2"; ls -A; cksum * | cmp - "$2.before" """
+    words = ["sh", "-c", f"cd {disk} && {script}", sys.executable, database.parent, snapshot]
+    done = subprocess.run([*on_small_disk(disk, 4), *words], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout
+    assert re.fullmatch(r"error: the restore needs 0\.\d+ MiB of space in .*\n", done.stderr)
+    assert done.stdout.split() == ["full", "mq.db", "mq.db-wal", "mq.db.lock"]
+
+
+def test_it_warns_of_a_missing_checksum(database, snapshot, cli):
+    snapshot.with_suffix(".db.sha256").unlink()
+    result = cli("restore", str(snapshot))
+    assert result.code == 0
+    assert result.err.startswith("warning: there is no checksum file mq-1.db.sha256")
+    assert texts(database) == SNAPSHOT_TEXTS
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows has no modes")
+@pytest.mark.parametrize("mode", [0o600, 0o664, 0o770])
+def test_the_mode_stays_and_the_kept_folder_is_private(database, snapshot, ok, mode):
+    database.chmod(mode)
+    before = permissions(database)
+    ok("restore", str(snapshot))
+    [kept] = kept_folders(database)
+    assert permissions(database) == permissions(kept / "mq.db") == before
+    assert permissions(kept)[2] == 0o700
+
+
+@needs_root
+@pytest.mark.parametrize("damage", ["a table", "missing"])
+def test_root_restores_for_the_services_user(database, snapshot, ok, damage):
+    database.chmod(0o600)
+    DAMAGES[damage](database)
+    database.with_name("mq.db.lock").unlink()
+    os.chown(database if database.exists() else database.parent, *SERVICE_USER)
+    ok("restore", str(snapshot))
+    found = {permissions(path) for path in database.parent.rglob("*")}
+    assert found == {(*SERVICE_USER, 0o600), (*SERVICE_USER, 0o700)}
+
+
+@needs_root
+@pytest.mark.skipif(not shutil.which("setpriv"), reason="setpriv takes root's permission away")
+@pytest.mark.parametrize("is_missing", [False, True])
+@pytest.mark.slow
+def test_it_refuses_to_change_the_owner(database, snapshot, is_missing):
+    if is_missing:
+        database.unlink()
+    os.chown(database.parent if is_missing else database, *SERVICE_USER)
+    before = files_in(database.parent)
+    words = ["setpriv", "--bounding-set=-chown", sys.executable, "-m", "mqlite", "restore"]
+    done = subprocess.run([*words, snapshot], capture_output=True, text=True)
+    assert "(10001:10002): run the command as that user, or as root" in done.stderr
+    assert files_in(database.parent) == before
+
+
+def test_it_reports_the_contents_the_keys_and_the_applications_tables(database, tmp_path, ok):
+    snapshot, ids = str(tmp_path / "mq-1.db"), {}
+
+    def create_key(name):
+        ids[name] = mq.create_key(mqlite.generate_key_id(), name=name, permissions=["send"]).key.id
+
+    with mqlite.open(database) as mq:
+        mq.create_queue("q")
+        mq.subscribe("topic", "billing")
+        mq.send("q", "a message")
+        mq.enqueue("q", "a job", delay="1h")
+        with mq.transaction() as tx:
+            tx.execute("CREATE TABLE orders (id)")
+        for name in ("unchanged", "revoked before", "revoked after"):
+            create_key(name)
+        mq.revoke_key(ids["revoked before"])
+        ok("backup", snapshot)
+        mq.revoke_key(ids["revoked after"])
+        create_key("newer")
+    copy = shutil.copy(database, tmp_path / "copy.db")
+
+    printed = ok("restore", snapshot)
+    assert "messages:      1 active, 1 scheduled\njobs:          1 unfinished\n" in printed
+    assert f'{ids["revoked after"]} ("revoked after") is valid again' in printed
+    assert "its own tables went back to the snapshot too (orders)" in printed
+
+    report = json.loads(ok("restore", snapshot, "--db", str(copy), "--output", "json"))
+    assert {key["name"]: key["status"] for key in report["keys_to_review"]} == {
+        "unchanged": "valid",
+        "revoked after": "valid_again",
+        "newer": "gone",
+    }
+    assert (report["queues"], report["subscriptions"]) == (1, 1)
+    assert report["go_back"].endswith(f"{report['kept_folder']}/copy.db")
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.parent.name)
+@pytest.mark.slow
+def test_it_does_not_migrate_a_file_of_any_release(database, tmp_path, ok, release):
+    snapshot = tmp_path / "released.db"
+    snapshot.write_bytes(gzip.decompress(release.read_bytes()))
+    for _ in range(2):
+        report = json.loads(ok("restore", str(snapshot), "--output", "json"))
+        assert database.read_bytes() == snapshot.read_bytes()
+        assert report["messages"]["active"] > 0
+        assert report["old_file_problem"] is None
+    assert report["needs_migration"] == (ok("migrate").count("nothing to do") == 0)
+
+
+@pytest.mark.slow
+def test_the_inspection_of_the_manual_deletes_no_old_failed_job(database, tmp_path, ok, process):
+    with mqlite.open(tmp_path / "old.db", clock=ManualClock()) as mq:
+        mq.create_queue("q", dlq_max_age="1d")
+        job = mq.enqueue("q", "a job of years ago")
+        mq.receive("q")[0].reject(reason="bad")
+    ok("restore", str(tmp_path / "old.db"))
+    for words in ("status", "peek q --state dead_lettered", "doctor"):
+        assert process(*words.split()).returncode == 0
+    with mqlite.open(database, clock=ManualClock()) as mq:
+        assert mq.get_job(job.id).state == "failed"
+
+
+def state_of(database):
+    """What a program that starts on a copy of the database's files finds."""
+    folder = database.parent.with_name("started")
+    shutil.rmtree(folder, ignore_errors=True)
+    shutil.copytree(database.parent, folder, ignore=shutil.ignore_patterns("*.owner"))
+    try:
+        return texts(folder / "mq.db")
+    except (mqlite.SchemaMismatch, mqlite.Unavailable):
+        return "refused"
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="the runs are forked")
+@pytest.mark.parametrize("situation", ["crashed", "no-links", "damaged", "missing"])
+def test_a_kill_at_any_step_loses_nothing(database, snapshot, tmp_path, ok, situation):
+    if situation == "damaged":
+        damage_a_table(database)
+    if situation == "missing":
+        database.unlink()
+    log, runs = log_of(database).read_bytes(), tmp_path / "runs"
+    script = Path(__file__).with_name("killing_restores.py")
+    words = [sys.executable, script, database.parent, snapshot, runs, situation]
+    subprocess.run(words, check=True, stdout=subprocess.DEVNULL, timeout=10 * PATIENCE_S)
+
+    states = []
+    for folder in sorted(runs.iterdir(), key=lambda folder: int(folder.name)):
+        database = folder / "mq.db"
+        state = state_of(database) if database.exists() else "still missing"
+        if state not in states[-1:]:
+            states.append(state)
+        ok("restore", "--db", str(database), str(snapshot))
+        assert database.read_bytes() == snapshot.read_bytes()
+        left = {path.name for path in folder.iterdir()} - {"mq.db", "mq.db.lock"}
+        assert left == {kept.name for kept in kept_folders(database)}
+        oldest = kept_folders(database)[0] / "mq.db"
+        if situation in ("damaged", "missing"):
+            assert log_of(oldest).read_bytes() == log
+        if situation != "missing":
+            assert texts(oldest) == OLD_TEXTS
+    first = "still missing" if situation == "missing" else OLD_TEXTS
+    between = ["refused"] if situation in ("damaged", "missing") else []
+    assert states == [first, *between, SNAPSHOT_TEXTS]
