@@ -1,5 +1,5 @@
-"""The rehearsed drill of docs/operations.md: a snapshot of a busy queue, restored into a fresh
-directory and looked at row by row."""
+"""The rehearsed drill of docs/operations.md: a snapshot of a busy queue, restored after a crash
+and looked at row by row."""
 
 from __future__ import annotations
 
@@ -106,11 +106,8 @@ def drill(tmp_path_factory: pytest.TempPathFactory) -> Drill:
     finally:
         owner.kill()
     assert during > 0, "nothing was sent while the snapshot was taken"
-    command("backup", "--verify", str(snapshot), database=database)
-    fresh = folder / "restored"
-    fresh.mkdir()
-    shutil.copy(snapshot, fresh / "mq.db")
-    return Drill(before, owner.facts, fresh / "mq.db")
+    command("restore", str(snapshot), database=database)
+    return Drill(before, owner.facts, database)
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from ops.test_deployment import ROOT, manifests, pod
 DEPLOYMENT, OPERATIONS = "docs/deployment.md", "docs/operations.md"
 PAGES = ["README.md", *(f"docs/{page.name}" for page in sorted((ROOT / "docs").glob("*.md")))]
 
-NEEDS_THE_FILE = re.compile(r"\bmqlite (backup(?!.* --verify)|doctor|migrate|vacuum)\b")
+NEEDS_THE_FILE = re.compile(r"\bmqlite (backup(?!.* --verify)|restore|doctor|migrate|vacuum)\b")
 SECRET = re.compile(r"\$\(openssl|\$\{?\w*TOKENS?\b")
 BEFORE_A_PROGRAM = re.compile(r"(\w+\(\) \{ |\w+=(\$\([^)]*\)|\S*)\s*)*")
 KEPT_IN_THE_SHELL = re.compile(r"export |printf |[^<]*<<<")

@@ -1,11 +1,9 @@
-"""The systemd units: what systemd says of them, and their commands and the restore of the page run
-in a folder of our own."""
+"""The systemd units: what systemd says of them, and their commands run in a folder of our own."""
 
 from __future__ import annotations
 
 import os
 import re
-import signal
 import subprocess
 import sys
 import time
@@ -14,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from docs import pages
 from ops.test_deployment import OPS
 from support.external import optional_program
 
@@ -33,8 +30,6 @@ def here(line: str, folder: Path) -> str:
     for theirs, ours in (
         ("/opt/mqlite/bin/mqlite", MQLITE),
         ("/var/lib/mqlite", f"{folder}/mqlite"),
-        ("runuser -u mqlite --", "exec"),
-        ("--owner=mqlite --group=mqlite", ""),
     ):
         line = line.replace(theirs, ours)
     return line
@@ -139,41 +134,3 @@ def test_the_backup_unit_clears_up_what_is_old_and_what_was_left_unfinished(fold
     run_backup_unit(folder)
     left = {file.name for file in backups.iterdir()} & ages.keys()
     assert left == {"mq-3.db", ".mq-4.db.y.partial", "notes"}
-
-
-@pytest.mark.costly
-def test_the_restore_of_the_page(folder: Path) -> None:
-    if subprocess.run("install --version", shell=True, capture_output=True).returncode:
-        pytest.skip("the page's commands need the long options of GNU coreutils")
-    run_backup_unit(folder)
-    [snapshot] = (folder / "mqlite/backups").glob("*.db")
-    with mqlite.open(folder / "mqlite/mq.db") as mq:
-        mq.send("q", "after the snapshot")
-    blocks = [block for block in pages.shell("docs/operations.md") if "runuser" in str(block)]
-    [[*steps, serve], [doctor, _]] = blocks
-    script = "\n".join(step for step in steps if not step.startswith("systemctl "))
-    script, named = re.subn(r"(?m)(?<=/backups/)mq-\w+\.db$", snapshot.name, script)
-    assert named == 1
-    run(script, folder)
-    assert (folder / "mqlite").stat().st_mode & 0o777 == 0o700
-    assert (folder / "mqlite/mq.db").stat().st_mode & 0o777 == 0o600
-    assert (folder / "mqlite-before/mq.db").exists()
-    serves_until_interrupted(here(serve, folder))
-    run(doctor, folder)
-    with mqlite.open(folder / "mqlite/mq.db") as mq:
-        assert [message.text for message in mq.peek("q")] == ["kept"]
-
-
-def serves_until_interrupted(line: str) -> None:
-    command = re.sub(r"--addr \S+", "--addr 127.0.0.1:0", line)
-    with subprocess.Popen(["/bin/sh", "-c", command], stderr=subprocess.PIPE, text=True) as broker:
-        try:
-            assert broker.stderr is not None
-            said = broker.stderr.readline()
-            while said and not said.startswith("ready: "):
-                said = broker.stderr.readline()
-            assert said
-        finally:
-            broker.send_signal(signal.SIGINT)
-            broker.communicate(timeout=60)
-    assert broker.returncode == 0
