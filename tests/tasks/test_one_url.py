@@ -34,6 +34,29 @@ def test_sqlalchemys_spelling_of_options_and_of_several_hosts():
     assert parameters(URL.create("postgresql", database="d", query=query)) == expected
 
 
+@pytest.mark.parametrize("wrap", [str, make_url])
+@pytest.mark.parametrize(
+    ("query", "host", "port"),
+    [
+        ("host=a&host=b", "a,b", None),
+        ("host=a&host=b:2&host=c", "a,b,c", ",2,"),
+        ("host=a:&host=b:2", "a,b", ",2"),
+        ("host=/run/a:1&host=/run/b", "/run/a,/run/b", "1,"),
+        ("host=a&host=b&port=3", "a,b", "3"),
+        ("host=a,b&port=1&port=2", "a,b", "1,2"),
+        ("host=::1&host=::2", "::1,::2", None),
+        # These name one server, or are in libpq's form already.
+        ("host=a:1", "a", "1"),
+        ("host=/run/a:1", "/run/a:1", None),
+        ("host=a&port=1&port=2", "a", "2"),
+        ("host=a,b&port=1,2", "a,b", "1,2"),
+    ],
+)
+def test_every_host_is_kept_with_or_without_a_port(wrap, query, host, port):
+    found = parameters(wrap(f"postgresql+psycopg://u@/d?{query}"))
+    assert (found["host"], found.get("port")) == (host, port)
+
+
 def test_an_unknown_parameter_is_named_unless_it_may_be_part_of_a_password():
     with pytest.raises(mqlite.InvalidArgument, match="not 'pool_size'"):
         parameters(f"{TEXT}?sslmode=require&pool_size=5")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from typing import Any, Final, Protocol, TypeGuard
-from urllib.parse import unquote
+from urllib.parse import parse_qs, unquote
 
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.lazy_regex import lazy_regex
@@ -108,6 +108,12 @@ def normalize_server_url(database: str) -> str:
     return f"{scheme_name}://{url_after_scheme}"
 
 
+def schema_in_url(url: str) -> str:
+    """Returns the schema that a PostgreSQL URL names, or ""."""
+    _, _, query = strip_quotes_and_whitespace(url).rpartition("?")
+    return parse_qs(query).get("schema", [""])[-1]
+
+
 def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
     """Converts the part of a PostgreSQL URL after the scheme from SQLAlchemy's form to libpq's.
 
@@ -125,7 +131,6 @@ def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
     else:  # SQLAlchemy leaves the spaces of a password unescaped, and libpq refuses them.
         address = _LOGIN.sub(lambda login: login[0].replace(" ", "%20"), address)
     parameters = []
-    hosts = []
     for pair in filter(None, query.split("&")):
         name, _, value = pair.partition("=")
         # asyncpg's `ssl` is libpq's `sslmode`. libpq itself understands only `ssl=true`.
@@ -137,11 +142,30 @@ def _convert_to_libpq_form(url_after_scheme: str, driver: str) -> str:
             if driver or (name == "options" and re.search(r"-c\+|\+-[-c]", value)):
                 value = value.replace("+", " ")
             pair = f"{name}={value.replace('=', '%3D').replace(' ', '%20')}"
-        if name == "host" and re.fullmatch(r"[\w.-]+:\d+", unquote(value)):
-            hosts.append(unquote(value).split(":"))
-        elif name not in _DRIVER_OPTIONS:
+        if name not in _DRIVER_OPTIONS:
             parameters.append(pair)
-    if hosts:  # SQLAlchemy's form for several servers is host=one:5432&host=two:5432
-        names, ports = zip(*hosts, strict=True)
-        parameters += [f"host={','.join(names)}", f"port={','.join(ports)}"]
+    parameters = _join_servers(parameters)
     return f"{address}?{'&'.join(parameters)}" if parameters else address
+
+
+def _join_servers(parameters: list[str]) -> list[str]:
+    """Converts SQLAlchemy's `host=one:5433&host=two` to libpq's `host=one,two&port=5433,`. Of a
+    repeated parameter, libpq would use only the last value."""
+    hosts, ports = (
+        [pair.removeprefix(prefix) for pair in parameters if pair.startswith(prefix)]
+        for prefix in ("host=", "port=")
+    )
+    # A single socket folder may have a colon in its name.
+    host_and_port = r"([^:,]+):(\d*)" if len(hosts) > 1 else r"([\w.-]+):(\d*)"
+    matches = [re.fullmatch(host_and_port, re.sub("%3[Aa]", ":", host)) for host in hosts]
+    if any(matches):
+        hosts = [match[1] if match else host for host, match in zip(hosts, matches, strict=True)]
+        default_port = ports[-1] if ports else ""
+        ports = [(match and match[2]) or default_port for match in matches]
+    elif len(hosts) <= 1 and len(ports) <= 1:
+        return parameters
+    elif len(ports) != len(unquote(",".join(hosts)).split(",")):
+        ports = ports[-1:]
+    others = [pair for pair in parameters if not pair.startswith(("host=", "port="))]
+    joined = {"host": hosts, "port": ports}
+    return others + [f"{name}={','.join(values)}" for name, values in joined.items() if values]

@@ -15,7 +15,6 @@ from contextlib import suppress
 from functools import partial
 from types import FrameType
 from typing import Any, Final
-from urllib.parse import parse_qs
 
 import mqlite
 from mqlite.errors import InvalidArgument
@@ -32,6 +31,7 @@ from mqlite.stores.urls import (
     is_libsql_url,
     is_server_url,
     normalize_server_url,
+    schema_in_url,
     url_object_to_text,
 )
 from mqlite.tasks.options import warn_at_user_code
@@ -142,7 +142,7 @@ class HandleFactory:
             from mqlite.stores.sqlite.location import resolve_in_directory
 
             return resolve_in_directory(database, self._base_directory)
-        if self.schema == DEFAULT_SCHEMA or is_libsql_url(database) or _schema_in_url(database):
+        if self.schema == DEFAULT_SCHEMA or is_libsql_url(database) or schema_in_url(database):
             return database
         with explain_missing_postgres_extra():
             from mqlite.stores.postgres.earlier_schema import with_schema
@@ -244,7 +244,7 @@ class HandleFactory:
             database = self.configured_database()
             if not is_server_url(database) or is_libsql_url(database):
                 yield "schema has no effect, because the app's database is not PostgreSQL"
-            elif _schema_in_url(database) not in ("", self.schema):
+            elif schema_in_url(database) not in ("", self.schema):
                 yield "schema has no effect, because the URL names another schema"
 
     def _ignored_schema_warning(self, handle: MQ) -> str:
@@ -262,11 +262,6 @@ def _is_name_of_calling_module(name: str) -> bool:
     while frame is not None and str(frame.f_globals.get("__name__")).startswith("mqlite."):
         frame = frame.f_back
     return frame is not None and frame.f_globals.get("__name__") == name
-
-
-def _schema_in_url(url: str) -> str:
-    _, _, query = strip_quotes_and_whitespace(url).rpartition("?")
-    return parse_qs(query).get("schema", [""])[-1]
 
 
 def size_limits(max_result_bytes: int | None = None) -> dict[str, Any]:
