@@ -53,18 +53,57 @@ _SELECT_WRITER_AGES: Final = f"""
       FROM {_LOCKS_IN_DATABASE} AND granted AND mode IN ('RowShareLock', 'RowExclusiveLock')
        AND relation = to_regclass(quote_ident($1) || '.mqlite_catalogue')"""
 
+_SELECT_STANDBY_NAMES: Final = """
+    SELECT current_setting('synchronous_standby_names') WHERE NOT pg_is_in_recovery()"""
+LONG_COMMIT_S = 2.0
+"""A commit that has waited this long for a standby is not just a part of normal replication."""
+# A role without `pg_read_all_stats` sees neither another role's waits nor a standby's state. It does
+# see the standbys' names, which it compares with the setting in `$1`.
+_SELECT_IS_STANDBY_AWAITED: Final = """
+    SELECT EXISTS (
+               SELECT FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND datname = current_database()
+                  AND query_start < clock_timestamp() - make_interval(secs => $2))
+        OR current_setting('synchronous_commit') NOT IN ('local', 'off') AND NOT EXISTS (
+               SELECT FROM pg_stat_replication WHERE coalesce(
+                      sync_state <> 'async',
+                      strpos($1, '*') > 0 OR strpos(lower($1), lower(application_name)) > 0))"""
+
+
+def describe_missing_standby(connection: Connection) -> str:
+    """Returns an explanation if commits wait for a synchronous standby, and otherwise "".
+
+    No message may then advise ending a session. Its commit would become visible without a copy on
+    the standby, and the sessions that wait for its locks are not at fault.
+    """
+    rows = jit.query(connection, _SELECT_STANDBY_NAMES, ())
+    if not (names := rows[0][0] if rows else ""):
+        return ""
+    [(is_awaited,)] = jit.query(connection, _SELECT_IS_STANDBY_AWAITED, (names, LONG_COMMIT_S))
+    if not is_awaited:
+        return ""
+    return (
+        "commits wait for a synchronous standby that is missing or behind"
+        f" (synchronous_standby_names is {names!r}): bring it back, or change that setting"
+    )
+
 
 def find_warnings(connection: Connection, schema: str) -> list[str]:
-    """Names the oldest transactions that have held locks on the queue for long."""
+    """Names a missing standby, and the oldest transactions that have held locks on the queue for
+    long."""
+    missing_standby = describe_missing_standby(connection)
     problem = "the queue can be blocked by the long-held locks of"
-    warnings = [
+    warnings = [missing_standby] if missing_standby else []
+    warnings += [
         f"{problem} the prepared transaction {gid!r}: commit it, or roll it back"
         for (gid,) in jit.query(connection, _SELECT_PREPARED_HOLDERS, (schema, LONG_HOLD_S))
     ]
     if sessions := _describe(connection, _SELECT_LONG_HOLDERS.format(seconds=LONG_HOLD_S), schema):
-        warnings.append(
-            f"{problem} {sessions}: if its client is gone, end it with pg_terminate_backend"
+        advice = (
+            "leave these sessions alone while commits wait for the standby"
+            if missing_standby
+            else "if its client is gone, end it with pg_terminate_backend"
         )
+        warnings.append(f"{problem} {sessions}: {advice}")
     return warnings
 
 

@@ -69,8 +69,12 @@ class ExclusiveTries:
             except CatalogLockBusy:
                 pause_s = max(wait_s / 2, _SHORT_WAIT_S)
         holders = self._with_connection(lambda each: blockers.of_tables(each, self._schema))
+        advice = (
+            self._with_connection(blockers.describe_missing_standby)
+            or "it is still open, so end it, and try again"
+        )
         raise Unavailable(
-            f"an open transaction delays {action}: {holders}; it is still open, so end it, and try again",
+            f"an open transaction delays {action}: {holders}; {advice}",
             reason="open_transaction" if fails_fast else "database_locked",
             retry_after=1,
         )
