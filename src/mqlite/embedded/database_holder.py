@@ -19,7 +19,7 @@ from contextlib import suppress
 from typing import Final
 
 from mqlite.embedded.core import OpenDatabase
-from mqlite.embedded.open_options import OpenOptions
+from mqlite.embedded.open_options import OpenOptions, apply_schema
 from mqlite.embedded.publish_buffer import BackgroundPublisher
 from mqlite.errors import Closed, MqliteError, Unavailable
 from mqlite.runtime import forks
@@ -41,7 +41,7 @@ class DatabaseHolder:
 
     def __init__(self, path_or_url: str | os.PathLike[str], options: OpenOptions) -> None:
         """Raises the errors of `OpenDatabase.open`."""
-        path_or_url = url_object_to_text(path_or_url)
+        path_or_url = apply_schema(url_object_to_text(path_or_url), options)
         self.options = options
         self._closed = False
         self._reopen_locks: dict[object, threading.Lock] = {}

@@ -336,6 +336,8 @@ def open_queue(
 
     `database` is a path, `file:PATH`, `:memory:`, or a PostgreSQL or libSQL URL. Options:
 
+    - `schema`: the PostgreSQL schema of the queue's tables, unless the URL names one; `public` by
+      default.
     - `synchronous`: NORMAL (default: a power failure may lose the last commits, a process crash
       loses none), FULL, EXTRA or OFF.
     - `max_message_bytes`: largest body, 1 MiB by default.

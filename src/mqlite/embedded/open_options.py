@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from typing import NamedTuple, TypedDict
 
 from mqlite.clock import Clock
@@ -11,6 +12,8 @@ from mqlite.embedded.publish_buffer import BufferLimits
 from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
+from mqlite.stores.factory import explain_missing_postgres_extra
+from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url, schema_in_url
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
@@ -20,6 +23,7 @@ from mqlite.types.times import Duration
 class OpenOptions(TypedDict, total=False):
     """Options of `mqlite.open` and `mqlite.open_async`, where they are described."""
 
+    schema: str
     synchronous: str
     max_message_bytes: int
     max_result_bytes: int
@@ -67,6 +71,28 @@ def validate_options(options: OpenOptions) -> OpenSettings:
         retain_runs_ms=to_ms(options.get("retain_runs", "30d"), "retain_runs"),
         is_short_lived=checks.validate_bool(options.get("visit", False), "visit"),
     )
+
+
+def apply_schema(database: str | os.PathLike[str], options: OpenOptions) -> str | os.PathLike[str]:
+    """Adds the option `schema` to a PostgreSQL URL, by the same rules as `App`, so that both reach
+    the same queue. Raises InvalidArgument, Unavailable."""
+    if "schema" not in options:
+        return database
+    validate_options(options)
+    schema = checks.validate_text(options["schema"], "schema")
+    logger = options.get("logger") or logging.getLogger("mqlite")
+    if not is_server_url(database) or is_libsql_url(database):
+        if schema != "public":
+            logger.warning("schema has no effect, because the database is not PostgreSQL")
+        return database
+    if named_schema := schema_in_url(database):
+        if schema not in (named_schema, "public"):
+            logger.warning("schema has no effect, because the URL names another schema")
+        return database
+    with explain_missing_postgres_extra():
+        from mqlite.stores.postgres.earlier_schema import with_schema
+
+    return with_schema(normalize_server_url(database), schema)
 
 
 def _validate_buffer_limits(options: OpenOptions) -> BufferLimits:

@@ -1,4 +1,4 @@
-"""Applies an app's `schema` option to its database URL.
+"""Applies the `schema` option of an app, or of `mqlite.open`, to a database URL.
 
 Version 0.2.0 of mqlite ignored that option, and created its tables in the schema `public`. An app
 that is upgraded from that version must keep using those tables, because they may hold waiting jobs.
@@ -36,6 +36,8 @@ def with_schema(url: str, schema: str) -> str:
     check_schema_name(schema)
     public_location = parse_location(url)
     url_with_schema = f"{url}{'&' if _has_query(url) else '?'}schema={schema}"
+    if schema == public_location.schema:
+        return url_with_schema
     try:
         with connect(public_location, DEFAULT_LOCK_TIMEOUT_S) as connection:
             public_has_ledger = "mqlite_ledger" in list_tables(connection, public_location)

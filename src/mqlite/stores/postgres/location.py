@@ -36,6 +36,8 @@ class PostgresLocation:
     pool_size: int
     supports_prepared_statements: bool = True
     """False if the connections go through a pooler that cannot handle prepared statements."""
+    is_schema_named: bool = field(default=True, compare=False)
+    """False if `schema` is only the default, and so may be an oversight."""
     history: HostHistory = field(default_factory=HostHistory, compare=False)
 
     def __str__(self) -> str:
@@ -99,7 +101,9 @@ def parse_location(url: str) -> PostgresLocation:
     pool_size = own_options.get("connections", str(DEFAULT_POOL_SIZE))
     if not pool_size.isdecimal() or not 1 <= int(pool_size) <= 1000:
         raise InvalidArgument("connections must be a number from 1 to 1000")
-    return PostgresLocation(parameters, schema, int(pool_size))
+    return PostgresLocation(
+        parameters, schema, int(pool_size), is_schema_named="schema" in own_options
+    )
 
 
 def _split_query(query: str) -> tuple[dict[str, str], str]:

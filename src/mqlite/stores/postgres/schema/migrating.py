@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -98,6 +99,7 @@ def migrate(
     now: int,
     *,
     allow_unfinished_copy: bool = False,
+    warn: Callable[..., object] = _log.warning,
 ) -> tuple[Migration, ...] | None:
     """Applies the missing migrations in one transaction, and returns them. Returns None if the
     policy leaves them pending.
@@ -125,7 +127,7 @@ def migrate(
     if tables_and_trigger_are_current and functions.are_up_to_date(connection, location.schema):
         return ()
     try:
-        return _apply_with_retries(connection, location, now)
+        applied = _apply_with_retries(connection, location, now)
     except InsufficientPrivilege as error:
         if tables_and_trigger_are_current:
             # Only mqlite's stored function differs, probably because another release installed
@@ -150,6 +152,10 @@ def migrate(
             f"the ledger of {location} is incomplete ({error.diag.message_primary}): restore the"
             " backup into an empty database"
         ) from error
+    may_be_oversight = not (ledger.applied or location.is_schema_named)
+    if may_be_oversight and (hint := describe_other_schemas(connection, location)):
+        warn("created a new, empty queue in the schema public of %s%s", location, hint)
+    return applied
 
 
 def _apply_with_retries(
@@ -187,7 +193,7 @@ def read_schema_ledger(
 
 
 def describe_other_schemas(connection: Connection, location: PostgresLocation) -> str:
-    """Returns the end of an error message, which names the other schemas that hold a queue."""
+    """Returns the end of a message, which names the other schemas that hold a queue."""
     rows = connection.execute(_SELECT_OTHER_SCHEMAS, (location.schema,)).fetchall()
     options = " or ".join(f"schema={name}" for (name,) in rows)
     return options and f"; another schema holds a queue: put {options} in the URL's query"
