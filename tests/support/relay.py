@@ -1,6 +1,6 @@
 """A relay before PostgreSQL that can go silent. Like a proxy whose client has died, it then passes
 nothing on and closes nothing, and its own machine still acknowledges the server's packets. It can
-also end a connection with an error of its own, as a pooler does."""
+also end a connection with an error of its own, as a pooler does, or lose a commit's response."""
 
 from __future__ import annotations
 
@@ -40,6 +40,8 @@ class Relay:
         )
         self.accepted = 0
         self.carries_new = True
+        self.refuses_new = False
+        self.has_lost_commit = False
         self.request_delay_s = 0.0
         self.went_silent = threading.Event()
         self._sockets: list[socket.socket] = []
@@ -49,6 +51,9 @@ class Relay:
         self._for_good = False
         self._error = b""
         self._announcement = b""
+        self._lost_text = b""
+        self._refuses_after_loss = False
+        self._clients: list[socket.socket] = []
         start(self._accept)
 
     def __enter__(self) -> Relay:
@@ -80,6 +85,17 @@ class Relay:
         self._error = _message(b"E", f"S{severity}\0C{code}\0Mthe relay has lost its server\0\0")
         self._is_fatal = is_fatal
 
+    def lose_commit_of(self, text: str, *, then_refuse: bool = False) -> None:
+        """Closes the first connection that reads `text`, when its transaction has ended. With
+        `then_refuse`, an outage follows until `refuses_new` is reset."""
+        self._lost_text, self._refuses_after_loss = text.encode(), then_refuse
+
+    def disconnect_clients(self) -> None:
+        """Closes the open connections. The server notices only when it next uses them."""
+        for client in [*self._clients]:
+            with suppress(OSError):
+                client.shutdown(socket.SHUT_RDWR)
+
     @property
     def awaits_disconnect(self) -> bool:
         return bool(self._error)
@@ -93,7 +109,10 @@ class Relay:
             while True:
                 self._sockets.append(client := self._listener.accept()[0])
                 self.accepted += 1
-                if self.carries_new:
+                self._clients.append(client)
+                if self.refuses_new:
+                    client.shutdown(socket.SHUT_RDWR)
+                elif self.carries_new:
                     start(self._pump, client, self._connect(), self.accepted)
 
     def _connect(self) -> socket.socket:
@@ -106,7 +125,7 @@ class Relay:
         return server
 
     def _pump(self, client: socket.socket, server: socket.socket, number: int) -> None:
-        announcement = self._announcement
+        announcement, has_read_lost_text = self._announcement, False
         poll = select.poll()
         poll.register(client, select.POLLIN)
         poll.register(server, select.POLLIN)
@@ -127,6 +146,14 @@ class Relay:
                 if self._loss != "request":
                     server.sendall(data if self._loss == "response" else data.removesuffix(_SYNC))
                 return self.go_silent(for_good=self._for_good)
+            if (text := self._lost_text) and not is_request:
+                has_read_lost_text |= text in data or text.hex().encode() in data
+                if has_read_lost_text and data.endswith(_READY):
+                    self._lost_text, self.has_lost_commit = b"", True
+                    if self._refuses_after_loss:
+                        self.refuses_new = True
+                        return self.disconnect_clients()
+                    return client.shutdown(socket.SHUT_RDWR)
             if announcement and not is_request and data.endswith(_READY):
                 data, announcement = data.removesuffix(_READY) + announcement + _READY, b""
             if is_request and self.request_delay_s:

@@ -252,6 +252,17 @@ class MarkSafeToRetry(_Step, frozen=True):
     """How long after the operation's start the store may begin that retry."""
 
 
+class UndoIfLost(_Step, frozen=True):
+    """Says how to undo this try of a claim, if its connection is lost. The try may then have
+    committed, but its result reaches no caller. Only the PostgreSQL store uses this step."""
+
+    build_undo: Callable[[], Operation[int]]
+    """Builds an operation that returns how many messages it has released. It must be harmless if
+    the try has not committed, and if it runs twice."""
+    delay_ms: int = 0
+    """How long the store waits before the undo."""
+
+
 class FinalStatement(_Step, frozen=True):
     """Wraps the operation's last statement, so that the store can save work in two ways:
 
@@ -301,6 +312,7 @@ Step = (
     | HasDiskSpace
     | GetSendCapacity
     | MarkSafeToRetry
+    | UndoIfLost
     | Effect
     | FinalStatement
 )

@@ -50,6 +50,7 @@ from mqlite.engine.steps import (
     RunsWithoutWriteLock,
     Statement,
     SupportsCombinedWrites,
+    UndoIfLost,
 )
 from mqlite.stores import missing_tables
 from mqlite.stores.due_times import UNKNOWN_DUE_TIME
@@ -143,8 +144,9 @@ class Driver(ABC):
             SupportsCombinedWrites: lambda _: self.can_combine_writes,
             InAppTransaction: lambda _: self.in_application_transaction,
             FollowUpsExpected: lambda _: self.expects_follow_ups(),
-            # A step that only sets a flag.
+            # Steps that prepare for a lost connection.
             MarkSafeToRetry: self._mark_safe_to_retry,
+            UndoIfLost: lambda _: None,
             # Effects, which are collected until the commit.
             WorkDue: collect_effect,
             MessagesReady: collect_effect,

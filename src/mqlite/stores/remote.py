@@ -67,7 +67,7 @@ class RemoteStore(Store):
         """Whether the background threads have yet to start, because the store was opened in a
         master process."""
         self._deadline_watchers = DeadlineWatchersByLoop(
-            lambda ticket: self._pool_for(ticket).withdraw(ticket), timeout_error
+            lambda ticket: self._pool_for(ticket).withdraw(ticket), self._timeout_error
         )
         """Times out the asyncio tasks whose operations do not start in time."""
         self._maintenance = self._create_maintenance(())
@@ -75,6 +75,10 @@ class RemoteStore(Store):
     def _pool_for(self, ticket: Ticket) -> OperationPool:
         """Returns the pool that runs this ticket. A subclass with several pools overrides this."""
         return self._thread_pool
+
+    def _timeout_error(self) -> Unavailable:
+        """Returns the error for a ticket that did not start before its deadline."""
+        return timeout_error()
 
     def check_usable(self) -> None:
         """Raises unless the caller can use the store now. Also starts any deferred threads."""
@@ -123,7 +127,7 @@ class RemoteStore(Store):
         commits anyway, `on_abandoned` is called with the result."""
         ticket = SyncTicket(operation, deadline, on_abandoned)
         pool = self._pool_for(ticket)
-        result: T = ticket.wait(pool.enqueue, pool.withdraw, timeout_error)
+        result: T = ticket.wait(pool.enqueue, pool.withdraw, self._timeout_error)
         return result
 
     async def run_async(

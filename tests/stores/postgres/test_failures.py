@@ -93,15 +93,11 @@ def test_a_settlement_is_retried_after_a_cut_connection(mq: Any, wire: Wire) -> 
     assert mq.stats("q").total == 1
 
 
-def test_a_claim_is_retried_and_the_lost_claim_returns_when_its_lease_ends(
-    mq: Any, wire: Wire
-) -> None:
+def test_a_claim_is_retried_after_its_lost_leases_are_released(mq: Any, wire: Wire) -> None:
     wire.cut = COMMIT
-    assert [message.text for message in mq.receive("q")] == ["b"]
-    assert mq.stats("q").locked == 2
-    mq.clock.advance(3_600_000)
-    mq.maintain()
     assert [message.text for message in mq.receive("q")] == ["a"]
+    assert wire.cut is None
+    assert mq.stats("q").locked == 1
 
 
 def test_a_send_is_retried_if_the_queue_detects_duplicates(mq: Any, wire: Wire) -> None:

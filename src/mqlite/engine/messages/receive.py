@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady
-from mqlite.engine.messages import receive_attempts
+from mqlite.engine.messages import receive_attempts, undo_claims
 from mqlite.engine.messages.claim_sql import ANY_READY
 from mqlite.engine.messages.claimed import ClaimedMessages as ClaimedMessages
 from mqlite.engine.messages.claiming.claim_obstacles import remove_obstacles
@@ -39,6 +40,7 @@ from mqlite.engine.steps import (
     SUPPORTS_COMBINED_WRITES,
     GetEarliestDueTime,
     OperationSteps,
+    UndoIfLost,
     bind,
     operation,
 )
@@ -108,7 +110,7 @@ def claim(
     if mode == "peek_lock" or attempt_id:
         # If the store cannot tell whether the commit succeeded, it may rerun this claim. No message
         # is lost: with an `attempt_id`, the rerun returns the same batch. Otherwise the first
-        # batch's leases expire, and its messages are delivered again.
+        # batch's leases are released or expire, and its messages are delivered again.
         yield MARK_SAFE_TO_RETRY
 
     if last_alone and queue.config.max_delivery_count == 1:
@@ -154,6 +156,8 @@ def claim(
     if for_worker:
         token = worker_leases.add_worker_mark(token)
     deadline = now + (lease_ms or queue.config.lock_duration_ms)
+    if mode == "peek_lock" and not attempt_id:
+        yield UndoIfLost(partial(undo_claims.undo_lost_leasing, queue.id, token, deadline))
     # The helpers in the loop can save a round trip by committing together with their SQL. They must
     # not do so with `attempt_id` or `max_last_deliveries`, which may need more SQL after the loop.
     takes_followers = per_group > 1 and mode == "peek_lock"
@@ -224,6 +228,11 @@ def claim(
         yield from starts.record(counting_starts, [message.seq_number for message in claimed])
     if claimed and attempt_id:
         yield from receive_attempts.record_attempt(queue, claimed, mode, now)
+        if mode == "peek_lock":
+            # A retry gets this batch, but only while its leases last. So a batch that no retry has
+            # fetched after half of that time is released.
+            undo = partial(undo_claims.undo_attempt, queue.id, attempt_key, claimed.batch_id)
+            yield UndoIfLost(undo, delay_ms=(deadline - now) // 2)
     if claimed.has_more:
         yield MessagesReady(queue.id, count=1)  # wakes the next waiting receiver
     if on_claimed is not None:

@@ -15,6 +15,9 @@ same messages again, and the record's flag `repeated` is set.
 
 A replayed batch is not undone automatically. Even if one response was lost, the other response may
 have reached the receiver, which could be processing the messages.
+
+If the database's response to a claim is lost, not even mqlite knows the batch. `undo_lost_leasing`
+finds it by the claim's token.
 """
 
 from __future__ import annotations
@@ -41,10 +44,17 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.types.messages import Lease
+from mqlite.types.messages import FOLLOWER_POSITION, Lease
 
 SELECT_EXISTING: Final = Sql.no_lock(f"""
     SELECT seq FROM mqlite_messages WHERE {in_list("seq")}
+""")
+_SHARED_TOKEN_CHARS: Final = FOLLOWER_POSITION - 1
+"""The length of the random prefix that all tokens of one claim share, whatever their marks."""
+SELECT_LEASES_OF_CLAIM: Final = Sql.no_lock(f"""
+    SELECT seq, lock_token FROM mqlite_messages
+     WHERE state = 'locked' AND locked_until = ? AND queue_id = ?
+       AND substr(lock_token, 1, {_SHARED_TOKEN_CHARS}) = ?
 """)
 
 
@@ -81,6 +91,16 @@ def undo_leasing(
     return (
         yield from lease_release.release(queue, leases, now, "deferred" if deferred else "active")
     )
+
+
+@operation(is_settlement=True, logged_as="give_back")
+def undo_lost_leasing(queue_id: int, token: str, deadline: int) -> OperationSteps[int]:
+    """Like `undo_leasing`, for the leases that one try of a claim may have made with this token and
+    deadline. Each try has a token of its own, so no other try's leases are released."""
+    rows = yield Statement(
+        SELECT_LEASES_OF_CLAIM, (deadline, queue_id, token[:_SHARED_TOKEN_CHARS])
+    )
+    return (yield from undo_leasing(queue_id, rows).create_steps()) if rows else 0
 
 
 @operation(is_settlement=True, logged_as="put_back")

@@ -148,11 +148,7 @@ class ConnectionPool:
             # `get(block=True, timeout=timeout)`
             held_permits.extend(map(self._permits.get, (True,), (max(0.0, timeout),)))
         except queue.Empty:
-            raise Unavailable(
-                "timed out waiting for a free connection to the database",
-                reason="overloaded",
-                retry_after=1,
-            ) from None
+            raise exhausted_pool_error() from None
         finally:
             with self._statistics_lock:
                 self.wait_count += 1
@@ -216,6 +212,15 @@ class ConnectionPool:
         with suppress(IndexError):
             while True:
                 self._idle.popleft()[_CONNECTION].close()
+
+
+def exhausted_pool_error() -> Unavailable:
+    return Unavailable(
+        "timed out waiting for a free connection to the database; end transactions sooner, or"
+        " enlarge the pool with connections= in the URL",
+        reason="overloaded",
+        retry_after=1,
+    )
 
 
 def _ignore_notification(notification: psycopg.Notify) -> None:

@@ -1,0 +1,93 @@
+"""The option `schema`, the warning of a second queue, and the error of an exhausted pool."""
+
+import asyncio
+import logging
+
+import pytest
+from sqlalchemy import make_url
+
+import mqlite
+from mqlite.clock import ManualClock
+from support import configured, postgres
+from support.patience import start
+
+
+def test_open_reaches_the_queue_that_an_app_has_in_a_schema(caplog):
+    async def count():
+        async with await mqlite.open_async(url, schema="site") as mq:
+            return (await mq.stats("q")).total
+
+    url = configured.database()
+    with mqlite.App(url, schema="site").mq as mq:
+        mq.create_queue("q")
+    with mqlite.open(make_url(url), schema="site") as mq:
+        mq.send("q", "x")
+        mq.opened.close_until_next_use()  # It reopens the database, as after a fork.
+        mq.send("q", "y")
+    assert asyncio.run(count()) == 2
+    assert postgres.rows(url, "SELECT 1 FROM pg_tables WHERE schemaname = 'public'") == []
+    assert caplog.messages == []
+
+
+def test_a_schema_without_effect_is_logged(caplog):
+    url = postgres.fresh_schema()
+    named = url.rpartition("=")[2]
+    with mqlite.open(url, schema=named), mqlite.open(":memory:", schema="public"):
+        assert caplog.messages == []
+    with mqlite.open(url, schema="other") as mq, mqlite.open(":memory:", schema="other"):
+        assert mq.opened.location.schema == named
+    assert caplog.messages == [
+        "schema has no effect, because the URL names another schema",
+        "schema has no effect, because the database is not PostgreSQL",
+    ]
+
+
+@pytest.mark.parametrize("schema", ["", "a&sslmode=disable", "Site", 1])
+def test_an_invalid_schema_is_refused(schema):
+    with pytest.raises(mqlite.InvalidArgument, match="schema must be"):
+        mqlite.open(postgres.server(), schema=schema)
+
+
+def test_a_new_queue_in_the_default_schema_names_the_other_queues_once(caplog):
+    url = configured.database()
+    for schema in "one", "two":
+        mqlite.open(url, schema=schema).close()
+    for _ in range(2):
+        mqlite.open(f"{url}&password=hunter2", logger=logging.getLogger("mine")).close()
+    [record] = caplog.records
+    assert (record.name, record.levelname) == ("mine", "WARNING")
+    assert "schema=one or schema=two" in record.message
+    assert "hunter2" not in record.message
+
+
+@pytest.mark.parametrize("how", ["first", "in the URL", "by the option"])
+def test_a_queue_in_public_that_is_the_first_or_was_named_gets_no_warning(caplog, how):
+    url = configured.database()
+    if how == "first":
+        mqlite.open(url).close()
+    for number in range(3):
+        mqlite.open(url, schema=f"tenant_{number}").close()
+    if how == "in the URL":
+        url += "&schema=public"
+    mqlite.open(url, **({"schema": "public"} if how == "by the option" else {})).close()
+    assert caplog.messages == []
+
+
+def test_every_call_that_finds_the_pool_exhausted_names_the_setting():
+    def begin():
+        with mq.transaction():
+            pass
+
+    async def send():
+        await mqlite.AsyncEmbedded(mq.opened).send("q", "x")
+
+    with mqlite.open(f"{postgres.fresh_schema()}&connections=1", clock=ManualClock()) as mq:
+        mq.create_queue("q")
+        with mq.transaction():
+            # Only one call gets a thread, and the others time out in the store's queue.
+            calls = [start(mq.stats, "q") for _ in range(3)]
+            calls += [start(begin), start(mq.send, "q", "x"), start(asyncio.run, send())]
+            for call in calls:
+                with pytest.raises(mqlite.Unavailable, match="connections=") as refusal:
+                    call.result()
+                assert refusal.value.reason == "overloaded"
