@@ -6,13 +6,14 @@
 import asyncio
 from contextlib import AsyncExitStack, ExitStack, contextmanager
 from threading import Event
+from types import SimpleNamespace
 
 import psycopg
 import pytest
 
 import mqlite
 from mqlite.clock import ManualClock
-from support import postgres
+from support import cluster, postgres
 from support.patience import PATIENCE_S, eventually, start
 from support.pooler import pooler
 
@@ -185,6 +186,46 @@ def test_the_messages_that_need_no_held_key_stay_together(site, holder, is_group
         site.hold(GROUPS[:1], own)
     # A new group can share its bucket with the held one, and then gets a transaction of its own.
     assert check_that_only_the_first_group_waits(site, own) <= (6 if is_group_new else 1)
+
+
+@pytest.mark.parametrize("is_group_new", [True, False])
+def test_a_prepared_transaction_counts_as_an_application(is_group_new):
+    with cluster.Cluster(fsync="off", max_prepared_transactions=1) as server, ExitStack() as stack:
+        site = Site(f"{server.url}&schema=prepared", stack)
+        if not is_group_new:
+            site.mq.publish_batch("scans", [mqlite.publication(group_id=each) for each in GROUPS])
+        own = site.connect()
+        own.tpc_begin("order")
+        site.hold(GROUPS[:1], own).tpc_prepare()
+        prepared = SimpleNamespace(rollback=own.tpc_rollback)
+        assert check_that_only_the_first_group_waits(site, prepared) <= (6 if is_group_new else 1)
+
+
+def test_an_application_that_waits_for_another_holds_the_keys_that_it_has_locked_so_far(site):
+    """Its statement has not yet taken the legacy locks that would show those keys."""
+    site.mq.publish_batch("scans", [mqlite.publication(group_id=each) for each in GROUPS])
+    first, second = site.connect(), site.connect()
+    rows = f"SELECT count(*) FROM (SELECT FROM {site.schema}.mqlite_locks FOR UPDATE SKIP LOCKED) AS free"
+    observer = site.connect(autocommit=True)
+    [(row_count,)] = observer.execute(rows)
+    site.hold(GROUPS[:1], first)
+    waiting = start(site.hold, GROUPS[:32], second)
+    site.wait_for_a_waiter()
+    [(free_count,)] = observer.execute(rows)
+    assert row_count - free_count > 2  # The second has locked some groups before it met the first.
+
+    async def main():
+        async with site.client() as mq:
+            calls = publish(mq, GROUPS)
+            await asyncio.gather(*calls[32:])
+            count = site.transactions()
+            first.rollback()
+            await asyncio.to_thread(waiting.result)
+            second.rollback()
+            await asyncio.gather(*calls)
+            return count
+
+    assert asyncio.run(main()) == 1
 
 
 def test_a_lock_that_shows_no_holder_splits_the_batch_at_its_deadline(site):

@@ -12,6 +12,7 @@ import pytest
 
 import mqlite
 from mqlite import cli
+from mqlite.engine.admin import replays as engine_replays
 from mqlite.engine.maintenance import sweeps
 from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.requests import (
@@ -160,9 +161,13 @@ def test_every_operation_finishes(site, monkeypatch):
 
     do, tester = mqlite.Embedded.do, threading.current_thread()
     monkeypatch.setattr(mqlite.Embedded, "do", measured_do)
+    # Maintenance could otherwise finish the replay that `use_replays` wants to cancel.
+    finish_replays = engine_replays.finish_all
+    monkeypatch.setattr(engine_replays, "finish_all", lambda: iter(()))
     with site.running(), mqlite.open(site.url) as mq:
         for use in use_messages, use_jobs, administer, use_replays:
             use(mq)
+        monkeypatch.setattr(engine_replays, "finish_all", finish_replays)
         for each in sweeps.build_passes(DeadLetterLimits(max_count=1), 1):
             with site.measuring(f"the pass {each.name}"):
                 mq.core.run_plan(each.create_plan())
