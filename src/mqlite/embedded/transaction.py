@@ -7,10 +7,9 @@ The store provides the database transaction itself (`HeldTransaction`). `Transac
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import AsyncGenerator, Generator, Iterable
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from mqlite.api.operations import AsyncTransactionOperations, TransactionOperations
 from mqlite.clock import Clock
@@ -27,6 +26,9 @@ from mqlite.stores.transactions.lifecycle import (
     Parameters,
     check_same_process,
 )
+
+if TYPE_CHECKING:
+    import sqlite3
 
 T = TypeVar("T")
 

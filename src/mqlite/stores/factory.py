@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from mqlite.errors import InvalidArgument
 from mqlite.runtime.links import install_hint
 from mqlite.runtime.private_frames import hides_locals
+from mqlite.runtime.sqlite_support import require_sqlite3
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url
 
@@ -59,6 +60,7 @@ def open_store(
 @contextmanager
 def explain_missing_postgres_extra() -> Iterator[None]:
     """Turns an ImportError in the block into InvalidArgument, which names the extra to install."""
+    require_sqlite3()  # Every store needs that module, and the extra would not supply it.
     try:
         yield
     except ImportError as error:

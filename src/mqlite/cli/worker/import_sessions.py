@@ -8,14 +8,16 @@ Otherwise the transaction would keep its locks for as long as the process runs.
 from __future__ import annotations
 
 import gc
-import sqlite3
 import sys
 from collections.abc import Iterator
 from contextlib import closing, suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.receiver.reports import log
 from mqlite.stores.transactions.orm import driver_connection_of
+
+if TYPE_CHECKING:
+    import sqlite3
 
 _IN_FAILED_TRANSACTION: Final = "25P02"
 
@@ -95,6 +97,8 @@ def _has_written(connection: Any) -> bool:
 def _holds_write_lock(connection: sqlite3.Connection) -> bool:
     """Python does not expose the kind of a transaction, but SQLite refuses a backup during a write.
     So this starts a backup of each attached database, and stops it after one page."""
+    import sqlite3  # A broker's worker also runs on a Python without this module.
+
     if not connection.in_transaction:
         return False
     statuses = set()

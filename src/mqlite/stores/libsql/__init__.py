@@ -6,3 +6,7 @@ signals.
 
 A store marks its lease tokens, so that it can end those leases when it closes.
 """
+
+from mqlite.runtime.sqlite_support import require_sqlite3
+
+require_sqlite3()

@@ -22,6 +22,10 @@ cannot block: under `synchronous=NORMAL`, only the first commit after a checkpoi
 operations go to the writer thread, and after several slow operations all of them do for a while.
 """
 
-from mqlite.stores.sqlite.store import SqliteStore
+from mqlite.runtime.sqlite_support import require_sqlite3
+
+require_sqlite3()
+
+from mqlite.stores.sqlite.store import SqliteStore  # noqa: E402
 
 __all__ = ["SqliteStore"]

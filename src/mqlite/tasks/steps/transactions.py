@@ -11,7 +11,6 @@ that runs queue operations.
 from __future__ import annotations
 
 import os
-import sqlite3
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
@@ -243,6 +242,8 @@ class StepTransaction:
             )
             return sync_connection.get_transaction()
         if "sqlite3" in libraries or "aiosqlite" in libraries:
+            import sqlite3  # A broker's client also works on a Python without this module.
+
             # SQLite has no transaction ids, so use the connection's count of changed rows instead.
             # Any later write changes the count, so `is_open` then assumes a different transaction.
             with suppress(sqlite3.ProgrammingError, ValueError):  # the connection is closed
