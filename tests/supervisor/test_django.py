@@ -1,6 +1,7 @@
 """`manage.py mqlite_worker`, with tasks that fork and a file that is locked."""
 
 import os
+import signal
 import sqlite3
 import subprocess
 import sys
@@ -48,6 +49,16 @@ def manage(site):
 
     assert start("migrate", "-v0").wait(PATIENCE_S) == 0
     return start
+
+
+@pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="needs SIGHUP")
+def test_sighup_stops_the_command_gracefully(site, manage):
+    worker = manage("mqlite_worker")
+    assert manage("shell", "-c", "import tasks; tasks.thread_name.enqueue()").wait(PATIENCE_S) == 0
+    site.finished(site.mq.list_jobs()[0].id)
+    worker.send_signal(signal.SIGHUP)
+    assert worker.wait(PATIENCE_S) == 129
+    assert "stopping after SIGHUP" in site.log
 
 
 def test_the_fork_of_a_task_does_not_settle_its_job(site, manage):

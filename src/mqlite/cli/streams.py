@@ -3,6 +3,7 @@ traceback."""
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import stat
@@ -111,6 +112,21 @@ def flush_or_discard_stderr() -> None:
         _redirect_to_null(sys.stderr)
     except ValueError:  # A worker's application has closed the stream.
         pass
+
+
+def has_terminal_closed(stream: TextIO) -> bool:
+    """Whether the stream leads to a terminal that has closed. A worker then skips its own writes.
+
+    Ignoring their errors is not enough. The text would stay in the stream's buffer and make every
+    later flush fail, such as the one with which `multiprocessing` starts a job's process.
+    """
+    try:
+        os.write(stream.fileno(), b"")
+    except OSError as error:
+        return error.errno == errno.EIO
+    except (AttributeError, ValueError):  # The application has replaced or closed the stream.
+        pass
+    return False
 
 
 def _redirect_to_null(stream: TextIO) -> None:

@@ -29,6 +29,7 @@ from mqlite.receiver import reconciler
 from mqlite.receiver.frontend.workers import Workers
 from mqlite.receiver.reports import log
 from mqlite.requests.base import RequestGenerator, run_requests, run_requests_async
+from mqlite.runtime.hang_ups import HangUpWatch
 from mqlite.supervisor import protocol
 from mqlite.supervisor.child import Child
 from mqlite.supervisor.processes import resident_memory_bytes
@@ -43,7 +44,8 @@ def main() -> None:
     arguments = msgspec.convert(link.launch.arguments, WorkerArguments)
     _prepare_process(arguments)
     try:
-        _serve(link, arguments)
+        with HangUpWatch():
+            _serve(link, arguments)
     except Unavailable as error:
         link.send(protocol.Failed(str(error), error.reason))
     except (CommandError, MqliteError) as error:

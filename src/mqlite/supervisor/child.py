@@ -36,6 +36,7 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim
 from mqlite.receiver.tracebacks import describe_failure, location_of
 from mqlite.requests import hooks
+from mqlite.runtime.hang_ups import call_on_hang_up
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.supervisor import left_work, processes, protocol
 from mqlite.supervisor.child_executor import (
@@ -131,6 +132,8 @@ class Child:
         its frames."""
         self._workers.attach(self)
         self._signal_handlers = processes.SignalHandlers()
+        # This follows `SignalHandlers`, so that a job's own handler for SIGHUP is not replaced.
+        call_on_hang_up(self._on_stop_signal)
         # The reconciler writes the application's cron schedules to the database. A child that joins
         # a running worker suspends it while loading the application, so as not to overwrite the
         # schedules of a newer release. Loading is now over.

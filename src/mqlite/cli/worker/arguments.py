@@ -44,6 +44,8 @@ class WorkerArguments(msgspec.Struct):
     database: str = ""
     """The value of `--db`."""
     until_empty: bool = False
+    logs_to_terminal: bool = False
+    """Whether standard error was a terminal when the command started."""
 
     def resolve_broker_address(self) -> BrokerAddress:
         """Returns the broker's address. It is chosen again if importing the application changed the

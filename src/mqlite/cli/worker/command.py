@@ -104,6 +104,8 @@ def worker(
         max_memory_bytes=_parse_size(option_values["max_memory_per_child"]),
     )
     processes = option_values["processes"]
+    # Check this early, because a terminal that has closed no longer looks like one.
+    prints_to_terminal = sys.stdout.isatty()
     outcome: WorkerOutcome | None = None
     # An application in `__main__` runs in this process, because a child could not import it.
     if not (option_values["in_process"] or app_spec.startswith("__main__:")):
@@ -117,7 +119,7 @@ def worker(
                 " --in-process, or on a queue that only one process can open"
             )
         outcome = run_in_process(arguments)
-    print_final_counts(session, outcome.runner)
+    print_final_counts(session, outcome.runner, to_terminal=prints_to_terminal)
     if not outcome.finished_in_time:
         # The error does not promise a retry, because there may be none: a job with a single
         # attempt fails, and during a database outage nothing is requeued.
@@ -152,6 +154,7 @@ def _build_arguments(
         json_log=option_values["log_format"] == "json",
         database=_with_absolute_path(option_values["db"] or ""),
         until_empty=bool(option_values["until_empty"]),
+        logs_to_terminal=sys.stderr.isatty(),
     )
 
 

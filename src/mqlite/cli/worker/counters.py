@@ -11,11 +11,12 @@ import shutil
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Final
 
 import msgspec
 
+from mqlite.cli import streams
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.output import CLEAR_LINE
 from mqlite.cli.worker.arguments import WorkerArguments
@@ -35,14 +36,20 @@ def live_counters(
 
     def draw() -> float:
         line = _format_counters(runner)[: shutil.get_terminal_size().columns - 1]
-        print(CLEAR_LINE + line, end="", file=sys.stderr, flush=True)
+        _replace_last_line(line)
         return _REDRAW_S
 
     try:
         yield draw if arguments.show_counters else None
     finally:
         if arguments.show_counters:
-            print(CLEAR_LINE, end="", file=sys.stderr, flush=True)
+            _replace_last_line("")
+
+
+def _replace_last_line(text: str) -> None:
+    with suppress(OSError):  # The terminal can also close after the check.
+        if not streams.has_terminal_closed(sys.stderr):
+            print(CLEAR_LINE + text, end="", file=sys.stderr, flush=True)
 
 
 @contextmanager
@@ -77,7 +84,20 @@ def _format_counters(runner: Workers | Supervisor) -> str:
     return escape_to_one_line("  |  ".join(parts))
 
 
-def print_final_counts(session: CommandSession, runner: Workers | Supervisor) -> None:
+def print_final_counts(
+    session: CommandSession, runner: Workers | Supervisor, *, to_terminal: bool
+) -> None:
+    """Raises OutputLost only for a file or a pipe, whose reader may rely on the counts."""
+    try:
+        _print_counts(session, runner)
+        streams.flush()
+    except streams.OutputLost:
+        if not to_terminal:
+            raise
+        streams.discard_output()
+
+
+def _print_counts(session: CommandSession, runner: Workers | Supervisor) -> None:
     counts_by_queue = {
         queue: msgspec.structs.asdict(counts) for queue, counts in runner.counts.items()
     }

@@ -8,9 +8,10 @@ import logging
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Final, TextIO
 
 from mqlite.cli.output import CLEAR_LINE
+from mqlite.cli.streams import has_terminal_closed
 from mqlite.cli.worker.arguments import WorkerArguments
 from mqlite.receiver.job_log_attributes import annotate_all_records
 from mqlite.runtime.safe_logging import LineHandler
@@ -64,6 +65,13 @@ def relay_logs_to_child(arguments: WorkerArguments) -> Iterator[LogRelay]:
 
 
 def _create_stderr_handler(arguments: WorkerArguments) -> logging.Handler:
+    handler = _create_handler_for_format(arguments)
+    if arguments.logs_to_terminal:
+        handler.addFilter(lambda _: not has_terminal_closed(handler.stream))
+    return handler
+
+
+def _create_handler_for_format(arguments: WorkerArguments) -> logging.StreamHandler[TextIO]:
     if not arguments.json_log:
         # Each log line first erases the line of counters, if one is shown.
         return LineHandler(CLEAR_LINE if arguments.show_counters else "")

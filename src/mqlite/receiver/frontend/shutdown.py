@@ -3,6 +3,8 @@
 The first SIGINT or SIGTERM stops the dispatcher, which lets running handlers finish. A second
 signal, or an exception in the waiting thread, abandons it: the messages of the running handlers are
 requeued immediately.
+
+In the worker commands SIGHUP also stops the dispatcher, but it does not count as one of those two.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from typing import Any, Final
 
 from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.reports import log
+from mqlite.runtime.hang_ups import call_on_hang_up
 from mqlite.runtime.interrupts import run_uninterrupted
 
 DispatcherStarter = Callable[[Callable[[], object]], Dispatcher]
@@ -42,6 +45,7 @@ class _DispatcherWaiter:
         self._notify = notify
         self._ended = False
         self._signals_received = self._signals_processed = 0
+        self._is_hang_up_pending = False
 
     @property
     def is_running(self) -> bool:
@@ -54,7 +58,19 @@ class _DispatcherWaiter:
 
         self.dispatcher = start_dispatcher(on_ended)
 
-    def on_signal_received(self) -> None:
+    @contextmanager
+    def catching_signals(self) -> Generator[None]:
+        with catch_stop_signals(self._on_signal_received):
+            call_on_hang_up(self._on_hang_up)
+            yield
+
+    def _on_hang_up(self) -> None:
+        """SIGHUP is not counted. systemd can send it together with SIGTERM, and Python may run
+        their handlers in either order."""
+        self._is_hang_up_pending = True
+        self._notify()
+
+    def _on_signal_received(self) -> None:
         """Counts a signal. Stopping the dispatcher is not safe in a signal handler, so
         `process_signals` does that later."""
         self._signals_received += 1
@@ -63,6 +79,11 @@ class _DispatcherWaiter:
     def process_signals(self) -> None:
         """Acts on the signals that have been counted: the first stops the dispatcher, the second
         abandons it, and later ones are ignored."""
+        if self.dispatcher is not None and self._is_hang_up_pending:
+            self._is_hang_up_pending = False
+            running_count = self.dispatcher.running.total()
+            log.info("stopping after SIGHUP: waiting for %d running handlers", running_count)
+            self.dispatcher.stop()
         while self.dispatcher is not None and self._signals_processed < self._signals_received:
             self._signals_processed += 1
             running_count = self.dispatcher.running.total()
@@ -98,7 +119,7 @@ def run_until_stopped(start_dispatcher: DispatcherStarter, *, handle_signals: bo
                 wakeups.get(timeout=SIGNAL_POLL_S)
                 run_uninterrupted(waiter.process_signals)
 
-    with catch_stop_signals(waiter.on_signal_received) if handle_signals else nullcontext():
+    with waiter.catching_signals() if handle_signals else nullcontext():
         try:
             # An interrupt during the start would leave a dispatcher that cannot be stopped.
             run_uninterrupted(partial(waiter.start, start_dispatcher))
@@ -129,7 +150,7 @@ async def run_until_stopped_async(
                 waiter.process_signals()
 
     waiter = _DispatcherWaiter(notify)
-    with catch_stop_signals(waiter.on_signal_received) if handle_signals else nullcontext():
+    with waiter.catching_signals() if handle_signals else nullcontext():
         try:
             waiter.start(start_dispatcher)
             await wait()
@@ -151,7 +172,7 @@ def run_with_watchdog_on_this_thread(dispatcher: Dispatcher) -> bool:
     timer = dispatcher.watchdog.add(poll_signals)
     waiter = _DispatcherWaiter(timer.wake)
     waiter.dispatcher = dispatcher
-    with catch_stop_signals(waiter.on_signal_received):
+    with waiter.catching_signals():
         timer.wake()
         dispatcher.start()
         dispatcher.run_watchdog()

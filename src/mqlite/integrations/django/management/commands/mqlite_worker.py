@@ -28,7 +28,7 @@ _OPTIONS: Final = {
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
-    help = "Run tasks until SIGINT or SIGTERM."
+    help = "Run tasks until SIGINT, SIGTERM or SIGHUP."
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("--backend", default="default", help="its alias in TASKS")
