@@ -5,14 +5,18 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
 from client.conftest import Connect
 from client.peer import NOTHING, OK, SENT, STATS, Peer, answer, reset, scripted
 from mqlite.client import retries
-from mqlite.errors import MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import MessageTooLarge, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
+from mqlite.requests.base import WatchRequest
+from mqlite.requests.receiving import receive
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 from support.patience import PATIENCE_S, start
 
 Calls = Callable[[MQ], object]
@@ -275,12 +279,73 @@ def test_a_gateway_error_means_an_unknown_outcome(connect: Connect, status: str)
     assert len(peer.bodies) == 3
 
 
+@pytest.mark.parametrize(
+    "body",
+    [
+        {"code": "upstream_timeout", "message": "no response in time"},
+        {"code": "UNAVAILABLE"},
+        {"code": 504},
+        b'{"code":"passerelle","message":"d\xe9lai"}',
+    ],
+)
+def test_a_gateway_error_with_a_code_of_its_own_is_a_lost_response(
+    connect: Connect, body: Any
+) -> None:
+    gateway = answer(body, "504 Gateway Timeout")
+    with scripted(lambda peer: peer.serve(gateway, gateway, OK)) as peer:
+        mq = connect(peer.url)
+        with pytest.raises(OutcomeUnknown, match="504"):
+            mq.send("q", b"x")
+        mq.complete("q", 1, "t")
+    assert len(peer.bodies) == 3
+
+
+@pytest.mark.parametrize(
+    ("code", "status"),
+    [("internal", "500 Error"), ("outcome_unknown", "503 Unavailable"), ("slow_down", "429 Wait")],
+)
+def test_a_brokers_own_5xx_and_a_gateways_4xx_are_not_retried(
+    connect: Connect, code: str, status: str
+) -> None:
+    failure = answer({"code": code, "message": "its reason"}, status)
+    with scripted(lambda peer: peer.serve(*[failure] * 20)) as peer:
+        mq = connect(peer.url)
+        for _ in range(20):
+            with pytest.raises(MqliteError, match="its reason"):
+                mq.complete("q", 1, "t")
+    assert len(peer.bodies) == 20
+
+
+CLOSING = answer(
+    {"code": "unavailable", "message": "closed", "reason": "closing"}, "503 Unavailable"
+)
+WAITS = [each for each in RPC_BY_REQUEST_TYPE if issubclass(each, WatchRequest)]
+
+
+@pytest.mark.parametrize("kind_of_wait", WAITS)
+def test_every_wait_is_retried_after_the_brokers_shutdown(
+    connect: Connect, kind_of_wait: type[WatchRequest[Any]]
+) -> None:
+    restarted = answer({"code": "not_found", "message": "from the new broker"}, "404 Not Found")
+    with (
+        scripted(lambda peer: peer.serve(CLOSING, CLOSING, restarted)) as peer,
+        pytest.raises(NotFound, match="from the new broker"),
+    ):
+        connect(peer.url).do(kind_of_wait(wait_time_ms=20_000))
+
+
+def test_a_shutdown_still_ends_a_plain_read_and_a_receive(connect: Connect) -> None:
+    with scripted(lambda peer: peer.serve(*[CLOSING] * (len(WAITS) + 1))) as peer:
+        mq = connect(peer.url)
+        for request in (*(each() for each in WAITS), receive("q", wait="20s")):
+            with pytest.raises(Unavailable, match="closed"):
+                mq.do(request)
+    assert len(peer.bodies) == len(WAITS) + 1
+
+
 def test_a_wait_for_a_job_outlasts_a_restart_of_the_broker(connect: Connect) -> None:
-    closing = answer(
-        {"code": "unavailable", "message": "closed", "reason": "closing"}, "503 Unavailable"
-    )
     job = answer({"id": "j", "queue": "q", "seq_number": 1, "state": "completed", "result": 7})
-    with scripted(lambda peer: peer.serve(closing, job)) as peer:
+    with scripted(lambda peer: peer.serve(CLOSING, job)) as peer:
         assert connect(peer.url).wait_job("j") == 7
 
 

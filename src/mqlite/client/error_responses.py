@@ -1,7 +1,7 @@
 """Converts a broker's HTTP error responses to exceptions.
 
 An error response may also come from a proxy, or from a server that is not a broker at all. Only a
-broker's own errors have a JSON body with a `code`.
+broker's own errors have a JSON body with one of mqlite's codes.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def decode_error_body(response: Response) -> BrokerErrorBody | None:
     format."""
     try:
         return _error_body_decoder.decode(response.body)
-    except (msgspec.DecodeError, RecursionError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
 
 
@@ -107,10 +107,7 @@ def error_from_response(operation_name: str, response: Response) -> MqliteError:
 def is_gateway_error(response: Response) -> bool:
     """Whether this is a 5xx response from a proxy in front of the broker. The request's outcome is
     then unknown."""
-    if response.status < 500:
-        return False
-    error_body = decode_error_body(response)
-    return error_body is None or not error_body.code
+    return response.status >= 500 and not is_broker_error(response)
 
 
 def is_broker_error(response: Response) -> bool:

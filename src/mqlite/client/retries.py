@@ -37,7 +37,7 @@ from mqlite.errors import (
     PermissionDenied,
     Unavailable,
 )
-from mqlite.requests.jobs import GetJob
+from mqlite.requests.base import WatchRequest
 from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.wire.contract import PERMISSIONS_HEADER, RetrySafety, Rpc
@@ -245,9 +245,9 @@ def _treat_error_as_lost(
     error = error_from_response(call.operation_name, response)
     if not isinstance(error, Unavailable):
         return None
-    if isinstance(call.request, GetJob) and call.wait_ms and error.reason == "closing":
-        # A broker that shuts down may be restarting. Retry the wait for the job, just as if the
-        # broker had crashed without responding.
+    if isinstance(call.request, WatchRequest) and call.wait_ms and error.reason == "closing":
+        # A broker that shuts down may be restarting. Retry the wait, just as if the broker had
+        # crashed without responding.
         return ResponseNotReceived("the broker has stopped")
     if earlier_loss is not None and call.rpc.safety is not RetrySafety.READ:
         # Do not raise this `Unavailable`, which would tell the application that nothing was
