@@ -8,7 +8,7 @@ from broker.support import TOKEN, Api, exchange, path_of
 from mqlite.broker.crossorigin import Cors, parse_cors_setting
 from mqlite.broker.serve import serving
 from mqlite.embedded import Embedded
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unavailable
 
 PREFLIGHT = {
     "access-control-allow-methods": "GET, POST, PUT, DELETE, OPTIONS",
@@ -26,6 +26,26 @@ def test_a_preflight_needs_no_authentication(mq: Embedded, path: str) -> None:
     assert reply.headers["access-control-allow-origin"] == "*"
     assert "vary" not in reply.headers
     assert "access-control-allow-credentials" not in reply.headers
+
+
+@pytest.mark.parametrize("cors", ["*", None])
+def test_options_without_an_origin_is_a_health_check(
+    mq: Embedded, monkeypatch: pytest.MonkeyPatch, cors: str | None
+) -> None:
+    def status(path: str) -> int:
+        """HAProxy's default check has no headers at all."""
+        return int(exchange(url, f"OPTIONS {path} HTTP/1.0\r\n\r\n".encode()).split()[1])
+
+    def fail(*_: object) -> None:
+        raise Unavailable("the database is gone", reason="unreachable")
+
+    with serving(mq, tokens=[TOKEN], cors=cors) as url:
+        assert [status("/readyz"), status("/livez")] == [200, 200]
+        monkeypatch.setattr(type(mq.core), "check_ready", fail)
+        assert [status("/readyz"), status("/livez")] == [503, 200]
+        # A browser's preflight, and OPTIONS on any other path, are no health checks.
+        preflight = Api(url, None).request("OPTIONS", "/readyz", headers={"Origin": "http://a"})
+        assert preflight.status == status("/openapi.json") == (204 if cors else 405)
 
 
 def test_every_response_carries_the_origin_verbatim(mq: Embedded) -> None:

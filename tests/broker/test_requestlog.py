@@ -22,10 +22,15 @@ from mqlite.broker.requestlog import (
     RequestRecord,
     format_go_duration,
 )
+from mqlite.broker.rpc import request_log_fields
 from mqlite.broker.serve import asgi, serving
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from mqlite.requests import controls
+from mqlite.requests.bulk import BulkStep
+from mqlite.requests.jobs import ListJobs
 from mqlite.types.keys import generate_token
+from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 from support.patience import PATIENCE_S
 
 
@@ -152,6 +157,22 @@ def test_each_operation_logs_its_own_fields(collector: Collector, shared_url: st
         assert f"/{operation} " in text + " "
         assert text.split("Service/")[0] in ("Queue", "Admin")
         assert text.endswith(said)
+
+
+def test_only_a_queues_name_is_logged_as_a_queue() -> None:
+    def logged(request_type: Any, **fields: str) -> dict[Any, Any]:
+        notes = request_log_fields(request_type(**fields))
+        return dict(zip(notes[::2], notes[1::2], strict=True))
+
+    named = [each for each in RPC_BY_REQUEST_TYPE if "name" in each.__struct_fields__]
+    assert {each.__name__ for each in named if logged(each, name="n").get("queue") == "n"} == {
+        f"{verb}Queue" for verb in ("Create", "Update", "Delete", "Pause", "Resume")
+    }
+    assert logged(controls.PauseTask, name="shop.charge") == {"task": "shop.charge"}
+    assert logged(controls.ResumeProperty, name="tenant", value="acme") == {"property": "tenant"}
+    assert logged(ListJobs) == {}
+    assert logged(BulkStep, action="retry") == {"action": "retry"}
+    assert logged(ListJobs, queue="q") == {"queue": "q"}
 
 
 def test_the_log_level_follows_the_status(collector: Collector, shared_api: Api) -> None:

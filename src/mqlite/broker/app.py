@@ -200,10 +200,13 @@ class Broker:
             await send({"type": "websocket.close"})
 
     async def _http(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["method"] == "OPTIONS" and self.cors.is_enabled:
-            await self.cors.send_preflight_response(send)
-            return
         path = local_path(scope)
+        if scope["method"] == "OPTIONS":
+            if discovery.is_probe(path, scope["headers"]):
+                scope = {**scope, "method": "GET"}
+            elif self.cors.is_enabled:
+                await self.cors.send_preflight_response(send)
+                return
         route = self.api_for_path(path).find_route(scope["method"], path, request_target(scope))
         call = self.new_call(route, path, scope, receive, time.perf_counter())
         await self._respond_and_record(self._authenticate_and_run(call), call, send)

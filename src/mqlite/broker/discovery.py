@@ -6,6 +6,7 @@ documents need no token. `GET /metrics` needs the "observe" permission.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 from urllib.parse import parse_qsl
 
@@ -35,6 +36,12 @@ OPENAPI_CONTENT_TYPE: Final[Header] = (
     b"application/vnd.oai.openapi+json;version=3.1",
 )
 HEALTHY_BODY: Final = b"ok"
+
+
+def is_probe(path: str, headers: Iterable[Header]) -> bool:
+    """Whether an OPTIONS request is a health check, as HAProxy sends by default. A browser's CORS
+    preflight has the same method, but always names its origin."""
+    return path in (LIVE_PATH, READY_PATH) and all(name != b"origin" for name, _ in headers)
 
 
 async def handle(

@@ -38,10 +38,12 @@ from mqlite.errors import Closed, DedupConflict, MqliteError, PermissionDenied
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
 from mqlite.requests.bulk import BulkStep
+from mqlite.requests.controls import PauseProperty, PauseTask, ResumeProperty, ResumeTask
 from mqlite.requests.jobs import Enqueue
 from mqlite.requests.keys import CreateKey, RevokeKey
 from mqlite.requests.merged_sends import SendsHeld
 from mqlite.requests.publishing import CancelMessage, GetMessage, Publish
+from mqlite.requests.queues import CreateQueue, DeleteQueue, PauseQueue, ResumeQueue, UpdateQueue
 from mqlite.requests.receiving import Peek, PeekAtQueue, Receive, ReceiveDeferred
 from mqlite.requests.reports import Observe, ObserveRecent, Status
 from mqlite.requests.resumable import SaveCheckpoint, SaveCountedCheckpoint
@@ -241,15 +243,21 @@ def request_log_fields(request: Any) -> LogFields:
         return ("topic", request.topic, "msg_id", request.message_id)
     if isinstance(request, CreateTopic | DeleteTopic | PauseTopic | ResumeTopic):
         return ("topic", request.name)
+    if isinstance(request, CreateQueue | UpdateQueue | DeleteQueue | PauseQueue | ResumeQueue):
+        return ("queue", request.name)
+    if isinstance(request, PauseTask | ResumeTask):
+        return ("task", request.name)
+    if isinstance(request, PauseProperty | ResumeProperty):
+        return ("property", request.name)
     if isinstance(request, BulkStep):
-        return ("queue", request.queue, "action", request.action[:16])
+        action = ("action", request.action[:16])
+        return ("queue", request.queue, *action) if request.queue else action
     # The remaining requests are recognized by their fields.
     if hasattr(request, "topic"):
         return ("topic", request.topic, "sub", request.name)
-    if not hasattr(request, "queue"):
-        names_a_queue = hasattr(request, "name") and not hasattr(request, "id")
-        return ("queue", request.name) if names_a_queue else ()
-    queue = request.queue
+    queue = getattr(request, "queue", "")
+    if not queue:  # In a listing, an empty name selects all queues.
+        return ()
     if hasattr(request, "seq_number"):
         return ("queue", queue, "seq", request.seq_number)
     if hasattr(request, "messages"):
