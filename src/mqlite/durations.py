@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from datetime import UTC, datetime, timedelta
-from decimal import Decimal
+from decimal import ROUND_HALF_EVEN, Context, Decimal, localcontext
 from functools import lru_cache
 from typing import Final
 
@@ -27,6 +27,13 @@ _MAX_DATETIME_MS: Final = (datetime.max.replace(tzinfo=UTC) - EPOCH) // timedelt
 _RFC3339: Final = lazy_regex(
     r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d([.]\d{1,99})?(Z|[+-]\d\d:\d\d)", re.ASCII
 )
+
+_ARITHMETIC: Final = Context(
+    prec=28, rounding=ROUND_HALF_EVEN, Emin=-999_999, Emax=999_999, clamp=0, traps=[]
+)
+"""The context for all arithmetic on durations. The operators of `Decimal` use the thread's context,
+whose precision the application may have lowered. Omitted settings would come from
+`decimal.DefaultContext`, which the application can change too."""
 
 _MS_PER_UNIT: Final = {
     "ns": Decimal("0.000001"),
@@ -97,15 +104,18 @@ def parse_duration(text: str) -> Decimal:
     The syntax is that of Go's `time.ParseDuration`, plus d and w: an optional sign, then one or
     more decimal numbers, each with a unit of ns, us, ms, s, m, h, d or w. A bare `0` is allowed.
     Forms such as `1 hour, 30 min`, `1:30:00` and `PT1H30M` are accepted too.
+
+    Callers may compare or convert the result, but must not calculate with it; see `_ARITHMETIC`.
     """
     signed = text.strip()
     unsigned = signed[1:] if signed.startswith(("-", "+")) else signed
     if len(unsigned) > _MAX_DURATION_LENGTH:
         raise ValueError(f"invalid duration {quote_value(text)}")
-    total = Decimal(0) if unsigned == "0" else _parse_unsigned_duration(unsigned)
+    with localcontext(_ARITHMETIC):
+        total = Decimal(0) if unsigned == "0" else _parse_unsigned_duration(unsigned)
     if total is None:
         raise ValueError(f"invalid duration {quote_value(text)}")
-    return -total if signed.startswith("-") else total
+    return _ARITHMETIC.minus(total) if signed.startswith("-") else total
 
 
 def _parse_unsigned_duration(text: str) -> Decimal | None:
@@ -183,8 +193,8 @@ def _warn_if_time_of_day(value: str, field: str, is_past: bool) -> None:
 
 def format_duration(ms: int) -> str:
     """Formats milliseconds exactly, in the largest unit that allows it."""
-    unit = next(each for each in ("d", "h", "m", "s", "ms") if not ms % _MS_PER_UNIT[each])
-    return f"{ms // _MS_PER_UNIT[unit]}{unit}" if ms else "0"
+    unit = next(each for each in ("d", "h", "m", "s", "ms") if not ms % int(_MS_PER_UNIT[each]))
+    return f"{ms // int(_MS_PER_UNIT[unit])}{unit}" if ms else "0"
 
 
 def _looks_like_unix_time(number: float) -> bool:
@@ -288,7 +298,7 @@ def _to_whole_ms(value: Duration, field: str, error_template: str) -> int:
 def _to_exact_ms(value: Duration) -> Decimal:
     """Returns the exact milliseconds of a duration. Raises ValueError if the value is not one."""
     if isinstance(value, timedelta):
-        return Decimal(value // timedelta(microseconds=1)) / 1000
+        return _ARITHMETIC.divide(value // timedelta(microseconds=1), 1000)
     if isinstance(value, str):
         return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -296,4 +306,4 @@ def _to_exact_ms(value: Duration) -> Decimal:
     seconds = Decimal(repr(float(value))) if isinstance(value, float) else Decimal(value)
     if not seconds.is_finite():
         raise ValueError(value)
-    return seconds * 1000
+    return _ARITHMETIC.multiply(seconds, 1000)

@@ -188,6 +188,18 @@ def test_an_invalid_setting_is_reported_with_its_line_number(
         ("pgsql:\n  password: *hunter2", "mqlite.yaml, line 2: this is not YAML"),
         ("pgsql:\n  password: \x01hunter2", "mqlite.yaml: this is not YAML"),
         pytest.param("[" * 600, "mqlite.yaml: this is not YAML", id="deep"),
+        ('pgsql:\n  password: "\\U20270101hunter2"', "mqlite.yaml, line 2: this is not YAML"),
+        (r'sqlite: {db_name: "\UFFFFFFFF"}', "mqlite.yaml, line 1: this is not YAML; put text"),
+        (r'sqlite: {db_name: "C:\data"}', "mqlite.yaml, line 1: this is not YAML; put text"),
+        (r'sqlite: {db_name: "C:\Users"}', "mqlite.yaml, line 1: this is not YAML; put text"),
+        pytest.param(f"%YAML 1.{'1' * 5000}\n---", "mqlite.yaml, line 1: this is", id="version"),
+        ("sqlite: !!map hunter2", "mqlite.yaml, line 1: sqlite must have keys"),
+        ("!!map [a]", "mqlite.yaml, line 1: the file must have keys"),
+        ("http: {driver: pgsql}\npgsql: {host: a..b}", "mqlite.yaml, line 2: pgsql.host must be"),
+        (
+            "http: {driver: turso}\nturso: {url: 'http://127.0.0.1:1?authToken=hunter2%00'}",
+            "the authToken of turso.url must not",
+        ),
         (r'sqlite: {db_name: "\0"}', "mqlite.yaml, line 1: sqlite.db_name must be valid Unicode"),
         (r'sqlite: {db_name: "\ud800"}', "mqlite.yaml, line 1: sqlite.db_name must be valid"),
         ("http:", "mqlite.yaml: sqlite.db_name is missing"),
@@ -207,6 +219,18 @@ def test_a_file_that_cannot_be_used(cli: Run, write: Write, text: str, refused: 
         cli("serve", "--config", "other.yaml").err
         == "error: other.yaml: No such file or directory\n"
     )
+
+
+def test_a_malformed_host_is_a_one_line_error(cli: Run, write: Write) -> None:
+    result = cli("serve", "--config", write("sqlite: {db_name: q.db}\nhttp: {host: a..b}"))
+    assert result.code == 1
+    assert result.err.endswith("error: addr must have a valid host name, got 'a..b'\n")
+
+
+@pytest.mark.parametrize("host", ["db.", "my_db", "::1", "bücher.test", f"{'a' * 40},{'b' * 40}"])
+def test_an_unusual_database_host_is_accepted(write: Write, host: str) -> None:
+    text = json.dumps({"http": {"driver": "pgsql"}, "pgsql": {"host": host}})
+    assert reader.read_configuration(write(text)).pgsql.host == host
 
 
 def test_variables_stand_for_text_and_nothing_else(

@@ -267,7 +267,10 @@ def _resolve(host: str, port: int) -> tuple[int, tuple[str, int]]:
     """Returns the family and the first address of a host name, preferring IPv4."""
     if not host:
         return socket.AF_INET, ("", port)
-    addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    try:
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    except UnicodeError:  # Python refuses some names, such as `a..b`, before it looks them up.
+        raise InvalidArgument(f"addr must have a valid host name, got {host!r}") from None
     addresses.sort(key=lambda info: info[0] != socket.AF_INET)
     family, _, _, _, target = addresses[0]
     return family, (str(target[0]), port)

@@ -41,6 +41,20 @@ def read_configuration(path: str) -> Configuration:
     return _ConfigurationFile(path).read()
 
 
+def _compose(text: str) -> Node | None:
+    """Like `yaml.compose`, but also raises YAMLError for the mistakes that PyYAML does not check,
+    such as the escape `\\U20270101`, which names no character."""
+    import yaml
+
+    loader = yaml.SafeLoader(text)
+    try:
+        return loader.get_single_node()
+    except (ValueError, OverflowError):
+        raise yaml.MarkedYAMLError(problem_mark=loader.get_mark()) from None
+    finally:
+        loader.dispose()
+
+
 class _ConfigurationFile(NamedTuple):
     path: str
 
@@ -87,15 +101,15 @@ class _ConfigurationFile(NamedTuple):
         except ValueError as error:
             raise CommandError(f"{self.path}: {error}") from None
         try:
-            root = yaml.compose(text, yaml.SafeLoader)
+            root = _compose(text)
         except (yaml.YAMLError, RecursionError) as error:
             # Do not include the parser's message, which may quote a secret.
             mark = getattr(error, "problem_mark", None)
             line = f", line {mark.line + 1}" if mark else ""
-            raise CommandError(
-                f"{self.path}{line}: this is not YAML; indent with spaces, and quote text with "
-                "special characters"
-            ) from None
+            advice = "indent with spaces, and quote text with special characters"
+            if mark and "\\" in text[max(mark.index - 2, 0) : mark.index]:
+                advice = "put text with a backslash in single quotes"
+            raise CommandError(f"{self.path}{line}: this is not YAML; {advice}") from None
         if root is None:
             raise CommandError(f"{self.path} is empty; it needs at least sqlite.db_name")
         return root
@@ -107,7 +121,8 @@ class _ConfigurationFile(NamedTuple):
         an unknown or duplicate key."""
         if node.tag == f"{_YAML_TAG_PREFIX}null":
             return
-        if node.tag != f"{_YAML_TAG_PREFIX}map":
+        # The tag alone proves nothing, because the file can put `!!map` before any value.
+        if node.tag != f"{_YAML_TAG_PREFIX}map" or getattr(node, "id", "") != "mapping":
             raise self._error_at(node, f"{mapping_name} must have keys: {', '.join(known_keys)}")
         seen = []
         for key, value in node.value:

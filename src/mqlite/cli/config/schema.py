@@ -6,6 +6,7 @@ Each section is a struct. A key's `Annotated` type carries the `Rule` that parse
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 
@@ -49,7 +50,7 @@ def _duration_rule(minimum: str) -> Rule:
         duration_ms = parse_duration(text)
         if not parse_duration(minimum) <= duration_ms <= _MAX_DURATION_MS:
             raise ValueError(text)
-        return float(duration_ms / 1000)
+        return float(duration_ms) / 1000
 
     return Rule(f"a duration of {minimum} or more, such as 90s or 1h30m", parse)
 
@@ -78,6 +79,14 @@ def _parse_tokens(text: str) -> str:
     if word != "off":
         raise ValueError(text)
     return "off"
+
+
+def _parse_database_hosts(text: str) -> str:
+    """Parses `pgsql.host`. It rejects a name such as `a..b`, which Python refuses to look up."""
+    for host in text.split(","):
+        if not os.path.isabs(host):  # A path names the folder of a Unix socket.
+            host.encode("idna")
+    return text
 
 
 NonNegative = Annotated[int, _integer_rule(0)]
@@ -130,7 +139,7 @@ class TursoSection(Section, frozen=True):
 
 
 class PgsqlSection(Section, frozen=True):
-    host: str = ""
+    host: Annotated[str, Rule("a host name or address", _parse_database_hosts)] = ""
     username: str = ""
     name: str = ""
     password: str = ""

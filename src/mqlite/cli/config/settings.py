@@ -208,16 +208,23 @@ def _split_token(url: str) -> tuple[str, str]:
     other_options = "&".join(each for each in options if each not in tokens)
     database = f"{base_url}?{other_options}" if other_options else base_url
     token = unquote(tokens[-1].removeprefix("authToken=")) if tokens else ""
+    if "\0" in token:  # An environment variable cannot hold that character.
+        raise CommandError("the authToken of turso.url must not contain %00")
     return database, token
+
+
+def _escape(text: str) -> str:
+    # An environment variable can supply bytes that are not UTF-8.
+    return quote(text, safe="", errors="surrogateescape")
 
 
 def _postgres_url(server: PgsqlSection) -> str:
     """Builds a PostgreSQL URL, escaping special characters in the names and the password."""
     user, password, name = (
-        quote(text, safe="") for text in (server.username, server.password, server.name)
+        _escape(text) for text in (server.username, server.password, server.name)
     )
     credentials = f"{user}:{password}" if password else user
-    host = f"[{server.host.strip('[]')}]" if ":" in server.host else quote(server.host, safe="")
+    host = f"[{server.host.strip('[]')}]" if ":" in server.host else _escape(server.host)
     host_and_port = f"{host}:{server.port}" if server.port else host
     options = f"sslmode={server.ssl_mode}"
     if server.max_open_conns:

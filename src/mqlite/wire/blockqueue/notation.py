@@ -19,7 +19,7 @@ _MAX_DURATION_TEXT_LENGTH: Final = 100
 No sensible duration is this long."""
 _GO_DURATION: Final = lazy_regex(r"[+-]?(0|([0-9.]+(ns|us|µs|μs|ms|s|m|h))+)")
 _UNITS: Final = ((3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms"))
-_MAX_DURATION_MS: Final = Decimal(2**63) / 1_000_000
+_MAX_DURATION_MS: Final = Decimal(f"{2**63}e-6")
 """Go stores a duration as nanoseconds in a signed 64-bit integer."""
 
 
