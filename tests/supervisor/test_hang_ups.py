@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import suppress
 
 import psutil
@@ -59,6 +60,8 @@ if __name__ == "__main__":
 LOGIN = "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"
 """Makes standard input the controlling terminal of a command."""
 IGNORING = ("sh", "-c", 'trap "" HUP; exec "$@"', "sh")
+SEVERAL_REDRAWS_S = 1.5
+"""In this time a worker tries to draw its counters more than once."""
 
 
 @pytest.fixture(autouse=True)
@@ -118,8 +121,8 @@ def test_a_closing_terminal_lets_the_running_job_finish(site, style, flags):
     site.environment["STYLE"] = style
     worker = start_busy_and_close_terminal(site, *flags.split())
     os.killpg(worker.pid, signal.SIGHUP)  # A shell passes the signal on to its jobs.
-    with pytest.raises(subprocess.TimeoutExpired):  # Meanwhile the counters cannot be drawn.
-        worker.wait(1.5)
+    time.sleep(SEVERAL_REDRAWS_S)
+    assert worker.poll() is None
     site.open("a")
     assert worker.wait(PATIENCE_S) == 129
     assert site.mq.get_job("a").state == "completed"
@@ -132,8 +135,7 @@ def test_a_closing_terminal_lets_the_running_job_finish(site, style, flags):
 )
 def test_a_worker_that_ignores_the_signal_outlives_its_terminal(site, within, flags):
     worker = start_busy_and_close_terminal(site, *flags.split(), within=within)
-    with pytest.raises(subprocess.TimeoutExpired):
-        worker.wait(1.5)
+    time.sleep(SEVERAL_REDRAWS_S)
     site.open("a")
     site.enqueue("return", "b")
     assert [site.finished(name).state for name in "ab"] == ["completed"] * 2
