@@ -287,6 +287,26 @@ def test_a_lost_database_server_fires_its_alerts(tmp_path):
         site.expect_alerts("StorageFailing", "StorageUnreadable", "CollectionFailing")
 
 
+def test_an_outage_fires_no_maintenance_alert_during_it_or_afterwards(tmp_path):
+    def maintain():
+        with suppress(mqlite.MqliteError):
+            site.mq.maintain()
+
+    with ExitStack() as stack:
+        admin = stack.enter_context(psycopg.connect(postgres.server(), autocommit=True))
+        admin.execute("CREATE DATABASE outage")
+        site = Site(tmp_path, f"{postgres.server()}&dbname=outage", stack)
+        admin.execute("ALTER DATABASE outage ALLOW_CONNECTIONS false")
+        admin.execute(
+            "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'outage'"
+        )
+        site.pass_minutes(5, maintain)
+        admin.execute("ALTER DATABASE outage ALLOW_CONNECTIONS true")
+        site.pass_minutes(4)  # On a server, the next pass can be minutes away.
+        site.pass_minutes(16, maintain)
+        site.expect_alerts("StorageFailing", "StorageUnreadable", "CollectionFailing")
+
+
 def test_no_tile_shows_an_old_value_while_the_broker_is_down(site):
     site.broker.close()
     site.pass_minutes(1)

@@ -273,8 +273,13 @@ groups:
 
   - name: mqlite-maintenance
     rules:
+      # An outage of the database fails every task, and has alerts of its own. So this rule is silent
+      # until the outage's errors have left its window, and also once the task has succeeded again.
       - alert: MqliteMaintenanceFailing
-        expr: increase(mqlite_maintenance_runs_total{outcome="error"}[15m]) > 3
+        expr: >
+          increase(mqlite_maintenance_runs_total{outcome="error"}[15m]) > 3
+          unless on (job, instance) min_over_time(mqlite_storage_read_available[17m]) == 0
+          unless on (job, instance, task) mqlite_maintenance_healthy == 1
         labels: {severity: warning}
         annotations:
           summary: "The task {{ $labels.task }} of {{ $labels.instance }} keeps failing"

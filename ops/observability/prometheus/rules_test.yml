@@ -334,6 +334,40 @@ tests:
         exp_samples:
           - {labels: '{alertname="MqliteMaintenanceFailing"}', value: 1}
 
+  # after an outage, only the task that still fails is reported
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_storage_read_available{job="mqlite", instance="b"}'
+        values: '1x10 0x4 1x45'
+      - series: 'mqlite_maintenance_runs_total{job="mqlite", instance="b", task="locks", outcome="error"}'
+        values: '0x10 60+60x4 350x45'
+      - series: 'mqlite_maintenance_runs_total{job="mqlite", instance="b", task="ttl", outcome="error"}'
+        values: '0x10 6+6x50'
+    promql_expr_test:
+      - expr: count by (task) (max_over_time(ALERTS{alertname="MqliteMaintenanceFailing"}[1h]))
+        eval_time: 30m
+        exp_samples: []
+      - expr: count by (task) (max_over_time(ALERTS{alertname="MqliteMaintenanceFailing"}[1h]))
+        eval_time: 35m
+        exp_samples:
+          - {labels: '{task="ttl"}', value: 1}
+
+  # a task has recovered from an outage that no scrape saw
+  - interval: 1m
+    input_series:
+      - series: 'up{job="mqlite", instance="b"}'
+        values: '1x60'
+      - series: 'mqlite_maintenance_runs_total{job="mqlite", instance="b", task="locks", outcome="error"}'
+        values: '0x10 10x50'
+      - series: 'mqlite_maintenance_healthy{job="mqlite", instance="b", task="locks"}'
+        values: '1x60'
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 12m
+        exp_samples: []
+
   # due work waits, and a task that is off does not count
   - interval: 1m
     input_series:
