@@ -101,6 +101,15 @@ def test_the_pods_are_as_restricted_as_the_brokers(name):
     assert pod_of(name)["securityContext"].items() <= pod()["securityContext"].items()
 
 
+def test_the_health_check_is_as_restricted_as_the_worker():
+    def restrictions(name):
+        text = (FOLDER / "systemd" / name).read_text()
+        keys = "DynamicUser|User|Capability|NoNew|Private|Protect|Restrict|SystemCall"
+        return re.findall(rf"^(?:{keys}).*", text, re.MULTILINE)
+
+    assert restrictions("shop-worker-health.service") == restrictions("shop-worker.service") != []
+
+
 @pytest.mark.costly
 def test_systemd_accepts_the_units(tmp_path):
     for file in (FOLDER / "systemd").iterdir():
