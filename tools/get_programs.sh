@@ -1,11 +1,13 @@
 #!/usr/bin/env sh
 # Unpacks the programs that some tests run into .cache/, out of Debian's packages and npm's. Installs
 # nothing, needs no root, and leaves alone what is there or on the PATH. Given a name, it gets only that.
+# The tests of the deployment recipes request theirs by name on first use, some from conda-forge.
 set -u
 
 scratch=$(mktemp -d) || exit
 trap 'rm -rf "$scratch"' EXIT
 status=0
+cache=$PWD/.cache
 console_packages=$PWD/tools/package.json
 typescript_packages=$PWD/examples/typescript/package.json
 
@@ -49,6 +51,22 @@ from_npm() { # a package.json
     npm install --silent --no-audit --no-fund --ignore-scripts --include=dev --prefix .
 }
 
+from_conda() { # PACKAGES. An environment cannot move, so it is made in the cache, and env/ links to it.
+    prefix=$(cd "$cache" && pwd -P)/conda-forge/$1
+    rm -rf "$prefix"
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$@"
+    ln -s "$prefix" env
+}
+
+base_image() { # A root file system with Python, from this machine's package sources. It needs root.
+    (mkdir "$scratch/mmdebstrap" && cd "$scratch/mmdebstrap" && from_debian mmdebstrap)
+    apt-config dump Acquire > "$scratch/apt.conf"
+    # shellcheck disable=SC2046 # apt allows no spaces in these names
+    "$scratch/mmdebstrap/usr/bin/mmdebstrap" --variant=essential --aptopt="$scratch/apt.conf" \
+        --include=python3-venv,python-is-python3,passwd '' base.tar \
+        $(find /etc/apt/sources.list* -type f \( -name '*.list' -o -name '*.sources' \) -size +0)
+}
+
 unpack() { # NAME, into the current directory
     case $1 in
         chromium)
@@ -65,6 +83,10 @@ unpack() { # NAME, into the current directory
             cd usr/bin
             ln -s ../../node_modules/@tursodatabase/cli-*/tursodb tursodb
             ;;
+        # Debian's buildah would need LD_LIBRARY_PATH, which it does not pass to its own child processes.
+        buildah) from_conda buildah netavark ;;
+        actionlint | docker-compose | etcd | kubernetes-client | kubernetes-server) from_conda "$1" ;;
+        base-image) base_image ;;
         console-tools) from_npm "$console_packages" ;;
         typescript) from_npm "$typescript_packages" ;;
         *) from_debian "$1" ;;

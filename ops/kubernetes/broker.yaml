@@ -66,6 +66,15 @@ spec:
           ports:
             - name: http
               containerPort: 6754
+          # The broker migrates its database before it listens. This gives it 30 minutes, during
+          # which the liveness probe does not run.
+          startupProbe:
+            httpGet:
+              path: /healthz
+              port: http
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 900
           # Neither follows a full disk, which a restart does not free.
           readinessProbe:
             httpGet:
@@ -76,7 +85,6 @@ spec:
             httpGet:
               path: /healthz
               port: http
-            initialDelaySeconds: 10
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
@@ -102,4 +110,5 @@ spec:
         accessModes: ["ReadWriteOnce"]
         resources:
           requests:
+            # Kubernetes refuses a later change here; docs/deployment.md says how to add space.
             storage: 10Gi

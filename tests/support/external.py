@@ -6,12 +6,14 @@ from __future__ import annotations
 import os
 import shutil
 import socket
+import subprocess
 from pathlib import Path
 from typing import NoReturn
 
 import pytest
 
-CACHE = (Path(__file__).parents[2] / ".cache").resolve()
+_ROOT = Path(__file__).parents[2]
+CACHE = (_ROOT / ".cache").resolve()
 
 fast_test_running = False
 """Set by `tiers` while a test of `make test` runs."""
@@ -27,6 +29,24 @@ def optional_program(name: str) -> str:
     """The path of a program that is never fetched, so that even CI skips its tests without it."""
     require_slow(name)
     return shutil.which(name) or pytest.skip(f"{name} is not installed")
+
+
+def fetched(name: str) -> Path:
+    """The folder of something that tools/get_programs.sh gets only by name. The first test that needs
+    it fetches it, so that other runs do not pay for it."""
+    import fcntl  # Windows lacks this module, and imports this file too.
+
+    from support.environment import ORIGINAL  # pytest must be the first to import its plugins.
+
+    require_slow(name)
+    CACHE.mkdir(exist_ok=True)
+    with (CACHE / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # Another process of this run may be fetching it.
+        if not (CACHE / name).exists():
+            command = ["sh", "tools/get_programs.sh", name]
+            if subprocess.call(command, cwd=_ROOT, env=ORIGINAL, stdin=subprocess.DEVNULL):
+                missing(name, " ".join(command))
+    return CACHE / name
 
 
 def require_slow(name: str) -> None:
