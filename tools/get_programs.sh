@@ -63,7 +63,7 @@ base_image() { # A root file system with Python, from this machine's package sou
     apt-config dump Acquire > "$scratch/apt.conf"
     # shellcheck disable=SC2046 # apt allows no spaces in these names
     "$scratch/mmdebstrap/usr/bin/mmdebstrap" --variant=essential --aptopt="$scratch/apt.conf" \
-        --include=python3-venv,python-is-python3,passwd '' base.tar \
+        --include=python3-venv,python-is-python3,passwd,libstdc++6 '' base.tar \
         $(find /etc/apt/sources.list* -type f \( -name '*.list' -o -name '*.sources' \) -size +0)
 }
 

@@ -31,7 +31,9 @@ SLOW_PATHS = (
     "docs/test_wheel.py",
     "joins/test_send_function.py",
     "joins/test_servers.py",
-    "ops/test_dockerfile.py",
+    "ops/test_images.py",
+    "ops/test_kubernetes.py",
+    "ops/test_linters.py",
     "stores/test_libsql.py",
     "stores/postgres/*",
     # Many processes, or real time.
