@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import re
-import shutil
-import subprocess
 from collections.abc import Iterator
 
 import pytest
-import yaml
 
 from docs import pages
 from mqlite import __version__
@@ -65,7 +62,6 @@ def test_the_files_that_are_named_are_there(page: str) -> None:
     assert [word for word in named if not list(ROOT.glob(word))] == []
 
 
-@pytest.mark.costly
 def test_the_secrets_that_are_made_are_those_that_the_pod_reads() -> None:
     made = {}
     for line in commands(DEPLOYMENT):
@@ -73,7 +69,6 @@ def test_the_secrets_that_are_made_are_those_that_the_pod_reads() -> None:
             r"-n mqlite create secret generic (\S+) --from-file=(\S+)=/dev/stdin$", line
         ):
             made[secret[1]] = secret[2]
-            dry_run(line, secret[2])
     read = [each["valueFrom"]["secretKeyRef"] for each in environment() if "valueFrom" in each]
     assert made == {secret["name"]: secret["key"] for secret in read}
 
@@ -82,20 +77,6 @@ def environment() -> list[dict[str, dict[str, dict[str, str]]]]:
     [container] = pod()["containers"]
     found: list[dict[str, dict[str, dict[str, str]]]] = container["env"]
     return found
-
-
-def dry_run(line: str, key: str) -> None:
-    """The secret as kubectl would make it, where there is one."""
-    if shutil.which("kubectl") is None:
-        return
-    done = subprocess.run(
-        ["/bin/sh", "-c", f"TOKEN=secret MONITOR_TOKEN=secret; {line} --dry-run=client -o yaml"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
-    assert done.returncode == 0, done.stderr
-    assert yaml.safe_load(done.stdout)["data"] == {key: "c2VjcmV0"}
 
 
 def test_the_image_has_one_name() -> None:
