@@ -142,7 +142,8 @@ def test_a_damaged_file_is_kept_as_found_with_its_log(database, snapshot, ok, da
     printed = ok("restore", str(snapshot))
     [kept] = kept_folders(database)
     assert files_in(kept) == found
-    assert f"kept as found, with any log, in {kept}" in printed
+    assert str(kept) in printed
+    assert ("to go back" in printed) == (damage != "missing")
     assert "mqlite restore --db" not in printed
     assert texts(database) == SNAPSHOT_TEXTS
 
@@ -188,7 +189,7 @@ def test_it_refuses_a_file_that_mqlite_has_open(database, snapshot, process):
         done = process("restore", str(snapshot))
         mq.send("q", "later")
     assert done.returncode == 1
-    assert "is already open" in done.stderr
+    assert "a broker, a worker or another program has" in done.stderr
     assert (texts(database), kept_folders(database)) == ([*OLD_TEXTS, "later"], [])
 
 
@@ -207,7 +208,7 @@ def test_it_refuses_a_file_that_an_application_has_open(database, snapshot, proc
         done = process("restore", str(snapshot))
         assert sorted(os.listdir(database.parent)) == names
     assert done.returncode == 1
-    assert "another connection has" in done.stderr
+    assert "another connection" in done.stderr
 
 
 @pytest.mark.slow
@@ -227,7 +228,7 @@ def test_a_program_that_starts_meanwhile_is_refused(database, snapshot, ok, proc
     monkeypatch.setattr(os, "link", start_programs_and_link)
     ok("restore", str(snapshot))
     assert f"is open in process {os.getpid()}" in attempts[0]
-    assert "needs exclusive access" in attempts[1]
+    assert "stop every program" in attempts[1]
     assert texts(database) == SNAPSHOT_TEXTS
 
 
@@ -242,6 +243,43 @@ def test_it_refuses_if_space_is_short(database, snapshot, tmp_path):
     assert done.returncode == 0, done.stdout
     assert re.fullmatch(r"error: the restore needs 0\.\d+ MiB of space in .*\n", done.stderr)
     assert done.stdout.split() == ["full", "mq.db", "mq.db-wal", "mq.db.lock"]
+
+
+def test_it_warns_of_a_path_without_a_database(database, snapshot, cli):
+    result = cli("restore", str(snapshot), "--db", str(database.with_name("typo.db")))
+    assert result.code == 0
+    assert "warning: there was no database at" in result.err
+
+
+def test_a_checksum_in_the_format_of_bsd_is_accepted(snapshot, cli):
+    checksum = snapshot.with_suffix(".db.sha256")
+    digest = checksum.read_text().split()[0]
+    for text, error in ((f"SHA256 (mq-1.db) = {digest}\n", ""), ("", "holds no SHA-256\n")):
+        checksum.write_text(text)
+        result = cli("restore", str(snapshot))
+        assert (result.code, result.err.endswith(error)) == (bool(error), True)
+
+
+def test_the_refusal_of_an_opened_snapshot_names_that_cause(snapshot, cli, ok):
+    ok("status", "--db", str(snapshot))
+    assert "such as 'mqlite status' has opened it" in cli("restore", str(snapshot)).err
+
+
+@pytest.mark.parametrize("step", ["link", "replace"])
+def test_ctrl_c_says_how_to_go_on(database, snapshot, cli, monkeypatch, step):
+    original = getattr(os, step)
+
+    def interrupt_afterwards(*paths):
+        original(*paths)
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patches:
+        patches.setattr(os, step, interrupt_afterwards)
+        result = cli("restore", str(snapshot))
+    assert result.code == 1
+    assert "run the command again" in result.err
+    found = [texts(path) for path in (*database.parent.glob("*/mq.db"), database)]
+    assert found == ([OLD_TEXTS] if step == "link" else [OLD_TEXTS, SNAPSHOT_TEXTS])
 
 
 def test_it_warns_of_a_missing_checksum(database, snapshot, cli):
@@ -331,11 +369,11 @@ def test_it_reports_the_contents_the_keys_and_the_applications_tables(database, 
 def test_it_does_not_migrate_a_file_of_any_release(database, tmp_path, ok, release):
     snapshot = tmp_path / "released.db"
     snapshot.write_bytes(gzip.decompress(release.read_bytes()))
-    for _ in range(2):
+    for has_old_file in (False, True):
         report = json.loads(ok("restore", str(snapshot), "--output", "json"))
         assert database.read_bytes() == snapshot.read_bytes()
         assert report["messages"]["active"] > 0
-        assert report["old_file_problem"] is None
+        assert bool(report["go_back"]) == has_old_file
     assert report["needs_migration"] == (ok("migrate").count("nothing to do") == 0)
 
 

@@ -57,8 +57,15 @@ def restore(session: CommandSession, snapshot: str) -> None:
     from mqlite.stores.sqlite.location import parse_location
 
     source, target = parse_location(snapshot), parse_location(database_from_env())
-    with ProgressLine() as progress:
-        result = restore_snapshot(source, target, SystemClock().now(), progress.show)
+    try:
+        with ProgressLine() as progress:
+            result = restore_snapshot(source, target, SystemClock().now(), progress.show)
+    except KeyboardInterrupt:
+        streams.print_note(
+            "run the command again to finish the restore; if it had already replaced the old file,"
+            " that file is in a dated folder next to the database"
+        )
+        raise
     for warning in _warnings(result):
         streams.warn(warning)
     if session.out.is_json:
@@ -75,6 +82,8 @@ def _warnings(result: RestoreResult) -> Iterator[str]:
             f"there is no checksum file {result.snapshot.path.name}.sha256, so only the snapshot's"
             " structure was verified"
         )
+    if result.kept_folder is None and not result.earlier_kept_folders:
+        yield f"there was no database at {result.database}; check that your programs use this path"
     for table in result.snapshot.orphan_tables:
         yield f"the application's table {table} has rows that refer to missing rows"
 
@@ -83,7 +92,7 @@ def _keys_to_review(result: RestoreResult) -> Iterator[_KeyToReview]:
     """Yields the keys that the restore has ended, and all valid ones. The old file may not show that
     a key was revoked, because it may be damaged, or itself come from a restore."""
     valid = result.contents.valid_keys
-    valid_before = (result.old_file.contents or result.contents).valid_keys
+    valid_before = (result.old_contents or result.contents).valid_keys
     for key_id, name in valid.items():
         yield _KeyToReview(key_id, name, "valid" if key_id in valid_before else "valid_again")
     for key_id, name in valid_before.items():
@@ -115,17 +124,21 @@ def _describe_kept_files(result: RestoreResult) -> Iterator[tuple[str, str]]:
     elif command := _go_back_command(result):
         yield "old file", f"kept in {result.kept_folder}"
         yield "to go back", command
+    elif (result.kept_folder / result.database.name).exists():
+        yield (
+            "old file",
+            f"damaged, or no queue of this version; kept as found in {result.kept_folder}",
+        )
+        yield "to go back", "copy that whole folder, and point MQLITE_DB at the file in the copy"
     else:
-        problem = result.old_file.problem or "it was missing"
-        yield "old file", f"kept as found, with any log, in {result.kept_folder}: {problem}"
-        yield "to go back", "stop all programs, and point MQLITE_DB at a copy of that folder's file"
+        yield "old file", f"only its log was left, which is kept in {result.kept_folder}"
     for folder in result.earlier_kept_folders:
         yield "kept earlier", str(folder)
 
 
 def _go_back_command(result: RestoreResult) -> str | None:
     """Returns the command that undoes the restore, or None if it would refuse the old file."""
-    if result.kept_folder is None or result.old_file.contents is None:
+    if result.kept_folder is None or result.old_contents is None:
         return None
     kept_file = result.kept_folder / result.database.name
     words = ["mqlite", "restore", "--db", str(result.database), str(kept_file)]
@@ -147,6 +160,5 @@ def _json_report(result: RestoreResult) -> dict[str, object]:
         "keys_to_review": [key._asdict() for key in _keys_to_review(result)],
         "application_tables": contents.application_tables,
         "kept_folder": result.kept_folder and str(result.kept_folder),
-        "old_file_problem": result.old_file.problem or None,
         "go_back": _go_back_command(result),
     }

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 import sqlite3
 import tempfile
 from collections.abc import Iterator
@@ -28,6 +29,10 @@ from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 
 LOG_SUFFIXES: Final = ("-wal", "-journal")
 """The suffixes of the logs that SQLite applies to a file when it opens it."""
+_LOG_ADVICE: Final = (
+    "; if it is empty and no program has the file open, delete it; otherwise take a snapshot of"
+    " the file with 'mqlite backup', which includes the log"
+)
 
 
 class Snapshot(NamedTuple):
@@ -67,11 +72,11 @@ def verify_snapshot(location: SqliteLocation, *, needs_checksum: bool = True) ->
     """Verifies a snapshot, without changing it. Only those of `take_snapshot` have a checksum file.
     Raises InvalidArgument, SchemaMismatch, Unavailable, and OSError."""
     path = require_existing_path(location)
-    _refuse_if_log_exists(path)
+    _refuse_if_log_exists(path, _LOG_ADVICE)
     digest = compute_sha256(path)
     has_checksum = needs_checksum or os.path.lexists(_checksum_path_of(path))
-    if has_checksum and _read_recorded_sha256(path) != digest:
-        raise Unavailable(f"{path} does not match {_checksum_path_of(path)}", reason="storage")
+    if has_checksum:
+        _require_checksum(path, digest)
     check_file(location)
     size_bytes = path.stat().st_size
     orphan_tables = _check_and_find_orphan_tables(path, display_name=str(path))
@@ -95,14 +100,14 @@ def _checked_target_path(location: SqliteLocation) -> Path:
     return path
 
 
-def _refuse_if_log_exists(path: Path) -> None:
+def _refuse_if_log_exists(path: Path, advice: str = "") -> None:
     """Refuses a path with a write-ahead log or rollback journal next to it, which SQLite would
     apply to the snapshot."""
     for suffix in LOG_SUFFIXES:
         log_path = path.with_name(path.name + suffix)
         if log_path.exists():
             raise InvalidArgument(
-                f"{log_path} exists, and would change the contents of {path.name}"
+                f"{log_path} exists, and would change the contents of {path.name}{advice}"
             )
 
 
@@ -162,12 +167,19 @@ def _checksum_path_of(path: Path) -> Path:
     return path.with_name(path.name + ".sha256")
 
 
-def _read_recorded_sha256(path: Path) -> str:
-    """Returns the digest in the snapshot's checksum file, or "" if that file is empty."""
-    words = (
-        to_utf8_without_bom(_checksum_path_of(path).read_bytes()).decode(errors="replace").split()
-    )
-    return words[0].lower() if words else ""
+def _require_checksum(path: Path, digest: str) -> None:
+    """Raises Unavailable unless the snapshot's checksum file has this digest."""
+    checksum_path = _checksum_path_of(path)
+    text = to_utf8_without_bom(checksum_path.read_bytes()).decode(errors="replace")
+    # `sha256sum` writes the digest first. With `--tag`, and on BSD, it follows the name and a "=".
+    recorded = re.search(r"(?:^\s*|= )([0-9a-f]{64})(?!\S)", text.lower())
+    if not recorded or recorded[1] != digest:
+        cause = (
+            "it is damaged, or a program such as 'mqlite status' has opened it; use another copy"
+            if recorded
+            else "that file holds no SHA-256"
+        )
+        raise Unavailable(f"{path} does not match {checksum_path}: {cause}", reason="storage")
 
 
 def _rename_into_place(temporary: Path, target: Path, digest: str) -> None:

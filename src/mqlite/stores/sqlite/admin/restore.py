@@ -55,20 +55,12 @@ _PLACEHOLDER: Final = (
 _MIB: Final = 1024 * 1024
 
 
-class OldFile(NamedTuple):
-    """What the restore found at the database's path."""
-
-    contents: FileContents | None = None
-    """None if there was no file, or if it has a `problem`."""
-    problem: str = ""
-    """Why the file would be refused as a snapshot."""
-
-
 class RestoreResult(NamedTuple):
     database: Path
     snapshot: backup.Snapshot
     contents: FileContents
-    old_file: OldFile
+    old_contents: FileContents | None
+    """None if there was no old file, or if it would be refused as a snapshot."""
     kept_folder: Path | None
     """None if there was nothing to keep."""
     earlier_kept_folders: list[Path]
@@ -94,8 +86,8 @@ def restore_snapshot(
         show_progress(f"copying {source}")
         new_file = _copy_snapshot(snapshot, staging / "snapshot", database)
         show_progress(f"checking {target}")
-        old_file = _examine_old_file(database, now)
-        if old_file.contents is not None:
+        old_contents = _examine_old_file(database, now)
+        if old_contents is not None:
             _checkpoint(database)
         with _without_connections(database):
             try:
@@ -103,7 +95,9 @@ def restore_snapshot(
                 _install(new_file, database)
             finally:
                 _remove_unfinished_kept_folders(database)
-    return RestoreResult(database, snapshot, contents, old_file, kept_folder, earlier_kept_folders)
+    return RestoreResult(
+        database, snapshot, contents, old_contents, kept_folder, earlier_kept_folders
+    )
 
 
 def _verify(source: SqliteLocation, now: int) -> tuple[backup.Snapshot, FileContents]:
@@ -121,7 +115,15 @@ def _locked(database: Path) -> Iterator[None]:
 
     `FileAccess` would create a missing file, on which a program could then start empty.
     """
-    with acquire_lock_file(database, share=False) as lock_file, ExitStack() as cleanup:
+    if not os.access(database.parent, os.W_OK):
+        raise InvalidArgument(
+            f"this user cannot write to {database.parent}: run the command as its owner, or as root"
+        )
+    try:
+        lock_file = acquire_lock_file(database, share=False)
+    except DatabaseLocked:
+        raise _in_use_error(database, "a broker, a worker or another program") from None
+    with lock_file, ExitStack() as cleanup:
         with _without_connections(database):
             check_no_wal_under_other_name(database)
             owner_file.check_not_open_on_other_machine(database, is_locked=False)
@@ -139,11 +141,12 @@ def _locked(database: Path) -> Iterator[None]:
 def _without_connections(database: Path) -> Iterator[None]:
     with ExitStack() as locks:
         if not exclude_sqlite_connections(database, locks):
-            raise DatabaseLocked(
-                f"another connection has {database} open, such as an application's, a backup's or"
-                " Litestream's: stop every program that uses the file"
-            )
+            raise _in_use_error(database, "another connection, such as an application's,")
         yield
+
+
+def _in_use_error(database: Path, user: str) -> DatabaseLocked:
+    return DatabaseLocked(f"{user} has {database} open: stop every program that uses the file")
 
 
 @contextmanager
@@ -194,22 +197,22 @@ def _copy_snapshot(snapshot: backup.Snapshot, new_file: Path, database: Path) ->
     return new_file
 
 
-def _examine_old_file(database: Path, now: int) -> OldFile:
-    """Checks the old file like a snapshot, but together with its log, which it leaves in place."""
-    if not _has_old_file(database):
-        return OldFile()
-    if database.stat().st_size == 0:  # SQLite would delete the log of an empty file.
-        return OldFile(problem=f"{database} is empty")
+def _examine_old_file(database: Path, now: int) -> FileContents | None:
+    """Checks the old file like a snapshot, but together with its log, which it leaves in place.
+    Returns None if the file is missing or fails a check."""
+    # SQLite must not open an empty file, because it would delete the log.
+    if not _has_old_file(database) or database.stat().st_size == 0:
+        return None
     location = SqliteLocation(database)
     try:
         check_file(location)
         with open_interruptible(inspection_uri(location, database), str(database)) as connection:
             backup.check_contents(connection, database, str(database))
-            return OldFile(read_contents(connection, now))
+            return read_contents(connection, now)
     except (SchemaMismatch, Unavailable, sqlite3.Error, UnicodeDecodeError) as error:
         if isinstance(error, Unavailable) and error.reason != "storage":
             raise  # The disk is full, for example. That says nothing about the file.
-        return OldFile(problem=str(error))
+        return None
 
 
 def _checkpoint(database: Path) -> None:
