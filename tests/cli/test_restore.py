@@ -212,6 +212,23 @@ def test_it_refuses_a_file_that_an_application_has_open(database, snapshot, proc
 
 
 @pytest.mark.slow
+def test_it_finds_a_connection_on_a_system_without_ofd_locks(database, snapshot, cli, monkeypatch):
+    def refuse(*_):
+        raise NotImplementedError
+
+    monkeypatch.setattr("mqlite.stores.sqlite.inode.InodeLock", refuse)
+    program = "c = sqlite3.connect(sys.argv[1]); c.execute('PRAGMA user_version'); print(); input()"
+    words = [sys.executable, "-u", "-c", f"import sqlite3, sys; {program}", database]
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as application:
+        application.stdout.readline()
+        refused = cli("restore", str(snapshot))
+        application.communicate(b"\n")
+    assert "another connection" in refused.err
+    assert cli("restore", str(snapshot)).code == 0
+    assert texts(database) == SNAPSHOT_TEXTS
+
+
+@pytest.mark.slow
 def test_a_program_that_starts_meanwhile_is_refused(database, snapshot, ok, process, monkeypatch):
     link, attempts = os.link, []
 
