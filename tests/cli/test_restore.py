@@ -378,7 +378,7 @@ def test_it_reports_the_contents_the_keys_and_the_applications_tables(database, 
         "newer": "gone",
     }
     assert (report["queues"], report["subscriptions"]) == (1, 1)
-    assert report["go_back"].endswith(f"{report['kept_folder']}/copy.db")
+    assert report["go_back"].endswith(str(Path(report["kept_folder"], "copy.db")))
 
 
 @pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.parent.name)
