@@ -171,7 +171,7 @@ def test_a_task_that_is_due_during_the_pause_is_canceled_before(make_site):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-@pytest.mark.parametrize("stop", [signal.SIGTERM, signal.SIGQUIT], ids=["warm", "cold"])
+@pytest.mark.parametrize("stop", ["SIGTERM", "SIGQUIT"], ids=["warm", "cold"])
 def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop, pool):
     site = make_site()
     reminders = [tomorrow(site, f"reminder {number}").delay() for number in range(100)]
@@ -180,7 +180,7 @@ def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop,
         reminder.revoke()
     site.app.control.broadcast("ping", **CONFIRMED)
     assert site.mq.stats("celery").total == 100
-    worker.send_signal(stop)
+    worker.send_signal(getattr(signal, stop))
     worker.wait(PATIENCE_S)
     assert waiting(site) == ["reminder 0"]
     assert site.log().count("Discarding revoked task: add[reminder") == 99
