@@ -13,7 +13,7 @@ from mqlite.engine import content, markers
 from mqlite.engine.admin import topics
 from mqlite.engine.catalog import blocks_sql, queue_exists_sql
 from mqlite.engine.effects import CatalogChanged
-from mqlite.engine.state import control_sql, failure_history, fifo, follow_ups
+from mqlite.engine.state import control_sql, failure_history, fifo, follow_ups, message_transitions
 from mqlite.engine.state.jobs import job_phases, waits
 from mqlite.engine.state.limits import admission
 from mqlite.engine.statements import Sql
@@ -61,7 +61,6 @@ _IS_UNUSED_IMPLICIT_TOPIC: Final = """lasting = 0
 should be deleted together with its last subscription."""
 _IS_STILL_IN_QUEUE: Final = "seq IN (SELECT m.seq FROM mqlite_messages AS m WHERE m.seq = f.seq)"
 """The row `f` of `mqlite_finished` records a finished delivery, but its message still exists."""
-_LOCKED_WITHOUT_LEASE: Final = "state = 'locked' AND (lock_token IS NULL OR locked_until = 0)"
 _UNLOCKED_WITH_LEASE: Final = "state <> 'locked' AND (lock_token IS NOT NULL OR locked_until <> 0)"
 _WAITS_FOR_UNUSED_LIMIT: Final = """phase = 'limited'
     AND NOT EXISTS (SELECT 1 FROM mqlite_slots AS s WHERE s.limit_key = j.limit_key)"""
@@ -86,7 +85,7 @@ _MESSAGE_CHECKS: Final = {
         SELECT m.seq FROM mqlite_messages AS m JOIN mqlite_queues AS q ON q.id = m.queue_id
          WHERE {_IS_IN_WRONG_GROUP}""",
     "a locked message has no token or deadline": f"""
-        SELECT seq FROM mqlite_messages WHERE {_LOCKED_WITHOUT_LEASE}""",
+        SELECT seq FROM mqlite_messages WHERE {message_transitions.IS_LOCKED_WITHOUT_LEASE}""",
     "an unlocked message has a token or deadline": f"""
         SELECT seq FROM mqlite_messages WHERE {_UNLOCKED_WITH_LEASE}""",
     "a message has no queue": """
@@ -253,8 +252,7 @@ REPAIRS: Final = (
         f"UPDATE mqlite_messages SET head = 1 WHERE head = 0 AND seq IN {_FIRST_OF_EACH_GROUP}"
     ),
     # Make each message's state agree with its lease.
-    Sql.exclusive(f"""UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
-         WHERE {_LOCKED_WITHOUT_LEASE}"""),
+    message_transitions.REPAIR_LOCKED_WITHOUT_LEASE,
     Sql.exclusive(
         f"UPDATE mqlite_messages SET lock_token = NULL, locked_until = 0 WHERE {_UNLOCKED_WITH_LEASE}"
     ),

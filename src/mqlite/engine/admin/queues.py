@@ -21,7 +21,7 @@ from mqlite.engine.catalog import (
 from mqlite.engine.effects import CatalogChanged, QueueDeleted, QueuePaused
 from mqlite.engine.names import check_choice, check_name, check_range
 from mqlite.engine.schedules import schedules
-from mqlite.engine.state import fifo, older_workers
+from mqlite.engine.state import fifo, message_transitions, older_workers
 from mqlite.engine.state.limits import job_limits
 from mqlite.engine.state.state_ranges import INDEX_RANGE_CONDITIONS, in_range_order_sql
 from mqlite.engine.statements import Sql
@@ -65,11 +65,6 @@ SET_PAUSED_AFTER_REPLAY: Final = Sql.write("""
     UPDATE mqlite_replays SET stays_paused = ? WHERE queue_id = ? AND state = 'copying' RETURNING 1
 """)
 """A running replay keeps its queue paused, so an operator's choice applies when it ends."""
-RELEASE_ALL_LEASES: Final = Sql.write("""
-    UPDATE mqlite_messages SET state = 'active', lock_token = NULL, locked_until = 0
-     WHERE queue_id = ? AND state = 'locked'
-""")
-"""Unlocks all of a queue's messages that receivers have locked."""
 SELECT_SUBSCRIPTION: Final = Sql.no_lock(
     "SELECT topic, expr FROM mqlite_subscriptions WHERE queue_id = ?"
 )
@@ -397,7 +392,8 @@ def mark_deleted(*queues: Queue, sql: Sql = MARK_DELETED) -> OperationSteps[None
     now: int = yield GET_TIME
     statements: list[Statement] = []
     for queue in queues:
-        statements += Statement(RELEASE_ALL_LEASES, (queue.id,)), Statement(sql, (now, queue.id))
+        statements.append(Statement(message_transitions.RELEASE_ALL_LEASES, (queue.id,)))
+        statements.append(Statement(sql, (now, queue.id)))
         if queue.config.block_on_dead_letter:
             statements.append(Statement(STOP_BLOCKING, (queue.id,)))
         statements += schedules.deletion_statements(queue.name)

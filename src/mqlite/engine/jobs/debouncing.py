@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from mqlite.engine import content
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, TTL_EXPIRY_DUE, WorkDue
 from mqlite.engine.jobs.unique_keys import KeyHolder
-from mqlite.engine.state import job_transitions
+from mqlite.engine.state import job_transitions, message_transitions
 from mqlite.engine.state.jobs import job_properties, kept_workflows
 from mqlite.engine.state.limits import job_limits, limit_options
 from mqlite.engine.statements import Sql
@@ -32,19 +32,6 @@ REPLACE_CONTENT: Final = Sql.write("""
 """)
 SET_DEBOUNCE_KEY: Final = Sql.write("UPDATE mqlite_jobs SET debounce_key = ? WHERE seq = ?")
 """Marks a job as debounced, by storing the unique key under which it was debounced."""
-POSTPONE: Final = Sql.write(
-    """
-    UPDATE mqlite_messages
-       SET state = 'scheduled', visible_at = :due_at, sort_at = :due_at, standby = 0,
-           expires_at = CASE WHEN expires_at > 0 THEN :due_at + ttl_ms ELSE 0 END
-     WHERE seq = :seq
-"""
-)
-"""Schedules the message `:seq` for the time `:due_at`. If the message has a time to live, that time now
-starts at `:due_at`.
-
-`standby = 1` marks a job that is competing for a free slot under a concurrency or rate limit. A
-postponed job is not ready to run, so the flag is cleared."""
 
 
 class _PostponedJob(NamedTuple):
@@ -150,8 +137,9 @@ def merge_into_stored_jobs(
 
 def postpone(due_at_by_seq: Mapping[int, int]) -> OperationSteps[list[_PostponedJob]]:
     """Schedules jobs for their new times."""
+    sql = message_transitions.POSTPONE
     yield ExecuteMany(
-        POSTPONE, [POSTPONE.bind(due_at=due_at, seq=seq) for seq, due_at in due_at_by_seq.items()]
+        sql, [sql.bind(due_at=due_at, seq=seq) for seq, due_at in due_at_by_seq.items()]
     )
     job_rows = yield Statement(
         job_transitions.STOP_WAITING_FOR_LIMIT, (json.dumps([*due_at_by_seq]),)

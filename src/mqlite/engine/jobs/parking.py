@@ -26,6 +26,7 @@ from mqlite.engine.state import (
     job_transitions,
     lease_release,
     message_refs,
+    message_transitions,
     receipts,
     superseded,
 )
@@ -75,24 +76,6 @@ SELECT_WAIT: Final = Sql.no_lock(f"""
       FROM mqlite_checkpoints AS c WHERE c.job_id = ? AND c.name = ? AND c.kind = ?
 """)
 """Selects a wait's id, its deadline (0 for none), and whether it is over."""
-PARK_MESSAGE: Final = Sql.write(
-    """
-    UPDATE mqlite_messages
-       SET state = :state, visible_at = :due_at, sort_at = :due_at, enqueued_at = :due_at,
-           ttl_ms = 0, expires_at = 0,
-           lock_token = NULL, locked_until = 0, delivery_count = max(delivery_count - 1, 0)
-     WHERE seq = :seq
-"""
-)
-"""Ends the lease of the message `:seq`, and sets its state to `:state` and its due time to `:due_at`.
-
-It also changes these columns:
-
-- The time to live is cleared, as in `CLEAR_TTL`.
-- `delivery_count` goes down, so that parking does not use up one of the job's attempts.
-- `enqueued_at` becomes the due time. A failed job's message is deleted at a certain age, counted
-  from that column. A job that waits for weeks and then fails could otherwise lose it immediately.
-"""
 CLEAR_TTL: Final = Sql.write("UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE seq = ?")
 """Clears a message's time to live, so that its job does not expire with its work partly done."""
 
@@ -193,7 +176,7 @@ def _park(queue_name: str, seq: int, token: str, request: _WaitRequest) -> Opera
     elif limit_key_by_seq := dict((yield Statement(SELECT_RATE_KEY, (seq,)))):
         # A released job would keep its slot, but this run has used up its share of the rate.
         yield from job_limits.vacate_slots(limit_key_by_seq)
-        yield ExecuteMany(PARK_MESSAGE, [PARK_MESSAGE.bind(state="deferred", due_at=now, seq=seq)])
+        yield _park_message_step(seq, "deferred", now)
         yield from job_phases.set_phases_of_due_jobs([seq])
         yield from superseded.cancel_if_superseded([seq])
         yield CountMessageEvent("released", queue.id)
@@ -254,11 +237,14 @@ def _park_job_and_message(
     # `PARK_MESSAGE` lowers the delivery count. The job would otherwise seem not to have run, and
     # would not count toward its rate limit.
     yield from job_limits.vacate_slots(limit_key_by_seq)
-    yield ExecuteMany(
-        PARK_MESSAGE, [PARK_MESSAGE.bind(state=message_state, due_at=due_at or now, seq=seq)]
-    )
+    yield _park_message_step(seq, message_state, due_at or now)
     # Cancel the job if a newer job that replaces it (by debouncing) was enqueued while it ran.
     yield from superseded.cancel_if_superseded([seq])
     yield CountMessageEvent("released", queue.id)
     if due_at:
         yield WorkDue(SCHEDULED_MESSAGE_DUE, due_at)
+
+
+def _park_message_step(seq: int, state: str, due_at: int) -> ExecuteMany:
+    sql = message_transitions.PARK_MESSAGE
+    return ExecuteMany(sql, [sql.bind(state=state, due_at=due_at, seq=seq)])

@@ -16,7 +16,14 @@ from typing import Final, NamedTuple
 from mqlite.engine import columns
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, CountMessageEvent, MessagesReady, WorkDue
-from mqlite.engine.state import failure_history, fifo, first_due, removal, superseded
+from mqlite.engine.state import (
+    failure_history,
+    fifo,
+    first_due,
+    message_transitions,
+    removal,
+    superseded,
+)
 from mqlite.engine.state.jobs import job_notes, job_phases, job_properties, stored_events
 from mqlite.engine.state.limits import limit_options
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
@@ -30,26 +37,6 @@ LOCK_CHOSEN_DEAD: Final = Sql.for_update(f"""
 """Locks each given message that is a dead letter of the queue, and selects the fields of
 `LockedDeadLetter`."""
 
-# The two statements below put each redriven message back into its FIFO group by setting `line` and
-# `head`:
-#
-# - `head` is 1 if a receiver may claim (take) the message. A message in no group gets 1. A message
-#   in a group gets 0, and `_make_claimable` later sets 1 for the first message of each group.
-#
-# In both statements, `? = 1` tests whether the queue is a strict FIFO queue.
-
-REDRIVE_IN_PLACE: Final = Sql.write(f"""
-    UPDATE mqlite_messages
-       SET state = 'active', line = CASE WHEN :is_strict_fifo = 1 THEN '' ELSE group_id END,
-           head = CASE WHEN :is_strict_fifo = 1 OR group_id IS NOT NULL THEN 0 ELSE 1 END,
-           visible_at = :due_at, sort_at = :due_at, delivery_count = 0, failure_count = 0,
-           expires_at = CASE WHEN expires_at > 0 AND expires_at <= :now THEN :now + ttl_ms
-                             ELSE expires_at END,
-           dead_letter_reason = NULL, dead_letter_description = NULL
-     WHERE {in_list("seq", ":seqs")} AND state = 'dead_lettered'
-    RETURNING head, expires_at
-""")
-"""Makes dead letters active in their own queue, and restarts a time to live that has run out."""
 COPY_TO_QUEUE: Final = Sql.write(f"""
     INSERT INTO mqlite_messages (
         queue_id, state, head, line, sort_at, visible_at, enqueued_at, ttl_ms, expires_at,
@@ -64,7 +51,12 @@ COPY_TO_QUEUE: Final = Sql.write(f"""
         SELECT (SELECT c.seq FROM mqlite_job_costs AS c WHERE c.seq = j.seq) FROM mqlite_jobs AS j
          WHERE j.job_id = {no_text_index("mqlite_messages.job_id")})
 """)
-"""Copies dead letters to another queue, as new messages without a time to live."""
+"""Copies dead letters to another queue, as new messages without a time to live.
+
+Like `message_transitions.REDRIVE_IN_PLACE`, it puts each message into its FIFO group by setting
+`line` and `head`. `head` is 1 if a receiver may claim (take) the message. A message in no group
+gets 1. A message in a group gets 0, and `_make_claimable` later sets 1 for the first message of
+each group."""
 
 
 class LockedDeadLetter(NamedTuple):
@@ -106,7 +98,7 @@ def redrive_in_place(
     due_at = queue.sort_time_for(now)
     yield from first_due.save([ref.seq for ref in refs if not ref.job_id])
     rows = yield bind(
-        REDRIVE_IN_PLACE,
+        message_transitions.REDRIVE_IN_PLACE,
         is_strict_fifo=queue.is_strict_fifo,
         due_at=due_at,
         now=now,

@@ -14,6 +14,7 @@ from mqlite.engine.state import (
     fifo,
     lease_release,
     message_refs,
+    message_transitions,
     receipts,
     removal,
     retries,
@@ -61,10 +62,6 @@ SELECT_LEASED: Final = Sql.for_update(
     f"SELECT {retries.FAILED_MESSAGE_COLUMNS} FROM mqlite_messages WHERE {HOLDS_LIVE_LEASE}"
 )
 """Locks the row of a message with a live lease."""
-DEFER: Final = Sql.write("""
-    UPDATE mqlite_messages SET state = 'deferred', lock_token = NULL, locked_until = 0
-     WHERE seq = ?
-""")
 
 
 @operation(is_settlement=True, is_quick=True)
@@ -218,7 +215,7 @@ def defer(queue_name: str, seq: int, token: str) -> OperationSteps[None]:
     row = yield from lock_leased_row(queue, seq, token, now, request_digest)
     if row is None:
         return
-    yield ExecuteMany(DEFER, [(seq,)])
+    yield ExecuteMany(message_transitions.DEFER_LEASED, [(seq,)])
     ref = message_refs.message_ref_from_row(row)
     yield from fifo.wake_after_leases(queue.id, [ref])
     if ref.job_id:

@@ -16,6 +16,7 @@ if not TYPE_CHECKING:
         "lease_expiry",
         "lease_release",
         "lease_tokens",
+        "message_transitions",
         "older_workers",
         "receipts",
         "removal",

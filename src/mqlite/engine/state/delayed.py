@@ -15,7 +15,7 @@ from mqlite.engine.effects import (
     MessagesReady,
     WorkDue,
 )
-from mqlite.engine.state import follow_ups, topic_history
+from mqlite.engine.state import follow_ups, message_transitions, topic_history
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement, bind, operation
@@ -34,15 +34,6 @@ LOCK_SCHEDULED: Final = Sql.for_update(f"""
     SELECT seq, head, job_id FROM mqlite_messages
      WHERE {in_list("seq")} AND queue_id = ? AND state = 'scheduled'
 """)
-DELIVER_NOW: Final = Sql.write(f"""
-    UPDATE mqlite_messages
-       SET state = 'active', visible_at = :now, sort_at = :sort_at,
-           expires_at = CASE WHEN expires_at > 0 THEN min(expires_at, :now + ttl_ms) ELSE 0 END
-     WHERE {in_list("seq", ":seqs")}
-    RETURNING expires_at, payload_id
-""")
-"""Makes messages active ahead of time, and restarts their time to live."""
-ACTIVATE: Final = Sql.write("UPDATE mqlite_messages SET state = 'active' WHERE seq = ?")
 
 
 class _DueMessage(NamedTuple):
@@ -62,7 +53,7 @@ def activate(limit: int = CHUNK_ROWS) -> OperationSteps[int]:
     rows = yield Statement(SELECT_DUE, (now, limit))
     due = [_DueMessage(*row) for row in rows]
     if due:
-        yield ExecuteMany(ACTIVATE, [(message.seq,) for message in due])
+        yield ExecuteMany(message_transitions.ACTIVATE_DUE, [(message.seq,) for message in due])
         job_seqs = [message.seq for message in due if message.job_id]
         yield from job_phases.set_phases_of_due_jobs(job_seqs)
         activated_by_queue = Counter(message.queue_id for message in due)
@@ -89,7 +80,12 @@ def deliver_now(queue_name: str, seqs: Iterable[int]) -> OperationSteps[int]:
     scheduled = yield Statement(LOCK_SCHEDULED, (json.dumps([*seqs]), queue.id))
     if scheduled:
         seqs_json = json.dumps([seq for seq, _, _ in scheduled])
-        rows = yield bind(DELIVER_NOW, now=now, sort_at=queue.sort_time_for(now), seqs=seqs_json)
+        rows = yield bind(
+            message_transitions.DELIVER_NOW,
+            now=now,
+            sort_at=queue.sort_time_for(now),
+            seqs=seqs_json,
+        )
         job_seqs = [seq for seq, _, job_id in scheduled if job_id]
         yield from job_phases.set_phases_of_due_jobs(job_seqs)
         yield CountMessageEvent("activated", queue.id, len(scheduled))

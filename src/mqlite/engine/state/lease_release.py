@@ -7,47 +7,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Final, Literal
+from typing import Literal
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, CountMessageEvent, MessagesReady, WorkDue
-from mqlite.engine.state import fifo, first_due, superseded
+from mqlite.engine.state import fifo, first_due, message_transitions, superseded
 from mqlite.engine.state.jobs import held_jobs, job_phases
 from mqlite.engine.state.message_refs import MessageRef
-from mqlite.engine.state.worker_leases import lease_is_live_sql
-from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, bind
 from mqlite.errors import InvalidArgument
 from mqlite.types.messages import Lease
-
-RELEASE: Final = Sql.write(f"""
-    UPDATE mqlite_messages
-       SET state = :state, lock_token = NULL, locked_until = 0,
-           delivery_count = max(delivery_count - 1, 0)
-     WHERE seq = :seq AND lock_token = :token AND queue_id = :queue_id AND state = 'locked'
-       AND {lease_is_live_sql()}
-    RETURNING head, seq, job_id
-""")
-RELEASE_SEVERAL: Final = Sql.write(f"""
-    UPDATE mqlite_messages AS m
-       SET state = :state, lock_token = NULL, locked_until = 0,
-           delivery_count = max(m.delivery_count - 1, 0)
-      FROM json_each(:leases) AS lease
-     WHERE m.seq = json_extract(lease.value, '$[0]')
-       AND m.lock_token = json_extract(lease.value, '$[1]')
-       AND m.queue_id = :queue_id AND m.state = 'locked' AND {lease_is_live_sql(table_prefix="m.")}
-    RETURNING head, seq, job_id
-""")
-"""Like `RELEASE`, but for a JSON list of leases."""
-RELEASE_LATER: Final = Sql.write("""
-    UPDATE mqlite_messages
-       SET state = 'scheduled', visible_at = ?, sort_at = ?, lock_token = NULL, locked_until = 0,
-           delivery_count = max(delivery_count - 1, 0)
-     WHERE seq = ?
-""")
-"""Parameters: when the message becomes visible, its position in the queue (`sort_at`), and the
-sequence number."""
 
 
 def release(
@@ -58,11 +28,20 @@ def release(
     if len(leases) == 1:
         [(seq, token)] = leases
         released = yield bind(
-            RELEASE, state=state, seq=seq, queue_id=queue.id, token=token, now=now
+            message_transitions.RELEASE,
+            state=state,
+            seq=seq,
+            queue_id=queue.id,
+            token=token,
+            now=now,
         )
     else:
         released = yield bind(
-            RELEASE_SEVERAL, state=state, leases=json.dumps(leases), queue_id=queue.id, now=now
+            message_transitions.RELEASE_SEVERAL,
+            state=state,
+            leases=json.dumps(leases),
+            queue_id=queue.id,
+            now=now,
         )
     if released:
         yield CountMessageEvent("released", queue.id, len(released))
@@ -86,7 +65,9 @@ def release_later(queue: Queue, ref: MessageRef, now: int, delay_ms: int) -> Ope
     if visible_at > MAX_MS:
         raise InvalidArgument("after_ms ends beyond the largest time that can be stored")
     yield from first_due.save([] if ref.job_id else [ref.seq])
-    yield ExecuteMany(RELEASE_LATER, [(visible_at, queue.sort_time_for(visible_at), ref.seq)])
+    yield ExecuteMany(
+        message_transitions.RELEASE_LATER, [(visible_at, queue.sort_time_for(visible_at), ref.seq)]
+    )
     if ref.job_id:
         yield from job_phases.reset_after_delayed_release(ref.seq)
         yield from superseded.cancel_if_superseded([ref.seq])

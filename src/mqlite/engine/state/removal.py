@@ -20,7 +20,14 @@ from typing import Final, Literal
 from mqlite.engine import content, markers
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import CountMessageEvent
-from mqlite.engine.state import failure_history, fifo, finished, text_truncation, topic_history
+from mqlite.engine.state import (
+    failure_history,
+    fifo,
+    finished,
+    message_transitions,
+    text_truncation,
+    topic_history,
+)
 from mqlite.engine.state.jobs import canceled_dependents, job_ending, job_propagation
 from mqlite.engine.state.message_refs import MessageRef
 from mqlite.engine.statements import Sql, in_list
@@ -32,21 +39,6 @@ REASON_MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
 REASON_TTL_EXPIRED: Final = "TTLExpired"
 REASON_APP_REQUESTED: Final = "AppRequested"
 
-_DEAD_LETTER: Final = """
-    UPDATE mqlite_messages
-       SET state = 'dead_lettered', {leave_group}lock_token = NULL, locked_until = 0,
-           failure_count = failure_count + :added_failures, dead_letter_reason = :reason,
-           dead_letter_description = coalesce(:description, dead_letter_description),
-           dead_lettered_at = :now
-     WHERE seq = :seq
-    """
-DEAD_LETTER: Final = Sql.write(
-    _DEAD_LETTER.format(leave_group="line = NULL, head = 1, "), stores_error_text=True
-)
-"""Dead-letters a message, and takes it out of its FIFO group. A NULL description keeps the old
-description."""
-DEAD_LETTER_IN_GROUP: Final = Sql.write(_DEAD_LETTER.format(leave_group=""), stores_error_text=True)
-"""Like `DEAD_LETTER`, but the message keeps its place in its group, so that later messages wait."""
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
 DELETE_SEVERAL: Final = Sql.write(f"""
     DELETE FROM mqlite_messages WHERE {in_list("seq")}
@@ -70,7 +62,11 @@ def dead_letter(
     treats the rejection as the cause of the dead letter only if the two times are equal.
     """
     now: int = at_ms or (yield GET_TIME)
-    sql = DEAD_LETTER_IN_GROUP if queue.config.block_on_dead_letter else DEAD_LETTER
+    sql = (
+        message_transitions.DEAD_LETTER_IN_GROUP
+        if queue.config.block_on_dead_letter
+        else message_transitions.DEAD_LETTER
+    )
     yield ExecuteMany(
         sql,
         [

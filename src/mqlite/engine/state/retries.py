@@ -8,13 +8,19 @@ from typing import Final
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import SCHEDULED_MESSAGE_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import failure_history, fifo, first_due, removal, superseded
+from mqlite.engine.state import (
+    failure_history,
+    fifo,
+    first_due,
+    message_transitions,
+    removal,
+    superseded,
+)
 from mqlite.engine.state.jobs import job_phases
 from mqlite.engine.state.message_refs import (
     MESSAGE_REF_COLUMNS,
     MessageRef,
 )
-from mqlite.engine.statements import Sql
 from mqlite.engine.steps import ExecuteMany, OperationSteps, Row
 from mqlite.errors import InvalidArgument
 from mqlite.types.activity import AttemptReport
@@ -23,14 +29,6 @@ from mqlite.types.queues import QueueConfig
 FAILED_MESSAGE_COLUMNS: Final = f"{MESSAGE_REF_COLUMNS}, delivery_count, message_id"
 """The columns of a message that `retry_or_dead_letter` needs."""
 
-REQUEUE_MESSAGE: Final = Sql.write("""
-    UPDATE mqlite_messages
-       SET state = :state, visible_at = coalesce(:visible_at, visible_at), sort_at = :sort_at,
-           failure_count = failure_count + :added_failures, lock_token = NULL, locked_until = 0
-     WHERE seq = :seq
-""")
-"""Ends a message's lease, and puts the message back into its queue. A NULL `visible_at` keeps the
-old value."""
 
 _MAX_DELAY_MS: Final = 2**62
 
@@ -89,7 +87,7 @@ def retry_or_dead_letter(
         state = "active" if is_due_now else "scheduled"
         new_visible_at = immediate_visible_at if is_due_now else due_at
         requeue_parameters.append(
-            REQUEUE_MESSAGE.bind(
+            message_transitions.REQUEUE_MESSAGE.bind(
                 state=state,
                 visible_at=new_visible_at,
                 sort_at=queue.sort_time_for(due_at),
@@ -110,7 +108,7 @@ def retry_or_dead_letter(
     if requeue_parameters:
         # A message that has failed before has its time saved already.
         yield from first_due.save([r.seq for r in requeued if not (r.job_id or r.failure_count)])
-        yield ExecuteMany(REQUEUE_MESSAGE, requeue_parameters)
+        yield ExecuteMany(message_transitions.REQUEUE_MESSAGE, requeue_parameters)
         yield from fifo.wake_after_leases(queue.id, requeued)
     if is_due_now_by_job_seq:
         yield from job_phases.reset_for_retry(is_due_now_by_job_seq, error)

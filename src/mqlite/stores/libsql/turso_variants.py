@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from mqlite.engine.messages import renew
-from mqlite.engine.state import lease_release
+from mqlite.engine.state import message_transitions
 
 _LEASES_BY_JOIN: Final = """
       FROM json_each(?) AS lease
@@ -24,6 +24,6 @@ _LEASES_BY_SUBQUERY: Final = """
 """
 TURSO_VARIANTS: Final = {
     sql: sql.text.replace(_LEASES_BY_JOIN, _LEASES_BY_SUBQUERY)
-    for sql in (renew.RENEW_BATCH, lease_release.RELEASE_SEVERAL)
+    for sql in (renew.RENEW_BATCH, message_transitions.RELEASE_SEVERAL)
 }
 """Maps each of the engine's statements to the SQL text that replaces it."""

@@ -31,9 +31,9 @@ from typing import Final, NamedTuple
 from mqlite.engine import markers
 from mqlite.engine.catalog import Queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady, WorkDue
-from mqlite.engine.state import control_sql, follow_ups, job_transitions
+from mqlite.engine.state import control_sql, follow_ups, job_transitions, message_transitions
 from mqlite.engine.state.jobs import job_dependents, waits
-from mqlite.engine.state.limits import admission, job_limits, slot_changes
+from mqlite.engine.state.limits import admission, job_limits
 from mqlite.engine.statements import Sql, in_list, no_index
 from mqlite.engine.steps import (
     GET_TIME,
@@ -47,11 +47,6 @@ from mqlite.engine.steps import (
 JOB_PHASE_SQL: Final = """(
     SELECT j.phase FROM mqlite_jobs AS j WHERE j.seq = mqlite_messages.seq AND j.forget_at = 0)"""
 """SQL for the phase of a message's job, or NULL if the message has no job or has outlived it."""
-ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active' WHERE {in_list("seq")} AND state = 'deferred'
-    RETURNING queue_id, head
-""")
-"""Makes deferred messages active."""
 RECORD_HELD: Final = {
     kind: Sql.insert(
         f"INSERT INTO {tables.held} ({tables.key}, held_seq) VALUES (?, ?) ON CONFLICT ({tables.key}, held_seq) DO NOTHING"
@@ -128,7 +123,7 @@ def set_phases_of_due_jobs(
     if stopped := [job for job in jobs if not job.may_run]:
         yield from _record_held([job for job in stopped if job.phase == "open"])
         seqs_to_defer = [job.seq for job in stopped]
-        yield ExecuteMany(slot_changes.DEFER, [(json.dumps(seqs_to_defer),)])
+        yield ExecuteMany(message_transitions.DEFER_WAITING_JOBS, [(json.dumps(seqs_to_defer),)])
         limit_keys = [*freed_keys, *(job.limit_key for job in stopped if job.phase == "limited")]
         yield from admission.assign_slots(limit_keys, newly_due_seqs={*seqs_to_defer})
     return [job.seq for job in jobs if job.may_run]
@@ -241,7 +236,9 @@ def make_due(seqs: Sequence[int], freed_keys: Collection[str] = ()) -> Operation
     """Like `set_phases_of_due_jobs`, for jobs whose messages may be deferred."""
     open_seqs = yield from set_phases_of_due_jobs(seqs, freed_keys)
     if open_seqs:
-        activated = yield Statement(ACTIVATE, (json.dumps(open_seqs),))
+        activated = yield Statement(
+            message_transitions.ACTIVATE_OPEN_JOBS, (json.dumps(open_seqs),)
+        )
         claimable_by_queue = Counter(queue_id for queue_id, is_head in activated if is_head)
         for queue_id, count in claimable_by_queue.items():
             yield MessagesReady(queue_id, count)

@@ -22,7 +22,7 @@ from collections.abc import Collection
 from typing import Final, NamedTuple
 
 from mqlite.engine import lookups, markers
-from mqlite.engine.state import follow_ups
+from mqlite.engine.state import follow_ups, message_transitions
 from mqlite.engine.state.message_refs import MESSAGE_REF_COLUMNS, MessageRef
 from mqlite.engine.statements import Sql, in_list, no_index, no_text_index
 from mqlite.engine.steps import GET_TIME, IN_APP_TRANSACTION, ExecuteMany, OperationSteps, Statement
@@ -103,16 +103,6 @@ The query checks for one of these instead:
 - The job has the phase "blocked", which a job gets when it parks without a deadline.
 - The job's message is scheduled for exactly the wait's deadline, `due_at`. The time must match,
   because a job that waits for a retry has a scheduled message too.
-"""
-DEFER_RESUMED_MESSAGES: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', visible_at = ?, sort_at = 0 WHERE {in_list('seq')}"
-)
-"""The first step of resuming: gives messages the state "deferred", which a blocked job's message
-has, and makes them due. `job_phases.unblock_jobs` can then treat the jobs like any blocked job.
-Parameters: the current time and the sequence numbers.
-
-Messages are delivered in the order of their `sort_at` time, which may still be the wait's deadline.
-Resetting it keeps a job that resumes early from being placed behind newer messages.
 """
 CLEAR_TTL: Final = Sql.write(f"""
     UPDATE mqlite_messages SET ttl_ms = 0, expires_at = 0 WHERE {in_list("seq")} AND {HAS_CHECKPOINTS_SQL}
@@ -215,7 +205,9 @@ def prepare_to_resume(job_ids: Collection[str]) -> OperationSteps[list[int]]:
     rows = yield Statement(SELECT_WITH_ENDED_WAIT, (json.dumps(locked_seqs),))
     if resumable_seqs := [seq for (seq,) in rows]:
         now: int = yield GET_TIME
-        yield ExecuteMany(DEFER_RESUMED_MESSAGES, [(now, json.dumps(resumable_seqs))])
+        yield ExecuteMany(
+            message_transitions.DEFER_RESUMED_MESSAGES, [(now, json.dumps(resumable_seqs))]
+        )
     return resumable_seqs
 
 

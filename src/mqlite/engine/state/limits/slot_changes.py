@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from mqlite.engine import markers
 from mqlite.engine.effects import MessagesReady
-from mqlite.engine.state import job_transitions
+from mqlite.engine.state import job_transitions, message_transitions
 from mqlite.engine.state.limits import shares
 from mqlite.engine.state.limits.entry_positions import (
     QueueIdAndPriority,
@@ -52,20 +52,11 @@ _TURN_UNUSED: Final = -1
 """The `missed` of a share's job that has lost its slot to another queue. Its next slot is not
 reserved, so a queue without a free worker delays the others only once."""
 
-ACTIVATE: Final = Sql.write(f"""
-    UPDATE mqlite_messages SET state = 'active', standby = ?, sort_at = max(sort_at, ?) WHERE {in_list("seq")}
-""")
-"""Makes messages active. Messages of equal priority are delivered in the order of their `sort_at`
-time, so raising that time moves a message toward the end of the queue. Parameters: the `standby`
-flag, the lowest allowed `sort_at`, and the sequence numbers."""
 SET_STANDBY: Final = Sql.write(f"UPDATE mqlite_messages SET standby = ? WHERE {in_list('seq')}")
 FLAG_IF_COUNTING_STARTS: Final = Sql.write(f"""
     UPDATE mqlite_messages SET standby = 1 WHERE {in_list("seq")}
        AND (SELECT o.counts_starts FROM mqlite_job_limits AS o WHERE o.seq = mqlite_messages.seq) = 1
 """)
-DEFER: Final = Sql.write(
-    f"UPDATE mqlite_messages SET state = 'deferred', standby = 0 WHERE {in_list('seq')}"
-)
 INSERT_SLOT: Final = Sql.insert("""
     INSERT INTO mqlite_slots (limit_key, seq, per_ms, attempts, queue_id, priority, kept_until)
     VALUES (:limit_key, :seq, :per_ms, :attempts, :queue_id, :priority, :kept_until)
@@ -209,13 +200,13 @@ def _write_active_state(
     as_standbys: bool,
 ) -> OperationSteps[None]:
     """Makes all these messages active, and gives those in `to_reposition` new positions."""
-    # `ACTIVATE` raises each message's `sort_at` to a minimum. A minimum of 0 keeps its position.
+    # The statement raises each message's `sort_at` to a minimum. A minimum of 0 keeps its position.
     seqs_by_min_sort_at = yield from choose_entry_positions(to_reposition)
     if unmoved_seqs:
         seqs_by_min_sort_at[0] += unmoved_seqs
     if seqs_by_min_sort_at:
         yield ExecuteMany(
-            ACTIVATE,
+            message_transitions.ACTIVATE_LIMITED_JOBS,
             [
                 (int(as_standbys), min_sort_at, json.dumps(seqs))
                 for min_sort_at, seqs in seqs_by_min_sort_at.items()
@@ -246,7 +237,7 @@ def revoke_slots(
         if make_standbys:
             yield set_standby_flag(seqs_json, on=True)
         else:
-            yield ExecuteMany(DEFER, [(seqs_json,)])
+            yield ExecuteMany(message_transitions.DEFER_WAITING_JOBS, [(seqs_json,)])
         yield mark_waiting(seqs_json, reserve_next_slot=False)
         yield ExecuteMany(DELETE_SLOTS, [(seqs_json,)])
         shared_keys = {key.name for key, _ in holders if key.has_shares and not key.is_weighted}
