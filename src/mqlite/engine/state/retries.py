@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.durations import MAX_MS
 from mqlite.engine.catalog import Queue
@@ -37,6 +37,25 @@ _FNV_PRIME: Final = 0x100000001B3
 _MASK_64_BITS: Final = 0xFFFFFFFFFFFFFFFF
 
 
+class _PlannedRetry(NamedTuple):
+    """A message that gets another delivery."""
+
+    ref: MessageRef
+    due_at: int
+    is_due_now: bool
+
+
+class _FailureOutcomes(NamedTuple):
+    """What becomes of the messages. Each is either in `to_retry` or in `to_dead_letter`."""
+
+    deliveries: list[tuple[MessageRef, int]]
+    """Every message, with its delivery count."""
+    to_retry: list[_PlannedRetry]
+    to_dead_letter: list[MessageRef]
+    due_times: list[int | None]
+    """When each message of `deliveries` is due again, or None for a dead letter."""
+
+
 def retry_or_dead_letter(
     queue: Queue,
     rows: Sequence[Row],
@@ -59,22 +78,38 @@ def retry_or_dead_letter(
     - `error` and `report` are recorded in the failure history.
     """
     added_failures = 0 if snooze else 1
+    outcomes = _decide_outcomes(queue, rows, now, delay_ms, added_failures)
+    if not snooze:
+        yield from failure_history.record_failures(outcomes.deliveries, now, error, report)
+    if outcomes.to_retry:
+        yield from _requeue(queue, outcomes.to_retry, immediate_visible_at, added_failures)
+        yield from _reset_jobs(outcomes.to_retry, error)
+    # Dead-letter only after requeuing. Dead-lettering a message unblocks the next message of its
+    # FIFO group. If that next message has failed too, it must already be back in the queue.
+    if outcomes.to_dead_letter:
+        yield from removal.dead_letter(
+            queue,
+            outcomes.to_dead_letter,
+            removal.REASON_MAX_DELIVERIES,
+            description=_describe_dead_letters(queue, outcomes.to_dead_letter, snooze, error),
+            added_failures=added_failures,
+        )
+    yield from _wake_for_retries(queue, outcomes.to_retry)
+    return outcomes.due_times
 
-    # First decide the fate of each message.
-    refs_and_delivery_counts: list[tuple[MessageRef, int]] = []
-    to_dead_letter: list[MessageRef] = []
-    requeued: list[MessageRef] = []
-    requeue_parameters: list[Row] = []
-    due_times: list[int | None] = []  # the return value
-    is_due_now_by_job_seq: dict[int, bool] = {}  # only for the requeued messages that are jobs
-    receivable_count = 0  # how many of the requeued messages a receiver can take right away
-    for row in rows:
-        *ref_columns, delivery_count, message_id = row
+
+def _decide_outcomes(
+    queue: Queue, rows: Sequence[Row], now: int, delay_ms: int | None, added_failures: int
+) -> _FailureOutcomes:
+    """Decides for each message whether it is retried, and when. Raises InvalidArgument for a delay
+    that is too long."""
+    outcomes = _FailureOutcomes(deliveries=[], to_retry=[], to_dead_letter=[], due_times=[])
+    for *ref_columns, delivery_count, message_id in rows:
         ref = MessageRef(*ref_columns)
-        refs_and_delivery_counts.append((ref, delivery_count))
+        outcomes.deliveries.append((ref, delivery_count))
         if was_last_delivery(queue, delivery_count, ref.failure_count, added_failures):
-            to_dead_letter.append(ref)
-            due_times.append(None)
+            outcomes.to_dead_letter.append(ref)
+            outcomes.due_times.append(None)
             continue
         message_delay_ms = delay_ms
         if message_delay_ms is None:
@@ -83,59 +118,64 @@ def retry_or_dead_letter(
         due_at = now + max(message_delay_ms, 0)
         if due_at > MAX_MS:
             raise InvalidArgument("delay_ms ends beyond the largest time that can be stored")
-        is_due_now = due_at == now
-        state = "active" if is_due_now else "scheduled"
-        new_visible_at = immediate_visible_at if is_due_now else due_at
-        requeue_parameters.append(
-            message_transitions.REQUEUE_MESSAGE.bind(
-                state=state,
-                visible_at=new_visible_at,
-                sort_at=queue.sort_time_for(due_at),
-                added_failures=added_failures,
-                seq=ref.seq,
-            )
-        )
-        due_times.append(due_at)
-        requeued.append(ref)
-        if is_due_now and ref.is_head:
-            receivable_count += 1
-        if ref.job_id:
-            is_due_now_by_job_seq[ref.seq] = is_due_now
+        outcomes.to_retry.append(_PlannedRetry(ref, due_at, is_due_now=due_at == now))
+        outcomes.due_times.append(due_at)
+    return outcomes
 
-    # Then write the decisions.
-    if not snooze:
-        yield from failure_history.record_failures(refs_and_delivery_counts, now, error, report)
-    if requeue_parameters:
-        # A message that has failed before has its time saved already.
-        yield from first_due.save([r.seq for r in requeued if not (r.job_id or r.failure_count)])
-        yield ExecuteMany(message_transitions.REQUEUE_MESSAGE, requeue_parameters)
-        yield from fifo.wake_after_leases(queue.id, requeued)
-    if is_due_now_by_job_seq:
-        yield from job_phases.reset_for_retry(is_due_now_by_job_seq, error)
-        # A job gets no further attempt if a later job with its debounce key has replaced it.
-        yield from superseded.cancel_if_superseded([*is_due_now_by_job_seq])
-    # Dead-letter only after requeuing. Dead-lettering a message unblocks the next message of its
-    # FIFO group. If that next message has failed too, it must already be back in the queue.
-    if to_dead_letter:
-        if snooze and not error and all(ref.job_id for ref in to_dead_letter):
-            error = (
-                f"{removal.REASON_MAX_DELIVERIES}: queue {queue.name!r} counts snoozes toward its"
-                " max_delivery_count; set its max_counts to 'failures'"
-            )
-        yield from removal.dead_letter(
-            queue,
-            to_dead_letter,
-            removal.REASON_MAX_DELIVERIES,
-            description=error or None,
+
+def _requeue(
+    queue: Queue,
+    retries: Sequence[_PlannedRetry],
+    immediate_visible_at: int | None,
+    added_failures: int,
+) -> OperationSteps[None]:
+    """Ends the leases, and makes each message active or schedules it."""
+    refs = [retry.ref for retry in retries]
+    # A message that has failed before has its time saved already.
+    yield from first_due.save([ref.seq for ref in refs if not (ref.job_id or ref.failure_count)])
+    sql = message_transitions.REQUEUE_MESSAGE
+    parameters = [
+        sql.bind(
+            state="active" if retry.is_due_now else "scheduled",
+            visible_at=immediate_visible_at if retry.is_due_now else retry.due_at,
+            sort_at=queue.sort_time_for(retry.due_at),
             added_failures=added_failures,
+            seq=retry.ref.seq,
         )
+        for retry in retries
+    ]
+    yield ExecuteMany(sql, parameters)
+    yield from fifo.wake_after_leases(queue.id, refs)
 
-    # Finally set the maintenance timer for the delayed retries, and wake receivers for the others.
-    if future_times := [due_at for due_at in due_times if due_at is not None and due_at > now]:
+
+def _reset_jobs(retries: Sequence[_PlannedRetry], error: str) -> OperationSteps[None]:
+    """Prepares the jobs among the requeued messages for their next attempt."""
+    is_due_now_by_seq = {retry.ref.seq: retry.is_due_now for retry in retries if retry.ref.job_id}
+    if is_due_now_by_seq:
+        yield from job_phases.reset_for_retry(is_due_now_by_seq, error)
+        # A job gets no further attempt if a later job with its debounce key has replaced it.
+        yield from superseded.cancel_if_superseded([*is_due_now_by_seq])
+
+
+def _describe_dead_letters(
+    queue: Queue, refs: Sequence[MessageRef], snooze: bool, error: str
+) -> str | None:
+    """Returns the dead letters' description, or None to keep their old one. A job that has only
+    snoozed has no error, so its description says why it has failed all the same."""
+    if snooze and not error and all(ref.job_id for ref in refs):
+        return (
+            f"{removal.REASON_MAX_DELIVERIES}: queue {queue.name!r} counts snoozes toward its"
+            " max_delivery_count; set its max_counts to 'failures'"
+        )
+    return error or None
+
+
+def _wake_for_retries(queue: Queue, retries: Sequence[_PlannedRetry]) -> OperationSteps[None]:
+    """Sets the maintenance timer for the delayed retries, and wakes receivers for the others."""
+    if future_times := [retry.due_at for retry in retries if not retry.is_due_now]:
         yield WorkDue(SCHEDULED_MESSAGE_DUE, min(future_times))
-    if receivable_count:
-        yield MessagesReady(queue.id, receivable_count)
-    return due_times
+    if claimable_count := sum([1 for retry in retries if retry.is_due_now and retry.ref.is_head]):
+        yield MessagesReady(queue.id, claimable_count)
 
 
 def was_last_delivery(
