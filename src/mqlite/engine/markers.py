@@ -62,6 +62,8 @@ HAS_RETENTION: Final = f"retain_ms >= {ERASED_RETAIN_MS + 1}"
 # `mqlite_jobs.error` is the only record of why mqlite itself has canceled a job. A released trigger
 # on PostgreSQL and the console match these words too.
 AFTER_JOB_PREFIX: Final = "it comes after job "
+TTL_EXPIRED_ERROR: Final = "TTLExpired"
+QUEUE_DELETED_ERROR: Final = "its queue was deleted"
 
 
 def predecessor_error(predecessor_id: str, *, has_failed: bool) -> str:
@@ -76,7 +78,7 @@ def superseded_error(successor_id: str) -> str:
 SUPERSEDED: Final = lazy_regex(superseded_error(".+"))
 CANCELED_PREDECESSOR: Final = lazy_regex(predecessor_error("(.+)", has_failed=False))
 AUTOMATIC_REASON: Final = lazy_regex(
-    f"{HANDLER_NOT_NEEDED_ERROR}|TTLExpired|its queue was deleted"
+    f"{HANDLER_NOT_NEEDED_ERROR}|{TTL_EXPIRED_ERROR}|{QUEUE_DELETED_ERROR}"
     f"|{superseded_error('.+')}|{predecessor_error('.+', has_failed=True)}"
 )
 """The errors with which every version cancels a job without a request."""

@@ -36,7 +36,7 @@ from mqlite.types.activity import AttemptReport
 
 # The reasons for which a message becomes a dead letter.
 REASON_MAX_DELIVERIES: Final = "MaxDeliveryCountExceeded"
-REASON_TTL_EXPIRED: Final = "TTLExpired"
+REASON_TTL_EXPIRED: Final = markers.TTL_EXPIRED_ERROR
 REASON_APP_REQUESTED: Final = "AppRequested"
 
 DELETE: Final = Sql.write("DELETE FROM mqlite_messages WHERE seq = ?")
@@ -131,7 +131,7 @@ def finish_messages(
 
 def purge_messages_of_deleted_queue(refs: Sequence[MessageRef]) -> OperationSteps[None]:
     """Deletes messages of a deleted queue, and cancels their jobs."""
-    yield from end_jobs(refs, "canceled", "its queue was deleted")
+    yield from end_jobs(refs, "canceled", markers.QUEUE_DELETED_ERROR)
     yield delete_rows_step(refs)
     yield from delete_histories_and_payloads(refs)
 
