@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from mqlite import ManualClock
+from mqlite.engine.state import message_transitions
 from mqlite.engine.statements import Sql, split_insert
 from mqlite.engine.steps import (
     ExecuteAndCount,
@@ -83,6 +84,47 @@ def test_one_module_has_the_statements_that_change_a_phase() -> None:
     sets_phase = re.compile(r"\bSET\b(?:(?!WHERE|\").)*\bphase =", re.DOTALL)
     found = [module for module, source in sources().items() if sets_phase.search(source)]
     assert found == ["mqlite.engine.state.job_transitions"]
+
+
+def sets_a_message_state(text: str) -> bool:
+    """Whether the statement assigns `state` at any position of a SET clause on the messages."""
+    for rest in re.split(r"\b(?:UPDATE|INSERT INTO) mqlite_messages\b", text)[1:]:
+        while (outer := re.sub(r"\([^()]*\)", "", rest)) != rest:
+            rest = outer  # A subquery has a WHERE of its own.
+        clause = re.search(r"\bSET\b(.*?)(?:\bWHERE\b|\)|$)", rest, re.DOTALL)
+        if clause and re.search(r"(?:^|,)\s*state\s*=", clause[1]):
+            return True
+    return False
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("UPDATE mqlite_messages AS m\n SET state = ?", True),
+        ("UPDATE mqlite_messages SET head = (SELECT 1 WHERE (1)), state = ? WHERE seq = 1", True),
+        ("INSERT INTO mqlite_messages (seq) VALUES (1) ON CONFLICT DO UPDATE SET state = ?", True),
+        ("UPDATE mqlite_messages SET head = 1 WHERE state = 'active'", False),
+        ("UPDATE mqlite_replays SET state = 'done'", False),
+    ],
+)
+def test_a_change_of_state_is_recognized(text: str, expected: bool) -> None:
+    assert sets_a_message_state(text) == expected
+
+
+def test_one_module_has_the_statements_that_change_the_state_of_a_message() -> None:
+    """A statement elsewhere must be one of that module's, or take its SET clause from there."""
+    constants = vars(message_transitions)
+    clauses = [text for name, text in constants.items() if name.endswith("_SET_CLAUSE")]
+    parameter = re.compile(r":\w+|\?\d*")  # A declaration replaces the parameters' names.
+    shared = re.compile("|".join(re.escape(parameter.sub("?", each)) for each in clauses))
+    elsewhere = [
+        name
+        for name, sql in declared().items()
+        if sql not in constants.values()
+        for text in (sql.text, sql.postgres)
+        if sets_a_message_state(shared.sub("", parameter.sub("?", text)))
+    ]
+    assert elsewhere == []
 
 
 def test_a_statement_declares_whether_it_writes() -> None:
