@@ -49,7 +49,16 @@ from mqlite.requests.reports import Observe, ObserveRecent, Status
 from mqlite.requests.resumable import SaveCheckpoint, SaveCountedCheckpoint
 from mqlite.requests.sending import Send
 from mqlite.requests.settling import Settlement
-from mqlite.requests.topics import CreateTopic, DeleteTopic, PauseTopic, ResumeTopic
+from mqlite.requests.topics import (
+    CheckSubscription,
+    CreateTopic,
+    DeclareSubscription,
+    DeleteTopic,
+    PauseTopic,
+    ResumeTopic,
+    Subscribe,
+    Unsubscribe,
+)
 from mqlite.requests.values import AppendItem, DeleteValues, SetValue
 from mqlite.stores.tickets import ResultSink
 from mqlite.types.activity import HeartbeatReply
@@ -65,6 +74,7 @@ _WORKER_WRITES_BY_OWN_PREFIX: Final[dict[str, tuple[type, ...]]] = {
     RESULT_WAIT_PREFIX: (SetValue, DeleteValues),
     DROPPED_MESSAGES_KEY: (),
 }
+_SUBSCRIPTION_REQUESTS: Final = (Subscribe, DeclareSubscription, CheckSubscription, Unsubscribe)
 
 
 def _restrict(request: Request[Any], call: ServerCall) -> Request[Any]:
@@ -252,9 +262,10 @@ def request_log_fields(request: Any) -> LogFields:
     if isinstance(request, BulkStep):
         action = ("action", request.action[:16])
         return ("queue", request.queue, *action) if request.queue else action
-    # The remaining requests are recognized by their fields.
-    if hasattr(request, "topic"):
+    if isinstance(request, _SUBSCRIPTION_REQUESTS):
         return ("topic", request.topic, "sub", request.name)
+    # The fields below mean the same in every request. That is not true of `name`, so a request
+    # must be listed above for its name to be logged.
     queue = getattr(request, "queue", "")
     if not queue:  # In a listing, an empty name selects all queues.
         return ()
