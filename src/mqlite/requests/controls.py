@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class PauseTask(Request[str]):
-    """Returns a warning, or ""."""
+    """Returns "". Only a broker of version 0.4 or 0.5 may return a warning instead."""
 
     name: str = ""
 
@@ -112,6 +112,7 @@ def pause_task(name: TaskRef) -> RequestGenerator[None]:
         # A task itself cannot be mistyped.
         hints.append((yield from get_hint("task", each)) if isinstance(name, str) else "")
     log_hint(hints[0] if all(hints) else "", (yield from _describe_missed(names[0], "pause")))
+    # Only brokers of versions 0.4 and 0.5 return a warning, about workers that ignore a pause.
     if warning:
         warn_at_user_code(warning)
 
