@@ -43,6 +43,8 @@ CLEANUP_WARNING: Final = (
     "the job continues after a cancel, but an on_cancel cleanup job may have run, or may still run,"
     " and undo what its completed steps did"
 )
+"""`retry_job` looks for these words in a job's warning. Brokers of version 0.8 send them, and its
+clients look for them, so they must not change."""
 WRONG_RESULT_CAUSE: Final = "wrong result"
 """The key under which a worker sends the warning that a result does not fit its return type."""
 INVALID_RESULT_REASON: Final = "InvalidResult"
