@@ -17,6 +17,9 @@ if TYPE_CHECKING:
     from mqlite.types.jobs import Job
 
 GATHER_CYCLE = ("gather_cycle",)
+TOKEN_REFUSAL_PHRASE = "refuses the token"
+"""Identifies the `Unavailable` error for a token that a libSQL server has refused. Every release up
+to 0.8 writes and matches these words, also across a broker, so they must not change."""
 
 
 class MqliteError(Exception):

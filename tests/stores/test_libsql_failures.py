@@ -13,6 +13,7 @@ import pytest
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.engine.messages.send import send
+from mqlite.receiver.logins import is_login_refusal
 from support import libsql
 from support.libsql import HranaServer
 from support.patience import PATIENCE_S
@@ -82,8 +83,9 @@ def test_a_read_only_token_is_refused_without_a_retry(server: HranaServer, mq: m
     server.read_only = True
     responses: list[bytes] = []
     server.interfere = responses.append
-    with pytest.raises(mqlite.Unavailable, match=r"refuses the token.*Write permission"):
+    with pytest.raises(mqlite.Unavailable, match=r"refuses the token.*Write permission") as caught:
         mq.send("q", "x")
+    assert is_login_refusal(caught.value)
     assert sum(each.startswith(b"HTTP/1.1 403") for each in responses) == 1
     with mqlite.open(server.url, visit=True) as visitor:
         assert visitor.stats("q").total == 0

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.errors import MqliteError, Unauthenticated, Unavailable
+from mqlite.errors import TOKEN_REFUSAL_PHRASE, MqliteError, Unauthenticated, Unavailable
 
 LOGIN_RETRY_MS: Final = 10_000
 """How long `mqlite worker` retries refused credentials. A secret store may lag behind the
@@ -17,7 +17,9 @@ _REFUSAL_PHRASES: Final = (
     "pg_hba.conf",
     "permission denied for database",
     'FATAL:  role "',
-    "refuses the token",
+    # These are mqlite's own words. A worker may get the error through a broker, and the response
+    # of a broker up to version 0.8 differs from other storage failures only in its text.
+    TOKEN_REFUSAL_PHRASE,
 )
 """Phrases that identify a refused login, because a failed connection has no error code. Any other
 text is treated as a transient outage."""

@@ -10,7 +10,14 @@ import sqlite3
 from collections.abc import Callable
 from typing import Final, NoReturn, TypeVar
 
-from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import (
+    TOKEN_REFUSAL_PHRASE,
+    InvalidArgument,
+    MessageTooLarge,
+    MqliteError,
+    OutcomeUnknown,
+    Unavailable,
+)
 from mqlite.observation.faults import ServerFailure
 from mqlite.stores import retries, sqlite_codes
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR
@@ -179,7 +186,8 @@ def translate_error(error: BaseException) -> MqliteError | None:
         return None
     if error.status in DENIED_STATUSES:
         return Unavailable(
-            f"the database server refuses the token of {TOKEN_ENV_VAR} ({error}); {_BROKER_HINT}",
+            f"the database server {TOKEN_REFUSAL_PHRASE} of {TOKEN_ENV_VAR} ({error});"
+            f" {_BROKER_HINT}",
             reason="storage",
         )
     if isinstance(error, NoDatabase):
