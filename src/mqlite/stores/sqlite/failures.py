@@ -78,6 +78,12 @@ def is_disk_full(error: sqlite3.Error) -> bool:
     return reason == "disk_full"
 
 
+def is_missing_table(error: sqlite3.Error) -> bool:
+    """Whether the statement names a table that does not exist. SQLite has no result code of its own
+    for that, so only the message shows it."""
+    return "no such table" in str(error)
+
+
 def as_unavailable_error(
     error: BaseException, file: str = "the database file"
 ) -> Unavailable | None:

@@ -20,7 +20,7 @@ from mqlite.stores.sqlite.caller_connections import (
     main_database_path,
     verify_and_record_database_path,
 )
-from mqlite.stores.sqlite.failures import raise_if_database_failure
+from mqlite.stores.sqlite.failures import is_missing_table, raise_if_database_failure
 from mqlite.stores.sqlite.file import migration_ledger
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.sqlite.transactions import joined
@@ -95,5 +95,5 @@ def _has_tables(connection: sqlite3.Connection) -> bool:
     try:
         sqlite3.Cursor(connection).execute("EXPLAIN SELECT 1 FROM main.mqlite_ledger").fetchall()
     except sqlite3.OperationalError as error:
-        return "no such table" not in str(error)
+        return not is_missing_table(error)
     return True

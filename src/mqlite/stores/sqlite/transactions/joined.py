@@ -37,7 +37,7 @@ from mqlite.stores.sqlite.caller_connections import (
     with_text_factory,
 )
 from mqlite.stores.sqlite.connection_state import get_connection_state
-from mqlite.stores.sqlite.failures import as_unavailable_error
+from mqlite.stores.sqlite.failures import as_unavailable_error, is_missing_table
 from mqlite.stores.sqlite.outbox_effects import CONFIGURED_PREFIX
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 from mqlite.stores.sqlite.runner import SqliteRunner
@@ -72,7 +72,7 @@ class _JoinedRunner(SqliteRunner):
         try:
             return super().run(operation)
         except sqlite3.OperationalError as error:
-            if "no such table" not in str(error):
+            if not is_missing_table(error):
                 raise
         self.execute("ROLLBACK TO mqlite_joined")
         self.take_effects()

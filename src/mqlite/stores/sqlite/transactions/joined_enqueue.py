@@ -17,6 +17,7 @@ from mqlite.engine.messages.insertion import PreparedEnqueue
 from mqlite.engine.state import control_sql
 from mqlite.engine.steps import Operation
 from mqlite.errors import MqliteError
+from mqlite.stores.sqlite.failures import is_missing_table
 from mqlite.stores.sqlite.name_cache import CATALOG_VERSION_SQL
 from mqlite.stores.sqlite.runner import SqliteRunner
 from mqlite.stores.sqlite.write import autocommit_send
@@ -62,7 +63,7 @@ def try_enqueue(
         if not cursor.execute(sql, values).rowcount:
             return None
     except sqlite3.OperationalError as error:
-        if "no such table" in str(error):  # The file has the schema of an earlier release.
+        if is_missing_table(error):  # The file has the schema of an earlier release.
             return None
         raise
     job.seq_number = cursor.lastrowid or 0
