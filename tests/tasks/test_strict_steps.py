@@ -4,12 +4,14 @@ import asyncio
 import re
 import sqlite3
 from contextlib import closing, suppress
+from typing import get_args
 
 import pytest
 
 import mqlite
 from contract.ways import World
 from mqlite import current_task, testing
+from mqlite.tasks.steps import step_warnings
 from mqlite.testing.inline import InlineRunner
 from tasks.library_errors import SECRET, Account, Quiet, Refused, throw
 
@@ -273,6 +275,12 @@ def test_a_strict_job_retries_a_failed_step_but_keeps_its_fallback(app):
 
     enqueue(app, flow, strict_steps=True).result()
     assert (shop.calls, other.calls) == (["card", "invoice"], ["card", "card"])
+
+
+def test_every_cause_has_its_text():
+    """mypy checks the keys of these tables, but does not notice a missing one."""
+    assert {*step_warnings._TEXT_BY_CAUSE} == {*get_args(step_warnings.WarningCause)}
+    assert {*step_warnings._STRICT_REMEDY_BY_CAUSE} == {*get_args(step_warnings.RerunCause)}
 
 
 def test_the_option_must_be_a_bool():

@@ -2,16 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 from zlib import crc32
 
 import msgspec
 
+from mqlite.tasks.steps.step_warnings import WarningCallback
+
 
 class CheckpointUsage:
-    def __init__(self, warn: Callable[..., None]) -> None:
+    def __init__(self, warn: WarningCallback) -> None:
         self.written: set[str] = set()
         self._warn = warn
         self._checksum_by_restored: dict[str, int] = {}

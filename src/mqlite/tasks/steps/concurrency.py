@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Coroutine, Generator
 from contextlib import contextmanager
 from heapq import heappop, heappush
 from typing import Any, Final
@@ -13,6 +13,7 @@ from typing import Any, Final
 from mqlite.receiver.outcomes import Parked
 from mqlite.receiver.state import Claim
 from mqlite.runtime.lazy_imports import asyncio
+from mqlite.tasks.steps.step_warnings import WarningCallback
 
 POLL_INTERVAL_S: Final = 0.005
 _ITERATIONS_PER_TURN: Final = 8
@@ -30,7 +31,7 @@ def _running_loop() -> Any:
 
 
 class RunConcurrency:
-    def __init__(self, claim: Claim, warn: Callable[..., None]) -> None:
+    def __init__(self, claim: Claim, warn: WarningCallback) -> None:
         self._claim = claim
         self._warn = warn
         self._loop_by_step: dict[object, Any] = {}

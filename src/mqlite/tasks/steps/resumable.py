@@ -47,7 +47,14 @@ from mqlite.tasks.steps.event_writer import EventWriter
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.record_errors import RecordErrorTracker
 from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
-from mqlite.tasks.steps.step_warnings import strict_refusal, warn_of_job, warn_once
+from mqlite.tasks.steps.step_warnings import (
+    RerunCause,
+    WarningCallback,
+    WarningCause,
+    strict_refusal,
+    warn_of_job,
+    warn_once,
+)
 from mqlite.tasks.steps.transactions import StepTransaction
 from mqlite.tasks.unawaited_calls import UnawaitedCalls
 from mqlite.types.activity import StepTiming
@@ -148,7 +155,7 @@ class JobRun:
         }
         """The request fields that identify the job's message."""
         self.began_at = monotonic()
-        self.warn = partial(warn_once, [message])
+        self.warn: WarningCallback = partial(warn_once, [message])
         route = message.claim.route
         self._is_strict = bool(route and route.strict_steps)
         refuse = self._refuse_rerun if self._is_strict else None
@@ -274,12 +281,12 @@ class JobRun:
                 self._raise_parked(Reject("NeverAwaited", advice))
             self.warn_on_job("unawaited call", call)
 
-    def warn_on_job(self, cause: str, *names: str) -> None:
+    def warn_on_job(self, cause: WarningCause, *names: str) -> None:
         if cause not in self.step_errors.warnings:
             self.step_errors.warnings[cause] = warn_of_job(self.message, cause, *names)
             self.finish_after_hooks()
 
-    def store_warning(self, cause: str, *names: str) -> RequestGenerator[None]:
+    def store_warning(self, cause: WarningCause, *names: str) -> RequestGenerator[None]:
         """Adds a warning to the job's stored ones, after its hooks have ended."""
         self.step_errors.warnings[cause] = warn_of_job(self.message, cause, *names)
         yield from self._save_final_changes()
@@ -493,7 +500,7 @@ class JobRun:
         self.is_restarting = True
         self._raise_parked(ParkOutcome(Park(**self.lease_fields), reason))
 
-    def _refuse_rerun(self, cause: str, *names: str) -> NoReturn:
+    def _refuse_rerun(self, cause: RerunCause, *names: str) -> NoReturn:
         # Unlike `Reject` itself, `Parked` passes through the task's `except Exception`.
         self._raise_parked(strict_refusal(cause, *names))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
@@ -21,6 +21,7 @@ import msgspec
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_rlock
 from mqlite.tasks.steps.concurrency import current_caller
+from mqlite.tasks.steps.step_warnings import RerunCallback, RerunCause, WarningCallback
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StoredError
 
 MarkKind = Literal["failed", "began", "received"]
@@ -89,14 +90,14 @@ class StepError:
 class StepErrorLog:
     """The errors of one job's steps, as one run sees them. Threads may share it."""
 
-    def __init__(self, warn: Callable[..., None], refuse: Callable[..., None] | None) -> None:
+    def __init__(self, warn: WarningCallback, refuse: RerunCallback | None) -> None:
         """With `strict_steps`, `refuse` takes a cause and a step, and ends the run."""
         self.warnings: dict[str, str] = {}
         """The job's first warning of each cause."""
         self.tick = count(1).__next__
         """Numbers the run's errors and the starts of its steps in their order."""
         self._warn, self._refuse = warn, refuse
-        self.announce_rerun = refuse or warn
+        self.announce_rerun: RerunCallback = refuse or warn
         """Warns that a step runs again, or ends the run if the task is strict."""
         self._lock = new_rlock()
         self._next_index = 0
@@ -257,7 +258,7 @@ class StepErrorLog:
         if self._refuse and self._raised and self._raised[-1].index >= MAX_STEPS:
             self._refuse("too many errors", self._raised[-1].data.step)
 
-    def stop_replaying(self, cause: str, error: StepError, *details: str) -> None:
+    def stop_replaying(self, cause: RerunCause, error: StepError, *details: str) -> None:
         """Makes every run call the error's step, because the rebuilt exception is not enough."""
         self.announce_rerun(cause, error.data.step, *details)
         function = error.data.function

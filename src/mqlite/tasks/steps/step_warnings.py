@@ -2,13 +2,56 @@
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Literal, Protocol
 
 from mqlite.receiver.outcomes import Reject
 from mqlite.receiver.reports import log, warn_once_in_worker
 from mqlite.types.jobs import WRONG_RESULT_CAUSE
 
-_TEXT_BY_CAUSE: Final = {
+RerunCause = Literal[
+    "cleared error",
+    "unstored error",
+    "unusable error",
+    "too many errors",
+    "canceled step",
+    "skipped error",
+]
+"""The reasons to call a step again, which `strict_steps` turns into failures."""
+WarningCause = Literal[
+    RerunCause,
+    "kept error",
+    "changed branch",
+    "repeated snooze",
+    "wrong result",
+    "unfitting child",
+    "unawaited call",
+    "shortened error",
+    "changed calls",
+    "concurrent waits",
+    "timeout around wait",
+    "ignored error",
+    "error while parking",
+    "changed checkpoint",
+    "not inherited",
+    "no context",
+    "direct call",
+]
+"""Selects a warning's text. A job stores its warnings by cause, so do not rename one."""
+
+
+class WarningCallback(Protocol):
+    """Logs a warning. `names` fill the placeholders of the cause's text."""
+
+    def __call__(self, cause: WarningCause, /, *names: str) -> None: ...
+
+
+class RerunCallback(Protocol):
+    """Warns that a step runs again, or refuses that. The first of `names` is the step."""
+
+    def __call__(self, cause: RerunCause, /, *names: str) -> None: ...
+
+
+_TEXT_BY_CAUSE: Final[dict[WarningCause, str]] = {
     "cleared error": (
         "step %r raised, and a retry runs it again although step %r has completed since; to end"
         " the job after a compensation, raise Reject from the error, or use an on_failure job"
@@ -91,7 +134,7 @@ _TEXT_BY_CAUSE: Final = {
         " use gather"
     ),
 }
-_STRICT_REMEDY_BY_CAUSE: Final = {
+_STRICT_REMEDY_BY_CAUSE: Final[dict[RerunCause, str]] = {
     "cleared error": (
         "its handler raised %s after step %r had completed; let the handler end or raise Reject"
     ),
@@ -104,10 +147,9 @@ _STRICT_REMEDY_BY_CAUSE: Final = {
     "canceled step": "this run does not cancel it as an earlier one did; restore its timeout",
     "skipped error": "a checkpoint has changed since it raised; put the loop's index into its name",
 }
-"""The reasons to call a step again, which `strict_steps` turns into failures."""
 
 
-def strict_refusal(cause: str, step: str, *details: str) -> Reject:
+def strict_refusal(cause: RerunCause, step: str, *details: str) -> Reject:
     remedy = _STRICT_REMEDY_BY_CAUSE[cause] % details
     return Reject(
         "StepWouldRepeat",
@@ -116,7 +158,7 @@ def strict_refusal(cause: str, step: str, *details: str) -> Reject:
     )
 
 
-def warn_of_job(message: Any, cause: str, *names: str) -> str:
+def warn_of_job(message: Any, cause: WarningCause, *names: str) -> str:
     """Logs a warning that concerns one job, and returns the text to show on the job."""
     text = _TEXT_BY_CAUSE[cause] % names
     if cause == "changed branch":
@@ -126,7 +168,7 @@ def warn_of_job(message: Any, cause: str, *names: str) -> str:
     return text
 
 
-def warn_once(messages: list[Any], cause: str, *names: str) -> None:
+def warn_once(messages: list[Any], cause: WarningCause, *names: str) -> None:
     """Warns about the task of one of these messages, unless each has had a warning of this cause."""
     tasks = sorted({message.subject for message in messages})
     keys = [f"{cause}: {task}" for task in tasks]
