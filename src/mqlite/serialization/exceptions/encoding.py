@@ -1,4 +1,37 @@
-"""Converts an exception, with the plain objects in it, to JSON of a bounded size."""
+"""Converts an exception, with the plain objects in it, to JSON of a bounded size.
+
+Each value becomes a pair `[tag, data]`, which `rebuilding.py` reads. Jobs store these pairs, so a
+tag must keep its meaning. A worker rebuilds a pair with an unknown tag as a placeholder.
+
+| Tag        | Value                                       | Data                                 |
+|------------|---------------------------------------------|--------------------------------------|
+| "json"     | None, a bool, str, int or finite float      | the value                            |
+| "json"     | a list of "json" values                     | the list                             |
+| "json"     | a dict of "json" values, with str keys      | the dict                             |
+| "tuple"    | a tuple of "json" values                    | its items as a list                  |
+| "seconds"  | a timedelta                                 | its length in seconds                |
+| "ascii"    | ASCII bytes within a set or plain object    | the bytes as text                    |
+| "bytes"    | any other bytes                             | Base64 text                          |
+| "date"     | a date; likewise "time" and "datetime"      | ISO 8601 text                        |
+| "Decimal"  | a Decimal; likewise "UUID"                  | its text                             |
+| "enum"     | a member of an Enum                         | `["module:Class", member's name]`    |
+| "constant" | a module's constant, compared by identity   | `"module:NAME"`                      |
+| "error"    | an exception                                | a dict, as `encode_exception` builds |
+| "unstored" | anything else, or a secret or too large one | a dict of what is known about it     |
+
+Only "enum" and "error" also apply to subclasses of the types in their rows. A value that its text
+would not restore exactly, such as a datetime in a named time zone, is "unstored".
+
+Despite its name, an "unstored" value can often be rebuilt. Its dict may have these keys:
+
+- `_parts`: the class, content and attributes from which the value is rebuilt. Sets, plain objects,
+  and containers with values other than "json" are stored in this way.
+- `_repr`, `_is_true` and `status_code`: what a placeholder returns for `repr`, `bool` and that
+  attribute.
+- `_is_masked`: the value or its `repr` was withheld. Logging the placeholder is then no reason to
+  call the step again.
+- `_url`: a withheld URL, without its query.
+"""
 
 from __future__ import annotations
 
@@ -174,7 +207,8 @@ class _Encoder:
             raise OverflowError
 
     def _tagged(self, value: Any, place: _Place) -> list[Any]:
-        """Returns a value's tag and data. Raises an exception if the value cannot be stored."""
+        """Returns a value's tag and data, as the module's docstring lists them. Raises an exception
+        if the value cannot be stored."""
         cls = type(value)
         if issubclass(cls, Exception):
             return ["error", self.exception(value, place)] if place.depth > 0 else ["unstored", {}]
