@@ -8,7 +8,6 @@ import pytest
 
 import mqlite
 from mqlite.cli import COMMAND_GROUPS
-from mqlite.cli.command import _READING_COMMANDS
 from mqlite.requests import task_facts
 
 QUEUE, TOPIC, TASK, SCHEDULE = (
@@ -134,10 +133,11 @@ def test_each_change_says_that_it_matched_nothing(mq, cli, caplog):
 
 
 def test_the_table_has_every_command_that_changes_something():
-    names = {entry.name for group in COMMAND_GROUPS.values() for entry in group}
+    entries = [entry for group in COMMAND_GROUPS.values() for entry in group]
+    names = {entry.name for entry in entries if entry.database_use not in ("inspects", "lists")}
     covered = {name for name in names for case in CASES if case[0].startswith(f"{name} ")}
-    assert names - covered - {*_READING_COMMANDS} == TAKE_NO_EXISTING_NAME, (
-        "list it here, or in _READING_COMMANDS if it only reads"
+    assert names - covered == TAKE_NO_EXISTING_NAME, (
+        'list it here, or give it database_use="inspects" if it only reads'
     )
 
 

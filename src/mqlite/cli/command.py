@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Callable
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
 import click
 
@@ -37,32 +37,20 @@ from mqlite.stores import migration_policy
 if TYPE_CHECKING:
     from mqlite.client.target import ClientOptions
 
+DatabaseUse = Literal["changes", "creates", "migrates", "inspects", "lists"]
+"""Decides whether a command may upgrade the schema, and what it does without a database file.
+
+- "changes": the command upgrades the schema as any program does, except in a dry run.
+- "creates": like "changes", but the command also creates the database if it does not exist.
+- "migrates": the user has requested the upgrade itself.
+- "inspects": the command leaves the schema as it is, unless it is given `--repair`.
+- "lists": like "inspects", but the command reports an empty database, instead of failing, if the
+  default database file does not exist. Scripts rely on its output and exit code.
+"""
+
 _OUTPUT_FORMAT: Final = OneOf(*OUTPUT_FORMATS)
-_CREATING_COMMANDS: Final = ("create-queue", "subscribe", "topics create", "key create", "demo")
-"""The commands that create the database if it does not exist."""
 _CLIENT_OPTIONS_KEY: Final = "mqlite.client_options"
-_LISTING_COMMANDS: Final = (
-    *("list", "list-subscriptions", "topics list", "jobs list", "schedules list", "key list"),
-    *("status", "observe"),
-)
-"""The commands that report an empty database, instead of failing, if the default database file does
-not exist. Scripts rely on their output and exit code."""
-_READING_COMMANDS: Final = (
-    *_LISTING_COMMANDS,
-    *("message", "peek", "metrics", "test-filter", "failures", "attempts", "failure-groups"),
-    *(
-        "jobs show",
-        "jobs stack",
-        "jobs events",
-        "jobs wait",
-        "tasks paused",
-        "limits list",
-        "task-stats",
-    ),
-    *("tasks list", "workers list", "health", "schedules next", "schedules runs"),
-    *("backup", "restore", "copy", "doctor", "console", "mcp"),
-)
-"""The commands that leave the schema of their database as it is."""
+_DATABASE_USE_KEY: Final = "mqlite.database_use"
 
 
 class Command(click.Command):
@@ -186,8 +174,9 @@ def session_command(
         @wraps(function)
         def wrapper(*, endpoint: str | None, token: str | None, output: str, **params: Any) -> None:
             broker_address = choose_broker_address(endpoint, token)
+            if_missing = _missing_file_policy(click.get_current_context().meta[_DATABASE_USE_KEY])
             session = CommandSession(
-                broker_address, Output(output), _missing_file_policy(name), app_client_options()
+                broker_address, Output(output), if_missing, app_client_options()
             )
             function(session, **params)
 
@@ -199,22 +188,24 @@ def session_command(
     return decorate
 
 
-def _missing_file_policy(command_name: str) -> MissingFilePolicy:
+def _missing_file_policy(database_use: DatabaseUse) -> MissingFilePolicy:
     """Decides what a command does if the database file does not exist. Creating an empty file
     would hide a wrong path, so the default is to refuse."""
-    if command_name in _CREATING_COMMANDS:
+    if database_use == "creates":
         return "create"
     if has_location_option():
         return "refuse"
     if os.environ.get("MQLITE_DB"):
         return "create"  # Existing scripts rely on the file in MQLITE_DB being created.
-    return "empty" if command_name in _LISTING_COMMANDS else "refuse"
+    return "empty" if database_use == "lists" else "refuse"
 
 
-def _migration_policy(name: str, options: dict[str, Any]) -> migration_policy.MigrationPolicy:
-    if name == "migrate":
+def _migration_policy(
+    database_use: DatabaseUse, options: dict[str, Any]
+) -> migration_policy.MigrationPolicy:
+    if database_use == "migrates":
         return "explicit"
-    only_reads = name in _READING_COMMANDS and not options.get("repair")
+    only_reads = database_use in ("inspects", "lists") and not options.get("repair")
     return "inspect" if only_reads or options.get("dry_run") else "automatic"
 
 
@@ -251,14 +242,17 @@ def _session_options(piped_format: str) -> list[click.Parameter]:
     ]
 
 
-def run_command(chosen_command: Command, name: str, args: list[str]) -> int:
+def run_command(
+    chosen_command: Command, name: str, args: list[str], database_use: DatabaseUse
+) -> int:
     """Runs one command and returns its exit code. Raises CommandError."""
     ctx = click.Context(chosen_command, info_name=f"mqlite {name}")
     try:
         with (
             chosen_command.make_context(ctx.info_name, args) as ctx,
-            migration_policy.using(_migration_policy(name, ctx.params)),
+            migration_policy.using(_migration_policy(database_use, ctx.params)),
         ):
+            ctx.meta[_DATABASE_USE_KEY] = database_use
             chosen_command.invoke(ctx)
     except HelpRequested:
         streams.print_note(chosen_command.get_help(ctx))
