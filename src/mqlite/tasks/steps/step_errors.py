@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import threading
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
@@ -85,6 +85,50 @@ class StepError:
     is_cleared: bool = False
     has_fallback: bool = False
     """Whether a step has completed in an `except` or `finally` block for this error."""
+
+
+class _RunFailure:
+    """Decides which of a failed run's errors have no part in its failure, so that they stay.
+
+    An error is *fatal* if it has failed the run. A fatal error is *collected* if the task went on
+    after it without a fallback, and raised it only later. A loop does that when it tries all its
+    items and then raises one of their errors. Such a task wants all failed items retried, but the
+    other errors look handled. So an error counts as a *peer* of the collected ones, and not as
+    handled, if it comes after the first of them, or from the same function as one of them.
+    """
+
+    def __init__(
+        self, fatal: Collection[StepError], tick: Callable[[], int], *, is_from_call: bool
+    ) -> None:
+        """`is_from_call` says that a step or wait has failed the run, and not the task's code."""
+        self._fatal = fatal
+        self._is_from_call = is_from_call
+        went_on = [error for error in fatal if error.later_step or error.data.has_progress]
+        collected = [error for error in went_on if not error.has_fallback]
+        self._first_collected_tick = min((error.tick for error in collected), default=tick())
+        self._collected_functions = {error.data.function for error in collected}
+        self._failed_steps = {error.data.step for error in fatal}
+        # A wait's error has no tick, so the failure of a call counts as later than every error.
+        self._failed_at_tick = (
+            tick() if is_from_call else max((error.tick for error in fatal), default=0)
+        )
+
+    def leaves_handled(self, error: StepError) -> bool:
+        """Whether the task has handled the error and completed a later step, and another step or
+        wait has then failed the run. An error with a fallback is handled even if it is a peer."""
+        if not self._is_from_call or error in self._fatal:
+            return False
+        return bool(error.later_step) and (error.has_fallback or not self._is_peer(error))
+
+    def is_later_and_unrelated(self, error: StepError) -> bool:
+        """Whether a later error of another step or wait has failed the run, and this error is not
+        one of its peers."""
+        is_related = self._is_peer(error) or error.data.step in self._failed_steps
+        return error.tick < self._failed_at_tick and not is_related
+
+    def _is_peer(self, error: StepError) -> bool:
+        is_later = error.tick > self._first_collected_tick
+        return is_later or error.data.function in self._collected_functions
 
 
 class StepErrorLog:
@@ -312,45 +356,73 @@ class StepErrorLog:
     ) -> StepError | None:
         """Clears the errors whose steps the next attempt should call again.
 
+        An error that stays is raised again in the next attempt, without a call of its step. The
+        first of these rules that applies decides:
+
+        1. An error stays if the task has moved past it, and something else has failed the run.
+        2. In a strict task, an error stays once a later step has completed.
+        3. The error of an unstorable result stays until the last attempt, because another call
+           would only repeat the step's effects.
+        4. Any other error is cleared.
+
+        For example, a task catches the error of "card", and completes the step "invoice" instead.
+        If "ship" then fails, the retry calls only "ship" again (rule 1). If the task's own code
+        raises, the retry calls "card" again (rule 4), unless the task is strict (rule 2).
+
         `fatal` has the errors that failed the run, and `uncaught` those that the task has raised
-        as they are. With `keep_handled`, another error stays if a later step has completed.
-        `is_last` says that only a manual retry can follow.
+        as they are. `keep_handled` says that a step or wait has failed the run. `is_rejected` says
+        that the run ends with `Reject`, and `is_last` that only a manual retry can follow.
 
         Returns a fatal error that stays because the task is strict, if any.
         """
-        # A task that goes on after errors and raises one of them later wants them all retried.
-        went_on = [error for error in fatal if error.later_step or error.data.has_progress]
-        collected = [error for error in went_on if not error.has_fallback]
-        first_tick = min((error.tick for error in collected), default=self.tick())
-        functions = {error.data.function for error in collected}
-        failed_steps = {error.data.step for error in fatal}
-        last_tick = self.tick() if keep_handled else max((each.tick for each in fatal), default=0)
+        failure = _RunFailure(fatal, self.tick, is_from_call=keep_handled)
         refused = None
         for error in [*self._raised]:
-            step, is_fatal = error.data.step, error in fatal
-            is_peer = error.tick > first_tick or error.data.function in functions
-            is_handled = error.later_step and (error.has_fallback or not is_peer)
-            if keep_handled and is_handled and not is_fatal:
+            if self._has_moved_past(error, failure):
                 continue
-            has_other_failed = error.tick < last_tick and not is_peer and step not in failed_steps
-            if self._refuse and error.data.has_progress and has_other_failed:
-                continue
-            has_gone_on = error.later_step and step not in self._completed_steps
-            is_binding = self._refuse and error.later_step
-            if is_binding and not (error in uncaught and self._only_siblings_went_on(error)):
-                if has_gone_on and is_fatal:
+            is_fatal = error in fatal
+            # A step that the task has called again with success needs no warning and no refusal.
+            went_on_without_step = (
+                bool(error.later_step) and error.data.step not in self._completed_steps
+            )
+            if self._is_final(error, is_uncaught=error in uncaught):
+                if went_on_without_step and is_fatal:
                     refused = error
-                elif has_gone_on and not is_rejected:
-                    self._warn("kept error", step, error.later_step)
-                continue
-            if error.data.kind == "unstorable" and not is_last:
-                continue
-            self.clear(error, leave_mark=bool(has_gone_on))
-            if not error.later_step:
-                self.mark("failed", step)
-            if has_gone_on and not (is_rejected and is_fatal):
-                self._warn("cleared error", step, error.later_step)
+                elif went_on_without_step and not is_rejected:
+                    self._warn("kept error", error.data.step, error.later_step)
+            elif error.data.kind != "unstorable" or is_last:
+                self._clear_to_call_again(
+                    error, went_on_without_step, is_cause_of_reject=is_rejected and is_fatal
+                )
         return refused
+
+    def _has_moved_past(self, error: StepError, failure: _RunFailure) -> bool:
+        """Whether the task went on after the error, and the run has failed for another reason.
+        Going on means completing a step. In a strict task, a signal or checkpoint counts too."""
+        if failure.leaves_handled(error):
+            return True
+        has_strict_progress = bool(self._refuse) and error.data.has_progress
+        return has_strict_progress and failure.is_later_and_unrelated(error)
+
+    def _is_final(self, error: StepError, *, is_uncaught: bool) -> bool:
+        """Whether a strict task must keep the error, because a later step may depend on it. A step
+        that only ran concurrently with an uncaught error does not."""
+        if not (self._refuse and error.later_step):
+            return False
+        return not (is_uncaught and self._only_siblings_went_on(error))
+
+    def _clear_to_call_again(
+        self, error: StepError, went_on_without_step: bool, *, is_cause_of_reject: bool
+    ) -> None:
+        """Clears an error. If the task went on without the step, the next attempt may take another
+        branch. This method then warns, and leaves a record for `changed_branch` to find."""
+        step = error.data.step
+        self.clear(error, leave_mark=went_on_without_step)
+        if not error.later_step:
+            self.mark("failed", step)
+        # The warning advises raising `Reject` from the error, so a task that does so gets none.
+        if went_on_without_step and not is_cause_of_reject:
+            self._warn("cleared error", step, error.later_step)
 
     def count_snooze(self) -> StepError | None:
         """Returns an error that a strict job has now kept through more than one snooze, if any."""
