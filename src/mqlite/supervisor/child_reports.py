@@ -22,6 +22,7 @@ import msgspec
 from mqlite.receiver.backoff import NEVER
 from mqlite.receiver.job_log_attributes import log_extra_for
 from mqlite.receiver.reports import log
+from mqlite.receiver.state import Batch, Claim
 from mqlite.runtime.single_warnings import process_warnings
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle, is_canceled_or_expired
@@ -80,78 +81,82 @@ class ChildReportReader:
             self._child_control.wake()
 
     def _handle_other_frame(self, child: ChildHandle, frame: protocol.ToSupervisor) -> None:
+        """Handles the less frequent frames, which `read` does not handle itself.
+
+        A frame may arrive after its batch has ended, for example because a thread of the handler
+        has sent it. The steps ignore a frame whose batch or message the child no longer has.
+        """
         match frame:
-            case protocol.TimeoutLocation(slot_index):
-                if assignment := child.assignments.get(slot_index):
-                    _record_timeout_location(assignment, frame)
-            case protocol.LeftWorkEnded(slot_index, may_have_left_threads):
-                assignment = child.assignments.get(slot_index)
-                if assignment and (report := assignment.deferred_report):
-                    assignment.deferred_report = None
-                    report.ended_at_ms, report.has_tracked_work = self._now(), False
-                    report.may_have_left_threads = may_have_left_threads
-                    self._on_attempt_ended(child, report)
+            case protocol.TimeoutLocation():
+                _record_timeout_location(child, frame)
+            case protocol.LeftWorkEnded():
+                self._on_left_work_ended(child, frame)
             case protocol.JobLogged(slot_index, lock_token, line):
-                # The token shows whether another batch has since taken the slot.
-                assignment = child.assignments.get(slot_index)
-                if assignment and assignment.batch.claims[0].lease[1] == lock_token:
-                    assignment.batch.add_log(line)
+                if batch := _find_batch(child, slot_index, lock_token):
+                    batch.add_log(line)
             case protocol.StepTimed(slot_index, lock_token, index, step):
-                assignment = child.assignments.get(slot_index)
-                if assignment and assignment.batch.claims[0].lease[1] == lock_token:
-                    assignment.batch.record_step(index, step)
-            case protocol.StackFound(slot_index, lock_token, stack):
-                if assignment := child.assignments.get(slot_index):
-                    for claim in assignment.batch.claims:
-                        if claim.lease[1] == lock_token:
-                            self._pool.dispatcher.snapshots.send(assignment.batch, claim, stack)
+                if batch := _find_batch(child, slot_index, lock_token):
+                    batch.record_step(index, step)
+            case protocol.StackFound():
+                self._send_stack_snapshot(child, frame)
             case protocol.Skipped(slot_index):
-                # The child will not run this batch.
-                if assignment := child.assignments.get(slot_index):
-                    self._pool.unassign(assignment)
-                    self._pool.requeue_or_release([assignment.batch], isolated=child.isolated)
-                child.shared_slots.free(slot_index)
-            case protocol.SettlementStarted(slot_index, settled_token):
-                # The handler has begun to settle the message itself, for example by completing it.
-                # The lock token identifies which message of the batch that is.
-                if assignment := child.assignments.get(slot_index):
-                    for claim in assignment.batch.claims:
-                        _, lock_token = claim.lease
-                        if lock_token == settled_token and claim.try_begin_settlement():
-                            child.claims_being_settled[lock_token] = claim
-            case protocol.SettlementEnded(lock_token, outcome, is_dead_lettered):
-                if lock_token in child.claims_being_settled:
-                    claim = child.claims_being_settled.pop(lock_token)
-                    if outcome is None:  # the handler failed to settle the message
-                        claim.abort_settlement()
-                    else:
-                        claim.record_handler_settlement(
-                            decode_outcome(outcome), is_dead_lettered=is_dead_lettered
-                        )
+                self._take_back_skipped_batch(child, slot_index)
+            case protocol.SettlementStarted():
+                _begin_handler_settlement(child, frame)
+            case protocol.SettlementEnded():
+                _end_handler_settlement(child, frame)
             case protocol.CancelExpected(slot_index, lock_token, expected):
-                if assignment := child.assignments.get(slot_index):
-                    for claim in assignment.batch.claims:
-                        if claim.lease[1] == lock_token:
-                            claim.set_expects_cancel(expected=expected)
+                for _, claim in _find_claims(child, slot_index, lock_token):
+                    claim.set_expects_cancel(expected=expected)
             case protocol.WarnOnce(keys, text) if process_warnings.is_first(*keys):
                 log.warning("%s", text)
             case protocol.Undecodable(key, wait, now):
                 child.undecodable.record(key, wait, now)
             case protocol.Hello():
-                self._pool.dispatcher.declared_filters = frame.declared_filters
-                child.hello = frame
-                self._on_child_ready(child)
+                self._on_hello(child, frame)
             case protocol.Failed():
                 child.startup_failure = frame
             case protocol.TracingInterrupted(slot_indexes):
-                for assignment in filter(None, map(child.assignments.get, slot_indexes)):
-                    assignment.batch.failure_traced = True
-                child.record_tracing(self._now(), is_finished=not slot_indexes)
+                self._record_shutdown_tracing(child, slot_indexes)
             case protocol.Retire(reason):
                 self._child_control.retire(child, reason)
             case protocol.StopWorker(abandon):
                 self._pool.shared.stop_worker(abandon)
                 self._child_control.retire(child, "a handler has stopped it")
+
+    def _on_hello(self, child: ChildHandle, hello: protocol.Hello) -> None:
+        self._pool.dispatcher.declared_filters = hello.declared_filters
+        child.hello = hello
+        self._on_child_ready(child)
+
+    def _on_left_work_ended(self, child: ChildHandle, frame: protocol.LeftWorkEnded) -> None:
+        """Handles again the report that `_on_attempt_ended` has deferred, because its handler had
+        left work running. The attempt counts as lasting until the end of that work."""
+        assignment = child.assignments.get(frame.slot_index)
+        if assignment and (report := assignment.deferred_report):
+            assignment.deferred_report = None
+            report.ended_at_ms, report.has_tracked_work = self._now(), False
+            report.may_have_left_threads = frame.may_have_left_threads
+            self._on_attempt_ended(child, report)
+
+    def _send_stack_snapshot(self, child: ChildHandle, frame: protocol.StackFound) -> None:
+        for batch, claim in _find_claims(child, frame.slot_index, frame.token):
+            self._pool.dispatcher.snapshots.send(batch, claim, frame.stack)
+
+    def _take_back_skipped_batch(self, child: ChildHandle, slot_index: int) -> None:
+        """Requeues or releases a batch that the child will not run. Its slot is freed even if the
+        supervisor has already taken the batch back."""
+        if assignment := child.assignments.get(slot_index):
+            self._pool.unassign(assignment)
+            self._pool.requeue_or_release([assignment.batch], isolated=child.isolated)
+        child.shared_slots.free(slot_index)
+
+    def _record_shutdown_tracing(self, child: ChildHandle, slot_indexes: list[int]) -> None:
+        """Notes that the child itself traces the failures of these batches, which the shutdown
+        interrupts. An empty list says that the child has finished tracing."""
+        for assignment in filter(None, map(child.assignments.get, slot_indexes)):
+            assignment.batch.failure_traced = True
+        child.record_tracing(self._now(), is_finished=not slot_indexes)
 
     def _on_completions(
         self, child: ChildHandle, reports: Iterable[protocol.MessageCompleted]
@@ -263,9 +268,47 @@ def apply_attempt_report(
     pool.settle_batch(batch, outcomes)
 
 
-def _record_timeout_location(assignment: Assignment, report: protocol.TimeoutLocation) -> None:
+def _find_batch(child: ChildHandle, slot_index: int, lock_token: str) -> Batch | None:
+    """Returns the batch in the slot, if its first message has this lock token. Another token shows
+    that a new batch has since taken the slot."""
+    assignment = child.assignments.get(slot_index)
+    if assignment and assignment.batch.claims[0].lease[1] == lock_token:
+        return assignment.batch
+    return None
+
+
+def _find_claims(child: ChildHandle, slot_index: int, lock_token: str) -> list[tuple[Batch, Claim]]:
+    """Returns those claims of the slot's batch that have this lock token, each with the batch."""
+    if not (assignment := child.assignments.get(slot_index)):
+        return []
+    batch = assignment.batch
+    return [(batch, claim) for claim in batch.claims if claim.lease[1] == lock_token]
+
+
+def _begin_handler_settlement(child: ChildHandle, frame: protocol.SettlementStarted) -> None:
+    """The handler has begun to settle a message itself, for example by completing it. This takes
+    the right to settle the message on its behalf, so that the supervisor does not settle it too."""
+    for _, claim in _find_claims(child, frame.slot_index, frame.token):
+        if claim.try_begin_settlement():
+            child.claims_being_settled[frame.token] = claim
+
+
+def _end_handler_settlement(child: ChildHandle, frame: protocol.SettlementEnded) -> None:
+    """Records the result of a settlement that `_begin_handler_settlement` has begun."""
+    if (claim := child.claims_being_settled.pop(frame.token, None)) is None:
+        return
+    if frame.outcome is None:  # the handler failed to settle the message
+        claim.abort_settlement()
+    else:
+        outcome = decode_outcome(frame.outcome)
+        claim.record_handler_settlement(outcome, is_dead_lettered=frame.is_dead_lettered)
+
+
+def _record_timeout_location(child: ChildHandle, report: protocol.TimeoutLocation) -> None:
     """Records where a handler is stuck. The supervisor notifies a child when a batch times out, and
     the child replies with this report."""
+    if not (assignment := child.assignments.get(report.slot_index)):
+        return
     batch = assignment.batch
     if batch.timeout_error is None:
         # The report is outdated: the batch that timed out has ended, and a new batch now uses its
