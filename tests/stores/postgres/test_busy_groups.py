@@ -110,9 +110,10 @@ def test_they_stay_whole_next_to_a_large_transaction_for_other_groups(site):
 def test_the_batches_of_async_handles_stay_whole(site):
     async def main():
         async with AsyncExitStack() as stack:
-            handles = [
-                await stack.enter_async_context(await mqlite.open_async(site.url)) for _ in range(4)
-            ]
+            # Background work would open connections, and each new one empties the cache of names.
+            # The sends would then look up their queue one by one, and never form a whole batch.
+            opened = [await mqlite.open_async(site.url, clock=ManualClock()) for _ in range(4)]
+            handles = [await stack.enter_async_context(each) for each in opened]
             await asyncio.gather(*(mq.send("changes", "first") for mq in handles))
             site.slow_down_inserts()
             await asyncio.gather(
@@ -124,7 +125,7 @@ def test_the_batches_of_async_handles_stay_whole(site):
             )
 
     asyncio.run(main())
-    assert site.transactions() <= 8
+    assert site.transactions() == 4
 
 
 @pytest.mark.parametrize("table", ["mqlite_catalogue", "mqlite_locks", "mqlite_messages"])
