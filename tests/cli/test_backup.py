@@ -370,8 +370,7 @@ def test_verify_ignores_the_endpoint_in_the_environment(
 def test_a_changed_snapshot_does_not_match(taken: Path, cli: Run) -> None:
     damage(taken, 60, b"\x01")  # user_version: a database like before, but not the same
     result = cli("backup", "--verify", str(taken))
-    assert (result.code, result.out) == (1, "")
-    assert result.err.startswith(f"error: {taken} does not match {taken}.sha256: it is damaged")
+    assert result == (1, "", f"error: {taken} does not match {taken}.sha256\n")
 
 
 def test_verify_fails_without_the_checksum_file(taken: Path, cli: Run) -> None:

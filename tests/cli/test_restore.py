@@ -271,7 +271,7 @@ def test_it_warns_of_a_path_without_a_database(database, snapshot, cli):
 def test_a_checksum_in_the_format_of_bsd_is_accepted(snapshot, cli):
     checksum = snapshot.with_suffix(".db.sha256")
     digest = checksum.read_text().split()[0]
-    for text, error in ((f"SHA256 (mq-1.db) = {digest}\n", ""), ("", "holds no SHA-256\n")):
+    for text, error in ((f"SHA256 (mq-1.db) = {digest}\n", ""), ("", "use another copy\n")):
         checksum.write_text(text)
         result = cli("restore", str(snapshot))
         assert (result.code, result.err.endswith(error)) == (bool(error), True)
@@ -279,7 +279,7 @@ def test_a_checksum_in_the_format_of_bsd_is_accepted(snapshot, cli):
 
 def test_the_refusal_of_an_opened_snapshot_names_that_cause(snapshot, cli, ok):
     ok("status", "--db", str(snapshot))
-    assert "such as 'mqlite status' has opened it" in cli("restore", str(snapshot)).err
+    assert "such as 'mqlite status' has opened the snapshot" in cli("restore", str(snapshot)).err
 
 
 @pytest.mark.parametrize("step", ["link", "replace"])

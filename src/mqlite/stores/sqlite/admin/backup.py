@@ -33,6 +33,10 @@ _LOG_ADVICE: Final = (
     "; if it is empty and no program has the file open, delete it; otherwise take a snapshot of"
     " the file with 'mqlite backup', which includes the log"
 )
+_MISMATCH_ADVICE: Final = (
+    ": one of them is damaged, or a program such as 'mqlite status' has opened the snapshot; use"
+    " another copy"
+)
 
 
 class Snapshot(NamedTuple):
@@ -68,15 +72,21 @@ def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     return Snapshot(target_path, target_path.stat().st_size, digest, orphan_tables)
 
 
-def verify_snapshot(location: SqliteLocation, *, needs_checksum: bool = True) -> Snapshot:
-    """Verifies a snapshot, without changing it. Only those of `take_snapshot` have a checksum file.
-    Raises InvalidArgument, SchemaMismatch, Unavailable, and OSError."""
+def verify_snapshot(location: SqliteLocation, *, for_restore: bool = False) -> Snapshot:
+    """Verifies a snapshot, without changing it. Raises InvalidArgument, SchemaMismatch,
+    Unavailable, and OSError.
+
+    A restore also accepts a file without a checksum, such as the one that an earlier restore has
+    kept. Its errors say what to do next.
+    """
     path = require_existing_path(location)
-    _refuse_if_log_exists(path, _LOG_ADVICE)
+    _refuse_if_log_exists(path, _LOG_ADVICE if for_restore else "")
     digest = compute_sha256(path)
-    has_checksum = needs_checksum or os.path.lexists(_checksum_path_of(path))
-    if has_checksum:
-        _require_checksum(path, digest)
+    checksum_path = _checksum_path_of(path)
+    has_checksum = not for_restore or os.path.lexists(checksum_path)
+    if has_checksum and _read_recorded_sha256(checksum_path) != digest:
+        advice = _MISMATCH_ADVICE if for_restore else ""
+        raise Unavailable(f"{path} does not match {checksum_path}{advice}", reason="storage")
     check_file(location)
     size_bytes = path.stat().st_size
     orphan_tables = _check_and_find_orphan_tables(path, display_name=str(path))
@@ -167,19 +177,12 @@ def _checksum_path_of(path: Path) -> Path:
     return path.with_name(path.name + ".sha256")
 
 
-def _require_checksum(path: Path, digest: str) -> None:
-    """Raises Unavailable unless the snapshot's checksum file has this digest."""
-    checksum_path = _checksum_path_of(path)
+def _read_recorded_sha256(checksum_path: Path) -> str:
+    """Returns the digest in a checksum file, or "" if the file has none."""
     text = to_utf8_without_bom(checksum_path.read_bytes()).decode(errors="replace")
     # `sha256sum` writes the digest first. With `--tag`, and on BSD, it follows the name and a "=".
     recorded = re.search(r"(?:^\s*|= )([0-9a-f]{64})(?!\S)", text.lower())
-    if not recorded or recorded[1] != digest:
-        cause = (
-            "it is damaged, or a program such as 'mqlite status' has opened it; use another copy"
-            if recorded
-            else "that file holds no SHA-256"
-        )
-        raise Unavailable(f"{path} does not match {checksum_path}: {cause}", reason="storage")
+    return recorded[1] if recorded else ""
 
 
 def _rename_into_place(temporary: Path, target: Path, digest: str) -> None:

@@ -102,7 +102,7 @@ def restore_snapshot(
 
 def _verify(source: SqliteLocation, now: int) -> tuple[backup.Snapshot, FileContents]:
     try:
-        snapshot = backup.verify_snapshot(source, needs_checksum=False)
+        snapshot = backup.verify_snapshot(source, for_restore=True)
         with open_interruptible(source.uri(mode="ro", immutable=1), str(source)) as connection:
             return snapshot, read_contents(connection, now)
     except (sqlite3.Error, UnicodeDecodeError) as error:
