@@ -195,7 +195,10 @@ def test_an_invalid_setting_is_reported_with_its_line_number(
         pytest.param(f"%YAML 1.{'1' * 5000}\n---", "mqlite.yaml, line 1: this is", id="version"),
         ("sqlite: !!map hunter2", "mqlite.yaml, line 1: sqlite must have keys"),
         ("!!map [a]", "mqlite.yaml, line 1: the file must have keys"),
-        ("http: {driver: pgsql}\npgsql: {host: a..b}", "mqlite.yaml, line 2: pgsql.host must be"),
+        (
+            "http: {driver: pgsql}\npgsql: {host: a..b, username: u, name: n}",
+            "the database's host name is not valid",
+        ),
         (
             "http: {driver: turso}\nturso: {url: 'http://127.0.0.1:1?authToken=hunter2%00'}",
             "the authToken of turso.url must not",

@@ -42,6 +42,12 @@ def test_a_schema_without_effect_is_logged(caplog):
     ]
 
 
+@pytest.mark.parametrize("hosts", ["a..b", "localhost,.b", "x" * 64])
+def test_a_malformed_host_name_is_refused(hosts):
+    with pytest.raises(mqlite.InvalidArgument, match="host name is not valid"):
+        mqlite.open(f"postgresql://{hosts}/queue")
+
+
 @pytest.mark.parametrize("schema", ["", "a&sslmode=disable", "Site", 1])
 def test_an_invalid_schema_is_refused(schema):
     with pytest.raises(mqlite.InvalidArgument, match="schema must be"):

@@ -6,7 +6,6 @@ Each section is a struct. A key's `Annotated` type carries the `Rule` that parse
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Mapping
 from typing import Annotated, Any, Final, NamedTuple, get_type_hints
 
@@ -81,14 +80,6 @@ def _parse_tokens(text: str) -> str:
     return "off"
 
 
-def _parse_database_hosts(text: str) -> str:
-    """Parses `pgsql.host`. It rejects a name such as `a..b`, which Python refuses to look up."""
-    for host in text.split(","):
-        if not os.path.isabs(host):  # A path names the folder of a Unix socket.
-            host.encode("idna")
-    return text
-
-
 NonNegative = Annotated[int, _integer_rule(0)]
 SignedInteger = Annotated[int, _integer_rule(-MAX_INT64)]
 Port = Annotated[int, _integer_rule(1, 65535)]
@@ -139,7 +130,7 @@ class TursoSection(Section, frozen=True):
 
 
 class PgsqlSection(Section, frozen=True):
-    host: Annotated[str, Rule("a host name or address", _parse_database_hosts)] = ""
+    host: str = ""
     username: str = ""
     name: str = ""
     password: str = ""
