@@ -12,8 +12,7 @@ from mqlite.embedded.publish_buffer import BufferLimits
 from mqlite.engine.maintenance.retention import DeadLetterLimits
 from mqlite.errors import InvalidArgument
 from mqlite.requests import checks
-from mqlite.stores.factory import explain_missing_postgres_extra
-from mqlite.stores.urls import is_libsql_url, is_server_url, normalize_server_url, schema_in_url
+from mqlite.stores.schema_option import add_schema, ignored_schema_warning
 from mqlite.types.integers import MAX_INT64
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
 from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
@@ -74,25 +73,14 @@ def validate_options(options: OpenOptions) -> OpenSettings:
 
 
 def apply_schema(database: str | os.PathLike[str], options: OpenOptions) -> str | os.PathLike[str]:
-    """Adds the option `schema` to a PostgreSQL URL, by the same rules as `App`, so that both reach
-    the same queue. Raises InvalidArgument, Unavailable."""
+    """Adds the option `schema` to a PostgreSQL URL. Raises InvalidArgument, Unavailable."""
     if "schema" not in options:
         return database
     validate_options(options)
     schema = checks.validate_text(options["schema"], "schema")
-    logger = options.get("logger") or logging.getLogger("mqlite")
-    if not is_server_url(database) or is_libsql_url(database):
-        if schema != "public":
-            logger.warning("schema has no effect, because the database is not PostgreSQL")
-        return database
-    if named_schema := schema_in_url(database):
-        if schema not in (named_schema, "public"):
-            logger.warning("schema has no effect, because the URL names another schema")
-        return database
-    with explain_missing_postgres_extra():
-        from mqlite.stores.postgres.earlier_schema import with_schema
-
-    return with_schema(normalize_server_url(database), schema)
+    if warning := ignored_schema_warning(database, schema, noun="the database"):
+        (options.get("logger") or logging.getLogger("mqlite")).warning(warning)
+    return add_schema(database, schema)
 
 
 def _validate_buffer_limits(options: OpenOptions) -> BufferLimits:

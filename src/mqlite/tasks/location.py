@@ -24,14 +24,11 @@ from mqlite.requests import checks
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.private_frames import hides_locals
 from mqlite.runtime.text_input import strip_quotes_and_whitespace
-from mqlite.stores.factory import explain_missing_postgres_extra
 from mqlite.stores.relative_paths import current_directory, using_base_directory
+from mqlite.stores.schema_option import DEFAULT_SCHEMA, add_schema, ignored_schema_warning
 from mqlite.stores.urls import (
     UrlObject,
-    is_libsql_url,
     is_server_url,
-    normalize_server_url,
-    schema_in_url,
     url_object_to_text,
 )
 from mqlite.tasks.options import warn_at_user_code
@@ -41,7 +38,6 @@ from mqlite.types.limits import DEFAULT_MAX_MESSAGE_BYTES
 
 AppLocation = str | os.PathLike[str] | UrlObject | MQ | Callable[[], MQ] | None
 
-DEFAULT_SCHEMA: Final = "public"
 _BROKER_URL: Final = lazy_regex(r"(https?|mqlites?)://", re.IGNORECASE)
 
 
@@ -142,12 +138,7 @@ class HandleFactory:
             from mqlite.stores.sqlite.location import resolve_in_directory
 
             return resolve_in_directory(database, self._base_directory)
-        if self.schema == DEFAULT_SCHEMA or is_libsql_url(database) or schema_in_url(database):
-            return database
-        with explain_missing_postgres_extra():
-            from mqlite.stores.postgres.earlier_schema import with_schema
-
-        return with_schema(normalize_server_url(database), self.schema)
+        return database if self.schema == DEFAULT_SCHEMA else add_schema(database, self.schema)
 
     def _token_for(self, broker_url: str) -> str:
         """Returns the token for this broker. The app's own token takes precedence over
@@ -171,7 +162,7 @@ class HandleFactory:
                 raise InvalidArgument(
                     f"the location must return a sync handle, got {type(handle).__name__}"
                 )
-            if warning := self._ignored_schema_warning(handle):
+            if warning := self._handle_schema_warning(handle):
                 log.warning("%s", warning)
             return handle
         if broker_url := self.broker_url():
@@ -238,16 +229,14 @@ class HandleFactory:
                 " token belongs in MQLITE_DB_AUTH_TOKEN"
             )
         if self.user_handle is not None:
-            if warning := self._ignored_schema_warning(self.user_handle):
+            if warning := self._handle_schema_warning(self.user_handle):
                 yield warning
         elif self.schema != DEFAULT_SCHEMA and self.is_database_location():
             database = self.configured_database()
-            if not is_server_url(database) or is_libsql_url(database):
-                yield "schema has no effect, because the app's database is not PostgreSQL"
-            elif schema_in_url(database) not in ("", self.schema):
-                yield "schema has no effect, because the URL names another schema"
+            if warning := ignored_schema_warning(database, self.schema, noun="the app's database"):
+                yield warning
 
-    def _ignored_schema_warning(self, handle: MQ) -> str:
+    def _handle_schema_warning(self, handle: MQ) -> str:
         """Returns a warning if a handle that the user opened ignores the app's schema, or ""."""
         if self.schema == DEFAULT_SCHEMA or not isinstance(handle, mqlite.Embedded):
             return ""
