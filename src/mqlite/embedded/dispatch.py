@@ -130,11 +130,8 @@ def dispatch(
     if type(request) is sending.Send:  # Checked first, for speed.
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
-        check = _property_check(request) if request.inherited_properties else None
-        enqueue = job_enqueueing.enqueue(
-            request.jobs, database.max_message_bytes, request.call_id, check
-        )
-        return store.run(enqueue)  # type: ignore[return-value]  # Jobs need no preparation.
+        enqueued: T = store.run(_build_enqueue(request, database.max_message_bytes))
+        return enqueued  # Jobs need no preparation.
     if isinstance(request, receiving.Receive):
         return database.claimer.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):  # A long poll for something else, such as a job's result.
@@ -200,11 +197,7 @@ async def dispatch_async(
     elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
     elif type(request) is jobs.Enqueue:
-        check = _property_check(request) if request.inherited_properties else None
-        enqueue = job_enqueueing.enqueue(
-            request.jobs, database.max_message_bytes, request.call_id, check
-        )
-        return await store.run_async(enqueue)
+        return await store.run_async(_build_enqueue(request, database.max_message_bytes))
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.long_polls)
     else:
@@ -265,11 +258,7 @@ def operation_for_transaction(
         routes = sender.compute_routes(request, target)
         return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
-        check = _property_check(request) if request.inherited_properties else None
-        enqueue: Operation[Any] = job_enqueueing.enqueue(
-            request.jobs, sender.max_message_bytes, request.call_id, check
-        )
-        return enqueue
+        return _build_enqueue(request, sender.max_message_bytes)
     if isinstance(request, values.SetValue | values.AppendItem):
         return write_value(request, sender.max_message_bytes)
     if isinstance(request, values.GetValues):
@@ -285,5 +274,7 @@ def operation_for_transaction(
     return builders[type(request)](request)
 
 
-def _property_check(request: jobs.Enqueue) -> PropertyCheck:
-    return PropertyCheck(request.inherited_properties, log_shared_job)
+def _build_enqueue(request: jobs.Enqueue, max_bytes: int) -> Operation[Any]:
+    inherited = request.inherited_properties
+    check = PropertyCheck(inherited, log_shared_job) if inherited else None
+    return job_enqueueing.enqueue(request.jobs, max_bytes, request.call_id, check)
