@@ -89,7 +89,8 @@ class Traffic(Acting):
         )
 
     def receive_for_a_while(self, limit: int, lease: int, remote: bool) -> None:
-        claim = engine_receive.claim("a", limit, lease_ms=lease, remote=remote)
+        caller = engine_receive.ClaimCaller(is_remote=remote)
+        claim = engine_receive.claim("a", limit, lease_ms=lease, caller=caller)
         self._receive(
             lambda: self.mq.core.store.run(claim),
             ("a", limit, "peek_lock", "", lease),

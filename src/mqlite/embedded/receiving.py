@@ -22,7 +22,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.messages import batching, receive, undo_claims
+from mqlite.engine.messages.claiming.plan import WorkerCapacity
 from mqlite.engine.sizes import size_of
+from mqlite.engine.state.limits.standbys import Claimant
 from mqlite.engine.steps import Operation
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive, WorkerReceive
 from mqlite.runtime.interrupts import CLEANUP_TIMEOUT_S, run_in_new_thread, try_acquire
@@ -226,17 +228,15 @@ class MessageClaimer:
             limit,
             mode="receive_and_delete" if deletes else "peek_lock",
             attempt_id=request.receive_attempt_id,
-            reserve_memory=reserve_memory,
-            remote=remote,
-            on_claimed=on_claimed,
-            for_worker=request.worker,
-            max_last_deliveries=max_last_deliveries,
-            last_alone=request.last_alone,
-            prefetch_tasks=request.prefetch_tasks,
-            max_starts=request.idle_handlers if isinstance(request, WorkerReceive) else 0,
             per_group=request.max_per_group,
-            served_queues=request.served_queues,
-            strict_order=request.strict_order,
+            claimant=Claimant(request.worker, request.served_queues, request.strict_order),
+            capacity=WorkerCapacity(
+                max_last_deliveries=max_last_deliveries,
+                last_alone=request.last_alone,
+                prefetch_tasks=request.prefetch_tasks,
+                max_starts=request.idle_handlers if isinstance(request, WorkerReceive) else 0,
+            ),
+            caller=receive.ClaimCaller(remote, reserve_memory, on_claimed),
         )
         claim.is_quick = limit <= _MAX_QUICK_CLAIM
         claim.claim_queue_name = request.queue

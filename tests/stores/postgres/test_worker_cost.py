@@ -5,6 +5,7 @@ import pytest
 
 import mqlite
 from mqlite.engine.messages import receive
+from mqlite.engine.messages.claiming.plan import WorkerCapacity
 from support import postgres
 
 
@@ -27,8 +28,8 @@ def test_large_values_are_completed_in_one_round_trip(monkeypatch):
             assert min(counts) == 1
 
 
-@pytest.mark.parametrize("options", [{}, {"prefetch_tasks": [""]}])
-def test_the_server_keeps_the_plan_of_a_claim(options):
+@pytest.mark.parametrize("capacity", [WorkerCapacity(), WorkerCapacity(prefetch_tasks=[""])])
+def test_the_server_keeps_the_plan_of_a_claim(capacity):
     url = postgres.fresh_schema()
     with mqlite.open(url, clock=mqlite.ManualClock()) as mq:
         for queue, count in [("small", 60), ("large", 5000)]:
@@ -38,7 +39,7 @@ def test_the_server_keeps_the_plan_of_a_claim(options):
         try:
             transaction.execute(f"ANALYZE {url.partition('schema=')[2]}.mqlite_messages")
             for queue in ["small"] * 20 + ["large"] * 20:
-                assert len(transaction.run(receive.claim(queue, 2, **options))) == 2
+                assert len(transaction.run(receive.claim(queue, 2, capacity=capacity))) == 2
             [(custom, cached)] = transaction.execute(
                 "SELECT custom_plans, generic_plans FROM pg_prepared_statements"
                 " WHERE statement ~ 'candidates AS'"

@@ -59,7 +59,8 @@ def mergeable_claim_one(
 ) -> Operation[ClaimedMessages]:
     """Like `receive.claim` for one message, but can be merged. `remote` means that the receiver is
     an HTTP client."""
-    unmerged = receive.claim(queue_name, limit=1, remote=remote, on_claimed=on_claimed)
+    caller = receive.ClaimCaller(is_remote=remote, on_claimed=on_claimed)
+    unmerged = receive.claim(queue_name, limit=1, caller=caller)
     unmerged.merge_spec = MergeSpec(
         key=("claim", queue_name, remote),
         item=(queue_name, remote, on_claimed),
@@ -90,7 +91,8 @@ def _claim(
     """Runs several one-message claims as one claim, and splits up the result. `callbacks` has one
     entry for each original claim: its `on_claimed` function, or None."""
     claim_count = len(callbacks)
-    claimed = yield from receive.claim(queue_name, claim_count, remote=remote).create_steps()
+    caller = receive.ClaimCaller(is_remote=remote)
+    claimed = yield from receive.claim(queue_name, claim_count, caller=caller).create_steps()
     results = MergedClaimResults(_result_at(claimed, index) for index in range(claim_count))
     for on_claimed, result in zip(callbacks, results, strict=True):
         if on_claimed is not None:

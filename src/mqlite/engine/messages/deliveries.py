@@ -94,9 +94,8 @@ def claim(
     queue = yield from require_backing_queue(topic, subscription)
     if queue.topic_paused or (queue.paused and not (yield from _is_paused_by_replay(queue))):
         raise Paused(f"{subscription!r} is paused" if queue.paused else f"{topic!r} is paused")
-    queue_claim = receive.claim(
-        queue.name, limit, lease_ms=lease_ms, reserve_memory=reserve_memory, remote=True
-    )
+    caller = receive.ClaimCaller(is_remote=True, reserve_memory=reserve_memory)
+    queue_claim = receive.claim(queue.name, limit, lease_ms=lease_ms, caller=caller)
     return (yield from queue_claim.create_steps())
 
 

@@ -3,14 +3,17 @@
 In peek-lock mode, a claim leases the messages: the receiver gets a lock token for each, and must
 settle (for example, complete) the message before a deadline. In receive-and-delete mode, the claim
 deletes the messages immediately.
+
+`claiming/plan.py` decides how many messages a claim may take, and when it may commit.
 """
 
 from __future__ import annotations
 
-import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final
+
+import msgspec
 
 from mqlite.engine.catalog import Queue, require_queue
 from mqlite.engine.effects import TTL_EXPIRY_DUE, MessagesReady
@@ -25,11 +28,13 @@ from mqlite.engine.messages.claiming.last_deliveries import (
     separate_last_deliveries,
 )
 from mqlite.engine.messages.claiming.leasing import lease_batch, lease_one
+from mqlite.engine.messages.claiming.plan import ClaimPlan, TryPlan, WorkerCapacity, plan_claim
 from mqlite.engine.messages.receive_and_delete import delete_ready_messages
 from mqlite.engine.names import index_key_of
 from mqlite.engine.sizes import size_of
 from mqlite.engine.state import follow_up_runner, lease_tokens, worker_leases
-from mqlite.engine.state.limits import standbys, starts
+from mqlite.engine.state.limits import starts
+from mqlite.engine.state.limits.standbys import Claimant
 from mqlite.engine.state.ttl_expiry import expire_active
 from mqlite.engine.steps import (
     FOLLOW_UPS_EXPECTED,
@@ -46,7 +51,6 @@ from mqlite.engine.steps import (
 )
 from mqlite.types.limits import MAX_RESPONSE_BYTES, ReserveMemory
 from mqlite.types.messages import ReceiveMode
-from mqlite.types.queues import UNLIMITED_DELIVERIES
 
 _MAX_TRIES: Final = 100
 """The most times that one claim tries to take messages, so that it cannot hold its transaction open
@@ -58,6 +62,21 @@ prevents `claim` from returning, the receiver still knows which messages to give
 runs again if the store retries the claim."""
 
 
+class ClaimCaller(msgspec.Struct, frozen=True):
+    """Describes the code that passes the claimed messages on to the receiver."""
+
+    is_remote: bool = False
+    """Whether the receiver is an HTTP client, whose leases must outlive this process."""
+    reserve_memory: ReserveMemory | None = None
+    """Is called with the batch's size in bytes, and raises if memory is short."""
+    on_claimed: ClaimCallback | None = None
+
+
+_PLAIN_RECEIVER: Final = Claimant()
+_ANY_CAPACITY: Final = WorkerCapacity()
+_LOCAL_CALLER: Final = ClaimCaller()
+
+
 @operation(try_without_write_lock=True, is_lease_request=True)
 def claim(
     queue_name: str,
@@ -66,178 +85,202 @@ def claim(
     mode: ReceiveMode = "peek_lock",
     attempt_id: str = "",
     lease_ms: int = 0,
-    reserve_memory: ReserveMemory | None = None,
-    remote: bool = False,
-    on_claimed: ClaimCallback | None = None,
-    for_worker: bool = False,
-    max_last_deliveries: int | None = None,
-    last_alone: bool = False,
-    prefetch_tasks: Sequence[str] | None = None,
-    max_starts: int = 0,
-    served_queues: Sequence[str] = (),
-    strict_order: bool = False,
     per_group: int = 1,
+    claimant: Claimant = _PLAIN_RECEIVER,
+    capacity: WorkerCapacity = _ANY_CAPACITY,
+    caller: ClaimCaller = _LOCAL_CALLER,
 ) -> OperationSteps[ClaimedMessages]:
     """Claims up to `limit` messages. The batch ends at 32 MiB, but has at least one message if any
     is ready.
 
-    - `attempt_id`: identifies the request. A retry with the same id gets the same messages again.
-    - `lease_ms`: overrides the queue's lock duration.
-    - `reserve_memory`: is called with the batch's size in bytes, and raises if memory is short.
-    - `remote`: the receiver is an HTTP client, so its leases outlive this process.
-    - `for_worker`: the receiver is a job worker. Its leases stay valid after their deadline, until
-      maintenance reclaims them.
-    - `max_last_deliveries`: how many messages of the batch may be on their *last delivery*: the
-      final one that the queue's `max_delivery_count` allows. If the receiver crashes, these
-      messages get no further chance. None means any number. Workers pass the number of handlers
-      that can start immediately.
-    - `last_alone`: such a message comes without any other. Both options then ignore a queue with
-      one attempt, whose batches would otherwise never have two messages.
-    - `prefetch_tasks`: if given, only first attempts of these tasks are claimed beyond that number.
-    - `max_starts`: the number of idle handlers, if it exceeds `max_last_deliveries`. It limits a
-      batch with jobs whose rate limit counts starts.
-    - `served_queues`: all the queues that the receiver reads, if it reads several. When jobs in
-      different queues share a concurrency or rate limit, the claim uses this list to choose a job.
-    - `strict_order`: the receiver always tries `served_queues` in the given order.
-    - `per_group`: the most messages of one FIFO group; see `claiming/followers.py`.
+    - `attempt_id` identifies the request. A retry with the same id gets the same messages again.
+    - `lease_ms` overrides the queue's lock duration.
+    - `per_group` is the most messages of one FIFO group; see `claiming/followers.py`.
+    - `claimant` says who receives, `capacity` what a worker can start immediately, and `caller` how
+      the messages get there.
 
     Raises NotFound, InvalidArgument, and any error from `reserve_memory`; then nothing is claimed.
     """
     queue = yield from require_queue(queue_name)
     now: int = yield GET_TIME
-    attempt_key = index_key_of(attempt_id) if attempt_id else ""
-    claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_key)
     if mode == "peek_lock" or attempt_id:
         # If the store cannot tell whether the commit succeeded, it may rerun this claim. No message
         # is lost: with an `attempt_id`, the rerun returns the same batch. Otherwise the first
         # batch's leases are released or expire, and its messages are delivered again.
         yield MARK_SAFE_TO_RETRY
+    plan = plan_claim(
+        queue,
+        limit,
+        mode,
+        per_group,
+        capacity,
+        has_attempt_id=bool(attempt_id),
+        supports_combined_writes=(yield SUPPORTS_COMBINED_WRITES),
+    )
+    batch = _ClaimBatch(queue, now, plan, claimant, caller, attempt_id, lease_ms)
 
-    if last_alone and queue.config.max_delivery_count == 1:
-        last_alone, max_last_deliveries = False, None
+    if attempt_id and (yield from batch.replay_earlier_attempt()):
+        return batch.claimed
+    if queue.is_delivery_paused or not plan.limit or not (yield from _prepare_queue(queue, now)):
+        return batch.claimed
+    yield from batch.take_messages()
+    yield from batch.trim_and_add_followers()
+    yield from batch.finish()
+    return batch.claimed
 
-    # If this is a retry, return the earlier batch.
-    if attempt_id:
-        is_retry = yield from receive_attempts.replay_attempt(queue, claimed, attempt_id, mode, now)
+
+class _ClaimBatch:
+    """Builds the result of one claim. The public methods are the claim's steps, in their order."""
+
+    def __init__(
+        self,
+        queue: Queue,
+        now: int,
+        plan: ClaimPlan,
+        claimant: Claimant,
+        caller: ClaimCaller,
+        attempt_id: str,
+        lease_ms: int,
+    ) -> None:
+        attempt_key = index_key_of(attempt_id) if attempt_id else ""
+        self.claimed = ClaimedMessages(queue_id=queue.id, attempt_id=attempt_key)
+        self._queue = queue
+        self._now = now
+        self._plan = plan
+        self._claimant = claimant
+        self._caller = caller
+        self._attempt_id = attempt_id
+        self._deadline = now + (lease_ms or queue.config.lock_duration_ms)
+        self._counting_starts: set[int] = set()
+        """The jobs that this claim has met, and whose rate limit counts starts."""
+
+    def replay_earlier_attempt(self) -> OperationSteps[bool]:
+        """If the request is a retry, fills the batch with its earlier messages, and returns True."""
+        queue, claimed = self._queue, self.claimed
+        is_retry = yield from receive_attempts.replay_attempt(
+            queue, claimed, self._attempt_id, self._plan.mode, self._now
+        )
         if is_retry:
-            claimed.ends_batch = last_alone and bool(find_last_deliveries(queue, claimed))
-            if reserve_memory is not None:
-                reserve_memory(sum(map(size_of, claimed)))
+            claimed.ends_batch = self._plan.last_alone and bool(
+                find_last_deliveries(queue, claimed)
+            )
+            if self._caller.reserve_memory is not None:
+                self._caller.reserve_memory(sum(map(size_of, claimed)))
             # A new message may have woken this receiver, but the receiver gets only its earlier
             # batch. Wake another receiver for the new message.
             yield MessagesReady(queue.id, count=1)
-            return claimed
+        return is_retry
 
-    idle_handlers = limit if last_alone or max_last_deliveries is None else max_last_deliveries
-    prefetch_rule = (
-        ()
-        if prefetch_tasks is None
-        else (idle_handlers, json.dumps(prefetch_tasks, ensure_ascii=False))
-    )
-    # `max_last_deliveries` is normally enforced after leasing, by giving messages back. That needs
-    # a transaction, which costs two extra round trips. Two kinds of queue can do without it.
-    if max_last_deliveries is not None and queue.config.max_delivery_count == 1:
-        # Every delivery is a last one, so just take fewer messages.
-        limit = min(limit, max_last_deliveries)
-        max_last_deliveries = None
-    elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:
-        max_last_deliveries = None  # in practice, no delivery is a last one
+    def take_messages(self) -> OperationSteps[None]:
+        """Leases or deletes the queue's next ready messages.
 
-    if queue.is_delivery_paused or not limit:
-        return claimed
-    may_have_messages = yield from _prepare_queue(queue, now)
-    if not may_have_messages:
-        return claimed
-
-    # If the receiver is in this process, the lock token identifies the process. Maintenance can
-    # then reclaim the receiver's leases when the process ends.
-    process_mark = None if remote else (yield GET_PROCESS_MARK)
-    token = lease_tokens.new_lease_token(process_mark)
-    if for_worker:
-        token = worker_leases.add_worker_mark(token)
-    deadline = now + (lease_ms or queue.config.lock_duration_ms)
-    if mode == "peek_lock" and not attempt_id:
-        yield UndoIfLost(partial(undo_claims.undo_lost_leasing, queue.id, token, deadline))
-    # The helpers in the loop can save a round trip by committing together with their SQL. They must
-    # not do so with `attempt_id` or `max_last_deliveries`, which may need more SQL after the loop.
-    takes_followers = per_group > 1 and mode == "peek_lock"
-    may_commit = not (attempt_id or takes_followers) and max_last_deliveries is None
-    # Last deliveries are rare, so on PostgreSQL the first try assumes that there are none.
-    unless_last = (
-        not (may_commit or attempt_id or takes_followers or prefetch_rule)
-        and mode == "peek_lock"
-        and (yield SUPPORTS_COMBINED_WRITES)
-    )
-
-    # Take the messages. A try can find nothing although the queue is not empty, for example if it
-    # is still undecided whether a job's concurrency limit lets it run. `remove_obstacles` deals
-    # with such a cause, and the loop tries again.
-    counting_starts: set[int] = set()
-    for try_number in range(_MAX_TRIES):
-        if mode == "receive_and_delete":
-            yield from delete_ready_messages(
-                queue, claimed, limit, MAX_RESPONSE_BYTES, now, reserve_memory
+        A try can find nothing although the queue is not empty, for example if it is still undecided
+        whether a job's concurrency limit lets it run. `remove_obstacles` deals with such a cause,
+        and the loop tries again.
+        """
+        plan, claimed = self._plan, self.claimed
+        token = yield from self._create_token()
+        this_try = plan.plan_try(is_first=True, counts_starts=False)
+        for try_number in range(_MAX_TRIES):
+            yield from self._try_once(this_try, token)
+            if claimed:
+                return
+            should_retry = yield from remove_obstacles(
+                self._queue,
+                this_try.limit,
+                self._now,
+                self._claimant,
+                self._counting_starts,
+                is_first_try=try_number == 0,
+                may_commit=this_try.commit != "at_end",
             )
-        elif limit == 1 and not (prefetch_rule or unless_last):
-            yield from lease_one(queue, claimed, now, deadline, token, reserve_memory, may_commit)
-        else:
-            yield from lease_batch(
-                queue,
-                claimed,
-                limit,
-                MAX_RESPONSE_BYTES,
-                now,
-                deadline,
-                token,
-                reserve_memory,
-                may_commit or unless_last,
-                prefetch_rule,
-                unless_last=unless_last,
+            this_try = self._plan_later_try()
+            if not (should_retry and this_try.limit):
+                # A worker without an idle handler may be unable to prefetch the next job. If it has
+                # tried again, a job was ready, so another receiver should be woken.
+                is_busy_worker = bool(plan.prefetch_rule) and not plan.idle_handlers
+                claimed.has_more = is_busy_worker and try_number > 0
+                return
+        claimed.has_more = True  # The tries are used up, but ready messages might remain.
+
+    def _create_token(self) -> OperationSteps[str]:
+        """Returns the lock token from which each message's own is derived. Also tells the store how
+        to release those leases, in case it loses its connection during the claim."""
+        # If the receiver is in this process, the lock token identifies the process. Maintenance can
+        # then reclaim the receiver's leases when the process ends.
+        process_mark = None if self._caller.is_remote else (yield GET_PROCESS_MARK)
+        token = lease_tokens.new_lease_token(process_mark)
+        if self._claimant.is_worker:
+            # A worker's leases stay valid after their deadline, until maintenance reclaims them.
+            token = worker_leases.add_worker_mark(token)
+        if self._plan.mode == "peek_lock" and not self._attempt_id:
+            undo = partial(undo_claims.undo_lost_leasing, self._queue.id, token, self._deadline)
+            yield UndoIfLost(undo)
+        return token
+
+    def _plan_later_try(self) -> TryPlan:
+        return self._plan.plan_try(is_first=False, counts_starts=bool(self._counting_starts))
+
+    def _try_once(self, this_try: TryPlan, token: str) -> OperationSteps[None]:
+        """Returns the steps that take messages in the cheapest way that the plan allows."""
+        queue, claimed, now, deadline = self._queue, self.claimed, self._now, self._deadline
+        reserve_memory, prefetch_rule = self._caller.reserve_memory, self._plan.prefetch_rule
+        if self._plan.mode == "receive_and_delete":
+            return delete_ready_messages(
+                queue, claimed, this_try.limit, MAX_RESPONSE_BYTES, now, reserve_memory
             )
-        if claimed:
-            break
-        claimant = standbys.Claimant(for_worker, served_queues, strict_order)
-        should_retry = yield from remove_obstacles(
+        may_commit = this_try.commit != "at_end"
+        unless_last = this_try.commit == "early_unless_last"
+        if this_try.limit == 1 and not (prefetch_rule or unless_last):
+            return lease_one(queue, claimed, now, deadline, token, reserve_memory, may_commit)
+        return lease_batch(
             queue,
-            limit,
+            claimed,
+            this_try.limit,
+            MAX_RESPONSE_BYTES,
             now,
-            claimant,
-            counting_starts,
-            is_first_try=try_number == 0,
-            may_commit=may_commit or unless_last,
+            deadline,
+            token,
+            reserve_memory,
+            may_commit,
+            prefetch_rule,
+            unless_last=unless_last,
         )
-        unless_last = False
-        if counting_starts:
-            # The claim counts as the start, so the job must not wait in the worker.
-            limit, may_commit = min(limit, max(max_starts, idle_handlers)), False
-        if not (should_retry and limit):
-            # A job that this busy worker may not prefetch is for another worker.
-            claimed.has_more = bool(prefetch_rule and not idle_handlers and try_number)
-            break
-    else:
-        # The tries are used up, but ready messages might remain.
-        claimed.has_more = True
 
-    if max_last_deliveries is not None and mode == "peek_lock" and last_alone:
-        yield from separate_last_deliveries(queue, claimed, max_last_deliveries, now)
-    if takes_followers and not claimed.ends_batch:
-        yield from lease_followers(queue, claimed, limit, per_group, now, reserve_memory)
-    if max_last_deliveries is not None and mode == "peek_lock" and not last_alone:
-        yield from release_excess_last_deliveries(queue, claimed, max_last_deliveries, now)
-    if counting_starts:
-        yield from starts.record(counting_starts, [message.seq_number for message in claimed])
-    if claimed and attempt_id:
-        yield from receive_attempts.record_attempt(queue, claimed, mode, now)
-        if mode == "peek_lock":
-            # A retry gets this batch, but only while its leases last. So a batch that no retry has
-            # fetched after half of that time is released.
-            undo = partial(undo_claims.undo_attempt, queue.id, attempt_key, claimed.batch_id)
-            yield UndoIfLost(undo, delay_ms=(deadline - now) // 2)
-    if claimed.has_more:
-        yield MessagesReady(queue.id, count=1)  # wakes the next waiting receiver
-    if on_claimed is not None:
-        on_claimed(claimed)
-    return claimed
+    def trim_and_add_followers(self) -> OperationSteps[None]:
+        """Gives back the last deliveries that the receiver does not accept, and adds followers.
+
+        A last delivery that must be alone is separated first, so that it gets no followers.
+        """
+        queue, claimed, now, plan = self._queue, self.claimed, self._now, self._plan
+        if plan.max_last_deliveries is not None and plan.last_alone:
+            yield from separate_last_deliveries(queue, claimed, plan.max_last_deliveries, now)
+        if plan.per_group > 1 and not claimed.ends_batch:
+            limit, reserve_memory = self._plan_later_try().limit, self._caller.reserve_memory
+            yield from lease_followers(queue, claimed, limit, plan.per_group, now, reserve_memory)
+        if plan.max_last_deliveries is not None and not plan.last_alone:
+            yield from release_excess_last_deliveries(queue, claimed, plan.max_last_deliveries, now)
+
+    def finish(self) -> OperationSteps[None]:
+        """Records the final batch where that is needed, and announces it."""
+        queue, claimed = self._queue, self.claimed
+        if self._counting_starts:
+            yield from starts.record(self._counting_starts, [each.seq_number for each in claimed])
+        if claimed and self._attempt_id:
+            yield from self._record_attempt()
+        if claimed.has_more:
+            yield MessagesReady(queue.id, count=1)  # This wakes the next waiting receiver.
+        if self._caller.on_claimed is not None:
+            self._caller.on_claimed(claimed)
+
+    def _record_attempt(self) -> OperationSteps[None]:
+        queue, claimed = self._queue, self.claimed
+        yield from receive_attempts.record_attempt(queue, claimed, self._plan.mode, self._now)
+        if self._plan.mode == "peek_lock":
+            # A retry gets this batch, but only while its leases last. So if the connection is lost,
+            # a batch that no retry has fetched after half of that time is released.
+            undo = partial(undo_claims.undo_attempt, queue.id, claimed.attempt_id, claimed.batch_id)
+            yield UndoIfLost(undo, delay_ms=(self._deadline - self._now) // 2)
 
 
 def _prepare_queue(queue: Queue, now: int) -> OperationSteps[bool]:
