@@ -340,3 +340,13 @@ def test_a_reruns_descendants_stay_with_a_tenant_whose_value_was_not_kept(app):
     assert [job.state for job in found] == ["deferred", "blocked", "blocked", "completed"]
     app.mq.delete_matching(properties={"tenant": "acme"}, jobs_only=True)
     assert app.mq.list_jobs() == []
+
+
+def test_a_masked_argument_without_a_name_cannot_be_supplied(app):
+    @app.task
+    def log_in(user: str, *pins: SecretStr) -> None:
+        pass
+
+    job = finished(log_in.enqueue("ann", SecretStr("1234")))
+    with pytest.raises(InvalidArgument, match="masked argument at position 2"):
+        job.rerun()

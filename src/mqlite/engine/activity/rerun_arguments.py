@@ -65,63 +65,123 @@ def restore(
     given: Collection[str],
     parameters: Sequence[str] | None,
 ) -> RestoredBody:
-    """`stored` is the job's column `arguments`, and `whole` the body that `keep_workflow` has kept.
-    `given` has the names in the caller's `kwargs`. Raises InvalidArgument if those do not include every
-    lost argument."""
-    is_whole = stored is not None and len(stored) <= MAX_ARGUMENT_BYTES
-    # Version 0.6 updates a job's arguments without their kept copy.
-    if (
-        whole
-        and not is_whole
-        and mask_secrets(whole).startswith(mask_secrets(stored or b"").rstrip())
-    ):
-        stored, is_whole = whole, True
+    """Returns the body for a rerun, to which the caller's `kwargs` must still be applied.
+
+    `stored` is the job's column `arguments`, and `whole` the body that `keep_workflow` has kept.
+    `given` has the names in the caller's `kwargs`. `parameters` is the task's signature, such as
+    `["a", "/", "b", "*rest"]`, or None if the caller does not know the task.
+
+    Raises InvalidArgument if `given` lacks a lost argument, or if a name cannot supply one.
+    """
+    stored, is_whole = _choose_fullest_copy(stored, whole)
     has_secret = has_marked_secret(stored or b"")
     if stored is not None and is_whole and not has_secret:
         return RestoredBody(stored)
-    call, cut_name = _read_whole_arguments(mask_secrets(stored or b""))
-    positional = [*takewhile(str.isidentifier, (each for each in parameters or () if each != "/"))]
-    values = dict(zip(positional, call.args, strict=False)) | call.kwargs
 
+    call = _IncompleteCall(job_id, stored, parameters)
     secret: set[str] = set()
     if has_secret:
-        # A name that the job did not show might be that of a secret too.
-        secret = {name for name in (*values, *given) if values.get(name, _MASKED) == _MASKED}
-        _require(job_id, "masked", [name for name in values if name in secret], given)
-        if _MASKED in call.args[len(positional) :]:
+        secret = call.require_masked_arguments(given)
+        call.replace_masks()
+    if is_whole:
+        return RestoredBody(call.encode(), secret, supplied=secret)
+
+    call.require_missing_arguments(given)
+    warning = call.check_unknown_arguments(given)
+    call.fill_positional_only()
+    return RestoredBody(call.encode(), secret, warning, secret | ({*given} - call.values.keys()))
+
+
+def _choose_fullest_copy(stored: bytes | None, whole: bytes | None) -> tuple[bytes | None, bool]:
+    """Returns the best copy of the job's body, and whether that copy is whole."""
+    if stored is not None and len(stored) <= MAX_ARGUMENT_BYTES:
+        return stored, True
+    # Version 0.6 updates a job's arguments without their kept copy. So that copy counts only if it
+    # still begins with the stored arguments.
+    if whole and mask_secrets(whole).startswith(mask_secrets(stored or b"").rstrip()):
+        return whole, True
+    return stored, False
+
+
+class _IncompleteCall:
+    """A call that has lost some of its arguments.
+
+    A *masked* argument is a secret, whose value a rerun does not take from the stored body. A
+    *missing* argument lies at or behind the point where that body was cut. If the job has not kept
+    its arguments, all of them are missing.
+    """
+
+    def __init__(self, job_id: str, stored: bytes | None, parameters: Sequence[str] | None) -> None:
+        self._job_id = job_id
+        self._knows_task = parameters is not None
+        self._parameters = parameters or ()
+        self._call, self._cut_name = _read_whole_arguments(mask_secrets(stored or b""))
+        # The parameters before the first one with a star can be passed by position.
+        without_slash = (each for each in self._parameters if each != "/")
+        self._positional = [*takewhile(str.isidentifier, without_slash)]
+        self.values = dict(zip(self._positional, self._call.args, strict=False)) | self._call.kwargs
+        """The stored value or mask of each argument whose name is known."""
+        if stored is None:
+            self._loss, self._advice = "not kept", ""
+        else:
+            self._loss = f"cut after {MAX_ARGUMENT_BYTES} bytes"
+            self._advice = ". A task with keep_workflow=True keeps them whole"
+
+    def require_masked_arguments(self, given: Collection[str]) -> set[str]:
+        """Raises InvalidArgument unless the caller supplies every masked argument. Returns the
+        names that must stay masked in the rerun."""
+        masked = [name for name, value in self.values.items() if value == _MASKED]
+        _require(self._job_id, "masked", masked, given)
+        args, first_unnamed = self._call.args, len(self._positional)
+        if _MASKED in args[first_unnamed:]:
             raise InvalidArgument(
-                f"job {job_id!r} has a masked argument at position"
-                f" {call.args.index(_MASKED, len(positional)) + 1}, whose name is not known here;"
+                f"job {self._job_id!r} has a masked argument at position"
+                f" {args.index(_MASKED, first_unnamed) + 1}, whose name is not known here;"
                 " rerun it from a process that declares its task, or enqueue it again"
             )
-        call.args = [_PLACEHOLDER if each == _MASKED else each for each in call.args]
-    if is_whole:
-        return RestoredBody(msgspec.json.encode(call), secret, supplied=secret)
+        # A name that the job did not show might be that of a secret too.
+        return {*masked} | ({*given} - self.values.keys())
 
-    loss = "not kept" if stored is None else f"cut after {MAX_ARGUMENT_BYTES} bytes"
-    advice = "" if stored is None else ". A task with keep_workflow=True keeps them whole"
-    lost = [name for name in _named(parameters or ()) if name not in values]
-    variadic = [each for each in parameters or () if each.startswith("*") and each != "*"]
-    if variadic and not variadic[0].startswith("**") and not (cut_name or call.kwargs):
-        raise InvalidArgument(
-            f"the values of {variadic[0]} of job {job_id!r} were {loss}, and kwargs cannot supply"
-            f" them; enqueue it again{advice}"
-        )
-    _require(
-        job_id, loss + advice, [*dict.fromkeys([cut_name, *lost] if cut_name else lost)], given
-    )
-    if parameters and "/" in parameters:
-        call.args += [_PLACEHOLDER] * (parameters.index("/") - len(call.args))
-    warning = ""
-    if parameters is None or any(each.startswith("**") for each in variadic):
+    def require_missing_arguments(self, given: Collection[str]) -> None:
+        """Raises InvalidArgument unless the caller supplies the argument at which the body was cut,
+        and every named parameter that has no stored value."""
+        variadic = [each for each in self._parameters if each.startswith("*") and each != "*"]
+        # A body has its positional values first, so they are complete if a named one follows them.
+        has_all_positional = self._cut_name or self._call.kwargs
+        if variadic and not variadic[0].startswith("**") and not has_all_positional:
+            raise InvalidArgument(
+                f"the values of {variadic[0]} of job {self._job_id!r} were {self._loss}, and kwargs"
+                f" cannot supply them; enqueue it again{self._advice}"
+            )
+        missing = [self._cut_name] if self._cut_name else []
+        missing += [name for name in _named(self._parameters) if name not in self.values]
+        _require(self._job_id, self._loss + self._advice, [*dict.fromkeys(missing)], given)
+
+    def check_unknown_arguments(self, given: Collection[str]) -> str:
+        """Returns a warning if arguments with unknown names may be missing, because the task is
+        unknown or takes `**kwargs`. Raises InvalidArgument instead if the caller supplies none."""
+        if self._knows_task and not any(each.startswith("**") for each in self._parameters):
+            return ""
+        problem = f"the arguments of job {self._job_id!r} were {self._loss}"
         if not given:
             raise InvalidArgument(
-                f"the arguments of job {job_id!r} were {loss}; pass them in kwargs, or enqueue it again{advice}"
+                f"{problem}; pass them in kwargs, or enqueue it again{self._advice}"
             )
-        warning = f"the arguments of job {job_id!r} were {loss}, so the new job lacks any lost one that kwargs has omitted"
-    return RestoredBody(
-        msgspec.json.encode(call), secret, warning, secret | ({*given} - values.keys())
-    )
+        return f"{problem}, so the new job lacks any lost one that kwargs has omitted"
+
+    def replace_masks(self) -> None:
+        """Gives each masked positional argument a placeholder."""
+        self._call.args = [_PLACEHOLDER if each == _MASKED else each for each in self._call.args]
+
+    def fill_positional_only(self) -> None:
+        """Gives each missing positional-only argument a placeholder, because the worker cannot pass
+        it to the task by name."""
+        if "/" in self._parameters:
+            missing_count = self._parameters.index("/") - len(self._call.args)
+            self._call.args += [_PLACEHOLDER] * missing_count
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self._call)
 
 
 def _named(parameters: Sequence[str]) -> list[str]:
