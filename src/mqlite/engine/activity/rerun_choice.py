@@ -10,7 +10,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -35,6 +35,18 @@ _VALUE_KINDS: Final = ("checkpoint", "signal")
 _MAX_NAMES_SHOWN: Final = 10
 
 
+class _Cut(NamedTuple):
+    """The point in the original job from which its rerun works again."""
+
+    position: int
+    saved_at: int
+    """The earliest time of the records at or after the position."""
+
+    def precedes_last_write(self, record: Record) -> bool:
+        """Whether the job has overwritten this earlier record after the cut."""
+        return record.written_at > self.position or record.saved_at > self.saved_at
+
+
 class RecordChoice:
     """The records that a rerun keeps. At first there are none."""
 
@@ -57,7 +69,35 @@ class RecordChoice:
         return sorted(self._kept.values(), key=lambda each: each.position)
 
     def keep_before(self, from_step: str, *, can_continue: bool) -> None:
-        """Raises InvalidArgument if the job has no such step, or lacks an error before it."""
+        """Keeps the records from before `from_step`, as far as they are still what they were then.
+
+        Raises InvalidArgument if the job has no such step, or lacks an error or a gather's child
+        before it. `can_continue` only selects the advice for an unknown step.
+        """
+        cut = self._require_cut(from_step, can_continue)
+        self._refuse_lost_errors(cut.position, from_step)
+        earlier = [each for each in self._stored.records if each.position < cut.position]
+        received = self._find_received_signals(earlier)
+        marked = {
+            self._name(each) for each in self._stored.records if self._kind(each) == "received"
+        }
+        for record in earlier:
+            if record.kind == "checkpoint":
+                self._keep_unless_overwritten(record, cut)
+            elif record.kind == "signal" and record.name not in received:
+                # The rerun does not get this signal. That needs no warning if the task is known to
+                # have received it at or after the cut, because the caller repeats that wait.
+                if _is_listed(record) and record.name not in marked and record.name != from_step:
+                    self._warnings.append(
+                        f"the new job needs signal {quote_name(record.name)} again, because job"
+                        f" {self._job.id!r} has no record of receiving it before {from_step!r}"
+                    )
+            elif record.kind == "wait" and record.name not in received:
+                self._keep_timeouts_before(record, cut)
+            else:
+                self._keep(record)
+
+    def _require_cut(self, from_step: str, can_continue: bool) -> _Cut:
         cuts = self._find_cuts()
         if from_step not in cuts:
             advice = _CONTINUE_ADVICE if can_continue else _ADVICE_BY_STATE.get(self._job.state, "")
@@ -65,40 +105,44 @@ class RecordChoice:
                 f"job {self._job.id!r} has no stored step {from_step!r}; it has {quote_names(cuts)}"
                 f"{advice}"
             )
-        records, cut = self._stored.records, cuts[from_step]
-        self._refuse_lost_errors(cut, from_step)
+        position = cuts[from_step]
         # A wait's time is that of its last timeout, so a later record can have an earlier time.
-        cut_at = min((each.saved_at for each in records if each.position >= cut), default=MAX_INT64)
-        earlier = [each for each in records if each.position < cut]
-        marked = {self._name(each) for each in records if self._kind(each) == "received"}
-        received = {each.name for each in earlier if each.kind == "signal"} & {
+        times = (each.saved_at for each in self._stored.records if each.position >= position)
+        return _Cut(position, min(times, default=MAX_INT64))
+
+    def _find_received_signals(self, records: Sequence[Record]) -> set[str]:
+        """Returns the names of the signals that have both arrived and been received within these
+        records. The evidence is the worker's mark, or a wait that has not timed out."""
+        arrived = {each.name for each in records if each.kind == "signal"}
+        awaited = {
             self._name(each)
-            for each in earlier
+            for each in records
             if self._kind(each) == "received" or (each.kind, each.state) == ("wait", "waiting")
         }
-        for record in earlier:
-            name = quote_name(record.name)
-            was_overwritten = record.written_at > cut or record.saved_at > cut_at
-            if record.kind == "checkpoint":
-                # Within one millisecond the time proves nothing, and a later value would skip the step.
-                is_tie = record.saved_at == cut_at and not record.written_at
-                if not (was_overwritten or is_tie):
-                    self._keep(record)
-            elif record.kind == "signal" and record.name not in received:
-                if _is_listed(record) and record.name not in marked and record.name != from_step:
-                    self._warnings.append(
-                        f"the new job needs signal {name} again, because job {self._job.id!r} has no"
-                        f" record of receiving it before {from_step!r}"
-                    )
-            elif record.kind == "wait" and record.name not in received:
-                count = record.timeout_count
-                self._keep_timeouts(record, min(count, 1) if was_overwritten else count)
-                if count > 2 and was_overwritten:
-                    self._warnings.append(
-                        f"the new job keeps only the first of the {count} timeouts of {name}"
-                    )
-            else:
-                self._keep(record)
+        return arrived & awaited
+
+    def _keep_unless_overwritten(self, checkpoint: Record, cut: _Cut) -> None:
+        """A value from after the cut could make the rerun skip the step that it should repeat."""
+        # If the position of the last write is unknown, only the times can show the order. Within
+        # one millisecond they prove nothing, so the checkpoint is dropped then too.
+        is_tie = checkpoint.saved_at == cut.saved_at and not checkpoint.written_at
+        if not (cut.precedes_last_write(checkpoint) or is_tie):
+            self._keep(checkpoint)
+
+    def _keep_timeouts_before(self, wait: Record, cut: _Cut) -> None:
+        """A wait stores only the number of its timeouts. If the last one came after the cut, the
+        rerun keeps only the first. Of three or more, others may have preceded the cut too, so the
+        caller gets a warning."""
+        count = wait.timeout_count
+        if not cut.precedes_last_write(wait):
+            self._keep_timeouts(wait, count)
+            return
+        self._keep_timeouts(wait, min(count, 1))
+        if count > 2:
+            self._warnings.append(
+                f"the new job keeps only the first of the {count} timeouts of"
+                f" {quote_name(wait.name)}"
+            )
 
     def keep_progress(self) -> None:
         """Keeps all that a canceled job had finished. A sleep keeps its end. A wait for a signal
