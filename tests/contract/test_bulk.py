@@ -264,3 +264,18 @@ def test_a_search_of_jobs_is_bounded_and_continues(mq: MQ, monkeypatch):
     while not page.jobs:
         page = mq.find_jobs(error="rare", limit=1, before_seq=page.next_before_seq)
     assert page.jobs == [mq.get_job(rare)] == mq.list_jobs(state="scheduled", limit=1)
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"action": "cancel", "restore": True}, "restore is an option of retry, not of cancel"),
+        ({"action": "retry", "reason": "why"}, "reason is an option of cancel, not of retry"),
+        ({"action": "delete", "priority": 1}, "no other action takes one"),
+        ({"action": "update"}, "update needs a priority"),
+    ],
+)
+def test_a_bulk_action_accepts_only_its_own_options(mq: MQ, options, error):
+    mq.create_queue("q")
+    with pytest.raises(InvalidArgument, match=error):
+        mq.do(BulkStep(queue="q", **options))

@@ -1,6 +1,10 @@
 """Retries, cancels or deletes the jobs and messages of a selection, in bounded steps.
 
 `bulk_selection` chooses them, oldest first. A dry run counts that choice, and a run changes it.
+
+One request is one *step*. A step of a run chooses the next page, unless the cursor still holds jobs
+that an earlier step has chosen. It then changes a page of the chosen jobs, in *chunks* that each
+fit into one transaction. `_retry`, `_cancel`, `_update` and `_delete` each change one chunk.
 """
 
 from __future__ import annotations
@@ -18,6 +22,7 @@ from mqlite.engine import content, filters
 from mqlite.engine.activity import bulk_selection, job_graph, job_inspection
 from mqlite.engine.activity.bulk_changes import apply_to_messages
 from mqlite.engine.activity.bulk_cursor import BulkCursor
+from mqlite.engine.activity.bulk_selection import BulkChoice
 from mqlite.engine.jobs import job_retry, job_search, job_selection, job_updates
 from mqlite.engine.jobs.job_selection import Candidate, JobSelection
 from mqlite.engine.messages import dependents
@@ -85,8 +90,29 @@ class _ProgressTally(msgspec.Struct):
     new_children: list[int] = []
     """The matching children that deleted jobs have created since the action began."""
     jobs_remain: bool = False
+    examined: int = 0
 
-    def to_progress(self, cursor: BulkCursor, examined: int, warning: str) -> BulkProgress:
+    @classmethod
+    def from_choice(cls, choice: BulkChoice) -> _ProgressTally:
+        """Starts the tally of a step with the jobs that the choice has left out."""
+        return cls(
+            examined=choice.examined,
+            kept=choice.spared,
+            orphaned=choice.orphaned,
+            already_rerun=choice.already_rerun,
+        )
+
+    def list_warnings(self) -> list[str]:
+        warnings = []
+        if self.already_rerun:
+            warnings.append(_RERUNS_WARNING)
+        if self.orphaned:
+            warnings.append(_ORPHANS_WARNING)
+        if self.jobs_remain:
+            warnings.append(JOBS_REMAIN_WARNING)
+        return warnings
+
+    def to_progress(self, cursor: BulkCursor, warning: str) -> BulkProgress:
         outcomes = self.restore_outcomes
         restored = dict.fromkeys(job_id for outcome in outcomes for job_id in outcome.restored)
         still_canceled = dict.fromkeys(
@@ -96,7 +122,7 @@ class _ProgressTally(msgspec.Struct):
             if job_id not in restored
         )
         return BulkProgress(
-            examined=examined,
+            examined=self.examined,
             count=self.count,
             cursor=cursor.encode(),
             restored=tuple(restored)[:MAX_JOBS_PER_PAGE],
@@ -111,6 +137,10 @@ class _ProgressTally(msgspec.Struct):
             jobs_remain=self.jobs_remain,
             counts={queue: {"jobs": count} for queue, count in self.erased_by_queue.items()},
         )
+
+
+_ChunkChange = Callable[[list[int]], OperationSteps[_ProgressTally]]
+"""Applies an action to the jobs and messages with the given sequence numbers."""
 
 
 def narrow_to_action(
@@ -155,6 +185,26 @@ def apply_to_next_page(
 ) -> TransactionPlan[BulkProgress]:
     """Runs the step at `cursor_text`, or the first if that is empty. Raises InvalidArgument,
     NotFound."""
+    _check_options(action, restore, reason, priority)
+    cursor, warnings = yield from _open_cursor(selection, cursor_text)
+    if dry_run:
+        tally = yield from _preview_step(action, selection, cursor, restore)
+    else:
+        change: _ChunkChange
+        if action == "retry":
+            change = partial(_retry, selection, restore)
+        elif action == "cancel":
+            change = partial(_cancel, selection, reason, operator)
+        elif priority is not None:  # Only an update has a priority.
+            change = partial(_update, priority, operator)
+        else:
+            change = partial(_delete, selection, cursor.highest_seq)
+        tally = yield from _run_step(action, selection, cursor, restore, change)
+    warnings += tally.list_warnings()
+    return tally.to_progress(cursor, "; ".join(filter(None, warnings)))
+
+
+def _check_options(action: str, restore: bool, reason: str, priority: int | None) -> None:
     if restore and action != "retry":
         raise InvalidArgument(f"restore is an option of retry, not of {action}")
     if reason and action != "cancel":
@@ -162,58 +212,75 @@ def apply_to_next_page(
     if (priority is None) == (action == "update"):
         raise InvalidArgument("update needs a priority, and no other action takes one")
     job_updates.check_priority(priority or 0)
+
+
+def _open_cursor(
+    selection: JobSelection, cursor_text: str
+) -> TransactionPlan[tuple[BulkCursor, list[str]]]:
+    """Returns the cursor, and the warnings about the selection as a whole, which may be empty
+    texts. Only the first step checks the selection, so only that step has such warnings."""
     if cursor_text:
-        cursor, warnings = BulkCursor.decode(cursor_text), []
-    else:
-        if selection.criteria.expr:
-            yield BlockingCall(partial(filters.compile_or_raise, selection.criteria.expr))
-        cursor, unchecked = yield from _start(selection).run()
-        held = yield from bulk_selection.describe_unselected_held_jobs(
-            selection, cursor.highest_seq
-        )
-        warnings = [unchecked, held]
-    tally, examined = _ProgressTally(), 0
-    if dry_run:
-        cursor.pending, cursor.needed = [], []
-    if not cursor.has_work:
-        chosen, tally.kept, examined, orphaned, rerun = yield from bulk_selection.choose_next(
-            action, selection, cursor, PAGE_SIZE, restore=restore, dry_run=dry_run
-        )
-        if not dry_run:
-            cursor.pending = _in_order_of_change(chosen)
-        elif action == "retry":
-            tally = yield from _preview_retry(chosen, restore).run()
-        else:
-            tally.count = len(chosen)
-        if selection.is_erasure and dry_run:
-            tally.erased_by_queue.update(each.queue for each in chosen)
-        elif selection.is_erasure and tally.kept:
-            ids = {each.job_id for each in chosen}
-            yield job_graph.detach([job.seq for job in tally.kept if job.parent_id in ids])
-        if action == "cancel" and (job_seqs := [each.seq for each in chosen if each.job_id]):
-            tally.cleanups = yield from _count_cleanups(job_seqs).run()
-        if rerun:
-            tally.already_rerun = rerun
-            warnings.append(_RERUNS_WARNING)
-        if orphaned:
-            tally.orphaned = orphaned
-            warnings.append(_ORPHANS_WARNING)
-    change = (
-        partial(_delete, selection, cursor.highest_seq)
-        if action == "delete"
-        else partial(_change, action, selection, restore, reason, operator)
+        return BulkCursor.decode(cursor_text), []
+    if selection.criteria.expr:
+        yield BlockingCall(partial(filters.compile_or_raise, selection.criteria.expr))
+    cursor, unchecked = yield from _start(selection).run()
+    held = yield from bulk_selection.describe_unselected_held_jobs(selection, cursor.highest_seq)
+    return cursor, [unchecked, held]
+
+
+def _preview_step(
+    action: str, selection: JobSelection, cursor: BulkCursor, restore: bool
+) -> TransactionPlan[_ProgressTally]:
+    """Chooses the next page, and reports what the action would do to it."""
+    # A cursor that comes from a run may still hold chosen jobs. A dry run ignores them.
+    cursor.pending, cursor.needed = [], []
+    choice = yield from bulk_selection.choose_next(
+        action, selection, cursor, PAGE_SIZE, restore=restore, dry_run=True
     )
-    if priority is not None:
-        change = partial(_update, priority, operator)
+    tally = _ProgressTally.from_choice(choice)
+    tally.count = len(choice.chosen)
+    if action == "retry":
+        tally.count, outcome = yield from _preview_retry(choice.chosen, restore).run()
+        tally.restore_outcomes.append(outcome)
+    elif action == "cancel":
+        tally.cleanups = yield from _count_chosen_cleanups(choice)
+    elif selection.is_erasure:
+        tally.erased_by_queue.update(each.queue for each in choice.chosen)
+    return tally
+
+
+def _run_step(
+    action: str, selection: JobSelection, cursor: BulkCursor, restore: bool, change: _ChunkChange
+) -> TransactionPlan[_ProgressTally]:
+    """Chooses the next page if the cursor has no work left, and changes a page of chosen jobs."""
+    tally = _ProgressTally()
+    if not cursor.has_work:
+        choice = yield from bulk_selection.choose_next(
+            action, selection, cursor, PAGE_SIZE, restore=restore, dry_run=False
+        )
+        tally = _ProgressTally.from_choice(choice)
+        cursor.pending = _in_order_of_change(choice.chosen)
+        if action == "cancel":
+            tally.cleanups = yield from _count_chosen_cleanups(choice)
+        elif selection.is_erasure and choice.spared:
+            # A spared child would otherwise be canceled together with its erased parent.
+            ids = {each.job_id for each in choice.chosen}
+            yield job_graph.detach([job.seq for job in choice.spared if job.parent_id in ids])
     yield from _change_next_page(change, cursor, restore, tally)
-    if action == "delete" and not dry_run and cursor.is_at_end:
+    if action == "delete" and cursor.is_at_end:
+        # Matching jobs may have been enqueued while the delete ran, and the caller should know.
         highest_seq = yield from _read_highest_seq().run()
         tally.jobs_remain = yield from bulk_selection.finds_deletable_jobs(
             selection, cursor.highest_seq, highest_seq, PAGE_SIZE
         )
-        if tally.jobs_remain:
-            warnings.append(JOBS_REMAIN_WARNING)
-    return tally.to_progress(cursor, examined, "; ".join(filter(None, warnings)))
+    return tally
+
+
+def _count_chosen_cleanups(choice: BulkChoice) -> TransactionPlan[int]:
+    """Returns how many of the chosen jobs are themselves `on_cancel` jobs. Their messages show
+    that, so a run must count them before it cancels them."""
+    job_seqs = [each.seq for each in choice.chosen if each.job_id]
+    return (yield from _count_cleanups(job_seqs).run()) if job_seqs else 0
 
 
 @operation(read_only=True)
@@ -245,21 +312,20 @@ def _in_order_of_change(chosen: Sequence[Candidate]) -> list[int]:
 
 
 @operation(read_only=True)
-def _preview_retry(chosen: Sequence[Candidate], restore: bool) -> OperationSteps[_ProgressTally]:
-    """Counts a retry, and finds the dependents that stay canceled. It does not predict a restore."""
+def _preview_retry(
+    chosen: Sequence[Candidate], restore: bool
+) -> OperationSteps[tuple[int, dependents.RestoreOutcome]]:
+    """Counts a retry, and finds the dependents that stay canceled. It predicts no restore."""
     failed = {each.job_id: each.seq for each in chosen if each.job_id and each.state == "failed"}
     # A retry cancels a superseded job instead.
     superseded_ids = yield from superseded.find_successor_ids([*failed.values()])
     retried_ids = set() if restore else failed.keys() - superseded_ids.keys()
     outcome = yield from dependents.mark_dependents_left_canceled(retried_ids, dry_run=True)
-    return _ProgressTally(len(chosen) - len(superseded_ids), [outcome])
+    return len(chosen) - len(superseded_ids), outcome
 
 
 def _change_next_page(
-    change: Callable[[list[int]], OperationSteps[_ProgressTally]],
-    cursor: BulkCursor,
-    restore: bool,
-    tally: _ProgressTally,
+    change: _ChunkChange, cursor: BulkCursor, restore: bool, tally: _ProgressTally
 ) -> TransactionPlan[None]:
     seqs, cursor.pending = cursor.pending[:PAGE_SIZE], cursor.pending[PAGE_SIZE:]
     if seqs and restore:
@@ -282,22 +348,48 @@ def _change_next_page(
             tally.kept += done.kept
 
 
-def _change(
-    action: str, selection: JobSelection, restore: bool, reason: str, operator: str, seqs: list[int]
+def _retry(
+    selection: JobSelection, restore: bool, seqs: list[int]
 ) -> OperationSteps[_ProgressTally]:
-    """Applies an action, "retry" or "cancel", to those of `seqs` that are still in a selected state."""
-    tally = _ProgressTally()
     selected = selection.states
-    if restore and not selected <= _STATES_BY_ACTION[action]:
-        selected = _STATES_BY_ACTION[action]  # Waiting parents were replaced by their children.
-    states = job_states.message_states(selected)
-    # An earlier change may have canceled a chosen dependent or child, or retried a chosen child.
-    reached: set[str] = set()
-    if action == "cancel":
-        reached = {"canceled"}
-    elif restore:
-        reached = {*job_states.ALL} - selected - {"failed", "canceled"}
+    reached: frozenset[str] = frozenset()
+    if restore:
+        if not selected <= _STATES_BY_ACTION["retry"]:
+            selected = _STATES_BY_ACTION["retry"]  # Waiting parents were replaced by children.
+        # The retry of a parent may already have retried a chosen child.
+        reached = job_states.ALL - selected - {"failed", "canceled"}
     chosen = yield from job_selection.read_candidates(seqs, with_plain_messages=True)
+    return (yield from _apply_by_queue("retry", chosen, selected, reached, restore=restore))
+
+
+def _cancel(
+    selection: JobSelection, reason: str, operator: str, seqs: list[int]
+) -> OperationSteps[_ProgressTally]:
+    # An earlier cancel may already have canceled a chosen dependent or child.
+    reached = frozenset({"canceled"})
+    chosen = yield from job_selection.read_candidates(seqs, with_plain_messages=True)
+    tally = yield from _apply_by_queue("cancel", chosen, selection.states, reached, reason=reason)
+    job_seqs = [each.seq for each in chosen if each.job_id and each.state != "canceled"]
+    yield from job_inspection.record_cancellations(job_seqs, operator)
+    return tally
+
+
+def _apply_by_queue(
+    action: str,
+    chosen: Sequence[Candidate],
+    selected: frozenset[str],
+    reached: frozenset[str],
+    *,
+    restore: bool = False,
+    reason: str = "",
+) -> OperationSteps[_ProgressTally]:
+    """Retries or cancels those of `chosen` that are still in one of the `selected` states.
+
+    The action also changes jobs through their links. So a linked job that is already in one of the
+    `reached` states counts as changed too, as it did in the dry run.
+    """
+    tally = _ProgressTally()
+    states = job_states.message_states(selected)
     linked = {each.seq for each in chosen if each.is_linked}
     for queue_id, in_queue in _by_queue(chosen).items():
         current = yield from job_selection.read_candidates(linked.intersection(in_queue))
@@ -306,9 +398,6 @@ def _change(
         )
         tally.count += count + sum(job.state in reached for job in current)
         tally.restore_outcomes.append(outcome)
-    if action == "cancel":
-        job_seqs = [each.seq for each in chosen if each.job_id and each.state != "canceled"]
-        yield from job_inspection.record_cancellations(job_seqs, operator)
     return tally
 
 
