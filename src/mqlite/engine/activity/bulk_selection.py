@@ -56,49 +56,89 @@ def choose_next(
     """Decides the next page and its related jobs, and moves the cursor past them."""
     page, named, end, examined = yield from _read_page(selection, cursor, page_size).run()
     matches, end = yield from _check_messages(selection, page, end, may_stop_early=named is None)
+
     graph = JobGraph()
     related: list[int] = []
-    # A new priority can move a slot, and with it a job between these two states.
-    moves_matches = action == "update" and len(selection.states & {"queued", "limited"}) == 1
-    if matches and (action in ("cancel", "delete") or restore or moves_matches):
+    if matches and _needs_related_jobs(action, selection, restore):
         ahead = replace(cursor, position=end)
         graph, related, candidates = yield from _read_related(
             selection, matches, ahead, restore
         ).run()
-        matches += (yield from _check_messages(selection, candidates, cursor.highest_seq))[0]
+        related_matches, _ = yield from _check_messages(selection, candidates, cursor.highest_seq)
+        matches += related_matches
+
     orphaned: list[Candidate] = []
-    if action == "retry" and any(each.is_linked for each in matches):
-        matches, orphaned = yield from _follow_gathers(
-            selection, matches, cursor if dry_run else None
-        ).run()
     already_rerun: list[Candidate] = []
-    if action == "retry" and not selection.job_id and any(each.job_id for each in matches):
-        left_out = yield from _find_already_rerun(selection, matches, named, restore)
-        already_rerun = [each for each in matches if each.seq in left_out]
-        matches = [each for each in matches if each.seq not in left_out]
+    if action == "retry":
+        # The cursor has not moved yet, so it shows what the earlier pages of a dry run counted.
+        matches, orphaned, already_rerun = yield from _choose_for_retry(
+            selection, matches, named, restore, counted=cursor if dry_run else None
+        )
     cursor.position = end
     cursor.decided = sorted(seq for seq in (*cursor.decided, *related) if seq > end)
 
+    spared = yield from _find_spared(action, selection, matches, named, graph)
+    return BulkChoice(
+        chosen=[each for each in matches if each.seq not in spared],
+        spared=[each for each in matches if each.seq in spared],
+        examined=examined + len(related),
+        orphaned=orphaned,
+        already_rerun=already_rerun,
+    )
+
+
+def _needs_related_jobs(action: str, selection: JobSelection, restore: bool) -> bool:
+    """Returns whether changing one job can move others into or out of the selection."""
+    if action == "update":
+        # A new priority can move a slot, and with it a job between these two states.
+        return len(selection.states & {"queued", "limited"}) == 1
+    return action in ("cancel", "delete") or restore
+
+
+def _choose_for_retry(
+    selection: JobSelection,
+    matches: list[Candidate],
+    named: set[int] | None,
+    restore: bool,
+    counted: BulkCursor | None,
+) -> TransactionPlan[tuple[list[Candidate], list[Candidate], list[Candidate]]]:
+    """Returns what to retry, followed by the two kinds of job that a retry leaves out: orphans, and
+    jobs whose work a rerun has taken over. A selection by job id leaves out neither kind."""
+    orphaned: list[Candidate] = []
+    if any(each.is_linked for each in matches):
+        matches, orphaned = yield from _follow_gathers(selection, matches, counted).run()
+    left_out: set[int] = set()
+    if not selection.job_id and any(each.job_id for each in matches):
+        left_out = yield from _find_already_rerun(selection, matches, named, restore)
+    already_rerun = [each for each in matches if each.seq in left_out]
+    return [each for each in matches if each.seq not in left_out], orphaned, already_rerun
+
+
+def _find_spared(
+    action: str,
+    selection: JobSelection,
+    matches: Sequence[Candidate],
+    named: set[int] | None,
+    graph: JobGraph,
+) -> TransactionPlan[set[int]]:
+    """Returns the matches that a cancel or delete must leave alone. A retry or update spares none,
+    because it takes nothing away from another job."""
+    if action not in ("cancel", "delete"):
+        return set()
     selected = {each.seq for each in matches}
-    spared: set[int] = set()
-    if action in ("cancel", "delete"):
-        spared = graph.find_shared_children(selected, named or selected)
+    spared = graph.find_shared_children(selected, named or selected)
     if selection.is_erasure:
+        # An erasure must disturb neither another tenant's job nor a job that calls an erasure.
         spared |= graph.find_awaited_by_others(selected)
         spared |= {
             job.seq for job in matches if job.is_unfinished and job.job_id in selection.calling_jobs
         }
     if action == "delete" and graph.has_links:
+        # This comes last, because the jobs that were spared above may need finished jobs too.
         spared |= yield from graph.find_needed(
             selected - spared, for_retries="canceled" not in selection.states
         ).run()
-    return BulkChoice(
-        [each for each in matches if each.seq not in spared],
-        [each for each in matches if each.seq in spared],
-        examined + len(related),
-        orphaned,
-        already_rerun,
-    )
+    return spared
 
 
 def _find_already_rerun(
