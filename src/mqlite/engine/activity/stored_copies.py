@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -181,6 +181,15 @@ class StoredCopy(NamedTuple):
     properties_size: int | None
 
 
+class _CopyPage(NamedTuple):
+    """The result of one step of a search."""
+
+    matches: list[StoredCopy]
+    examined: int
+    next_position: CopyPosition | None
+    """Where the search continues, or None if it has ended."""
+
+
 class _FinishedRow(NamedTuple):
     seq: int
     queue_id: int
@@ -218,51 +227,115 @@ def _read_window(source: str, after: CopyPosition, limit: int) -> OperationSteps
 @operation(read_only=True)
 def find_copies(
     source: str, criteria: PeekCriteria, queue_ids: set[int] | None, after: CopyPosition | None
-) -> OperationSteps[tuple[list[StoredCopy], int, CopyPosition | None]]:
-    """Returns the next matches, how many rows it has examined, and where to continue. That position is
-    None at both ends."""
-    window: dict[int, int] = {}
+) -> OperationSteps[_CopyPage]:
+    """Returns the next matches in one of the `_SOURCES`. `queue_ids` is None to search all queues,
+    and `after` is None to start a search.
+
+    No index leads to the matches. So each call examines a *window* of at most `WINDOW_ROWS` rows,
+    which keeps its transaction short even if nothing matches.
+    """
     if queue_ids is None:
-        first = topic_history.SEQ_OF_NUMBER_ZERO if source == "history" else 0
-        after_seq = after.seq if after else first
-        [(count, last)] = yield Statement(SELECT_WINDOW[source], (after_seq, WINDOW_ROWS))
-        end = CopyPosition(seq=last)
-    else:
-        for id_ in sorted(each for each in queue_ids if (each < 0) == (source == "history")):
-            if len(window) < WINDOW_ROWS and (not after or id_ >= after.queue_id):
-                start = after if after and after.queue_id == id_ else CopyPosition(id_)
-                window |= yield from _read_window(source, start, WINDOW_ROWS - len(window))
-                seq, finished_at = next(reversed(window.items()), (0, 0))
-                end = CopyPosition(id_, finished_at, seq)
-        count, after_seq, last = len(window), min(window, default=0) - 1, max(window, default=0)
+        return _search_all_queues(source, criteria, after)
+    return _search_named_queues(source, criteria, queue_ids, after)
+
+
+def _search_all_queues(
+    source: str, criteria: PeekCriteria, after: CopyPosition | None
+) -> OperationSteps[_CopyPage]:
+    """Reads the table in the order of `seq`, so the window is a range of sequence numbers."""
+    first = topic_history.SEQ_OF_NUMBER_ZERO if source == "history" else 0
+    after_seq = after.seq if after else first
+    [(count, last)] = yield Statement(SELECT_WINDOW[source], (after_seq, WINDOW_ROWS))
     if not count:
-        return [], 0, None
+        return _CopyPage([], 0, None)
+    found = yield from _read_candidates(SELECT_RANGE[source], criteria, after=after_seq, last=last)
+    found = yield from _keep_with_properties(source, criteria, found)
+    return _make_page(found, count, CopyPosition(seq=last), lambda copy: CopyPosition(seq=copy.seq))
 
-    def position_of(copy: StoredCopy) -> CopyPosition:
-        return CopyPosition(copy.queue_id if window else 0, window.get(copy.seq, 0), copy.seq)
 
-    sql, bounds = SELECT_RANGE[source], {"after": after_seq, "last": last}
-    if window and last - after_seq > 2 * count:
-        sql, bounds = SELECT_CANDIDATES[source], {"seqs": json.dumps([*window])}
-    found = yield from fetch(
+def _search_named_queues(
+    source: str, criteria: PeekCriteria, queue_ids: set[int], after: CopyPosition | None
+) -> OperationSteps[_CopyPage]:
+    """Reads one queue after another through an index, so that the rows of other queues do not fill
+    the window."""
+    window, end = yield from _fill_window(source, queue_ids, after)
+    if not window:
+        return _CopyPage([], 0, None)
+    after_seq, last = min(window) - 1, max(window)
+    # A row costs half as much in a range as in a lookup. So the range is cheaper if the window has
+    # at least half of its numbers.
+    if last - after_seq <= 2 * len(window):
+        read = _read_candidates(SELECT_RANGE[source], criteria, after=after_seq, last=last)
+    else:
+        read = _read_candidates(SELECT_CANDIDATES[source], criteria, seqs=json.dumps([*window]))
+    # A range may also contain rows that are outside the window.
+    found = [
+        each for each in (yield from read) if each.seq in window and each.queue_id in queue_ids
+    ]
+    found = yield from _keep_with_properties(source, criteria, found)
+    return _make_page(
+        found,
+        len(window),
+        end,
+        lambda copy: CopyPosition(copy.queue_id, window[copy.seq], copy.seq),
+    )
+
+
+def _fill_window(
+    source: str, queue_ids: set[int], after: CopyPosition | None
+) -> OperationSteps[tuple[dict[int, int], CopyPosition]]:
+    """Returns the next rows of these queues, in the form of `_read_window`. The position is that of
+    the last row if the window is full."""
+    window: dict[int, int] = {}
+    end = CopyPosition()
+    # The history of a topic has a negative `queue_id`.
+    for id_ in sorted(each for each in queue_ids if (each < 0) == (source == "history")):
+        if len(window) < WINDOW_ROWS and (not after or id_ >= after.queue_id):
+            start = after if after and after.queue_id == id_ else CopyPosition(id_)
+            window |= yield from _read_window(source, start, WINDOW_ROWS - len(window))
+            seq, finished_at = next(reversed(window.items()), (0, 0))
+            end = CopyPosition(id_, finished_at, seq)
+    return window, end
+
+
+def _read_candidates(
+    sql: Sql, criteria: PeekCriteria, **bounds: int | str
+) -> OperationSteps[list[StoredCopy]]:
+    """Returns the rows within the bounds that match the group and the message id."""
+    return fetch(
         StoredCopy, sql, group_id=criteria.group_id, message_id=criteria.message_id, **bounds
     )
-    if queue_ids is not None:
-        found = [each for each in found if each.seq in window and each.queue_id in queue_ids]
-    if wanted := criteria.properties.items():
-        seqs: set[int] = set()
-        for batch in split_into_read_batches(
-            (each.seq, each.properties_size) for each in found if each.properties_size
-        ):
-            rows = yield Statement(SELECT_PROPERTIES[source], (json.dumps(batch),))
-            seqs.update(
-                seq for seq, stored in rows if wanted <= content.decode_properties(stored).items()
-            )
-        found = [each for each in found if each.seq in seqs]
-    if len(found) > _MAX_MATCHES:
-        found.sort(key=position_of)
-        return found[:_MAX_MATCHES], _MAX_MATCHES, position_of(found[_MAX_MATCHES - 1])
-    return found, count, end if count == WINDOW_ROWS else None
+
+
+def _keep_with_properties(
+    source: str, criteria: PeekCriteria, copies: list[StoredCopy]
+) -> OperationSteps[list[StoredCopy]]:
+    """Properties can be large, so this reads them in batches of limited size."""
+    if not (wanted := criteria.properties.items()):
+        return copies
+    seqs: set[int] = set()
+    for batch in split_into_read_batches(
+        (each.seq, each.properties_size) for each in copies if each.properties_size
+    ):
+        rows = yield Statement(SELECT_PROPERTIES[source], (json.dumps(batch),))
+        seqs.update(
+            seq for seq, stored in rows if wanted <= content.decode_properties(stored).items()
+        )
+    return [each for each in copies if each.seq in seqs]
+
+
+def _make_page(
+    matches: list[StoredCopy],
+    window_size: int,
+    end: CopyPosition,
+    position_of: Callable[[StoredCopy], CopyPosition],
+) -> _CopyPage:
+    """Decides where the search continues. If the window has too many matches for one step, that is
+    after the last returned match. Otherwise it is at the window's `end`, if the window was full."""
+    if len(matches) > _MAX_MATCHES:
+        first_matches = sorted(matches, key=position_of)[:_MAX_MATCHES]
+        return _CopyPage(first_matches, _MAX_MATCHES, position_of(first_matches[-1]))
+    return _CopyPage(matches, window_size, end if window_size == WINDOW_ROWS else None)
 
 
 def erase_copies(seqs: list[int]) -> OperationSteps[list[int]]:
