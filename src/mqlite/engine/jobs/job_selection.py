@@ -216,41 +216,70 @@ def _read_workflow(selection: JobSelection) -> OperationSteps[set[int]]:
 def keep_matching(
     selection: JobSelection, candidates: Sequence[Candidate]
 ) -> OperationSteps[list[Candidate]]:
-    """Checks the state, queue and task, and a job's error and properties. Conditions on the rest of
-    a message can be slow, so the caller checks them outside the transaction."""
-    task, error = selection.task, selection.criteria.error.casefold()
-    matches = [
-        each
-        for each in candidates
-        if each.state in selection.states
-        and selection.queue in ("", each.queue)
-        and task in ("", each.task)
-        and (not each.job_id or error in each.error.casefold())
-        and not (selection.needs_dead_letter and each.state == "failed" and not each.has_message)
-        and (
-            not selection.needs_failure
-            or each.awaits_retry
-            or (selection.with_waiting_parents and each.has_parked)
-        )
-    ]
+    """Returns the candidates that match the selection, in their order.
+
+    This checks the state, queue and task, and a job's error, `conditions` and properties. The
+    checks that need no statement come first. Conditions on the rest of a message can be slow, so
+    the caller checks them outside the transaction.
+    """
+    matches = _keep_with_matching_fields(selection, candidates)
     if matches and not selection.conditions.is_empty:
         seqs = yield from selection.conditions.select_among([each.seq for each in matches])
         matches = [each for each in matches if each.seq in seqs]
-    needs_message = selection.needs_message
     if selection.only_unchecked:
-        return [
-            each
-            for each in matches
-            if not each.has_message and (needs_message or not each.is_indexed)
-        ]
-    if needs_message:
+        return _keep_unchecked(selection, matches)
+    if selection.needs_message:
         matches = [each for each in matches if each.has_message]
     if selection.criteria.properties:
-        seqs = yield from _select_with_properties(
-            selection, [each for each in matches if each.job_id]
-        )
-        matches = [each for each in matches if each.seq in seqs or not each.job_id]
+        matches = yield from _keep_with_properties(selection, matches)
     return matches
+
+
+def _keep_with_matching_fields(
+    selection: JobSelection, candidates: Sequence[Candidate]
+) -> list[Candidate]:
+    """Checks what a `Candidate` itself shows. That does not include a plain message's error."""
+    task, error = selection.task, selection.criteria.error.casefold()
+    return [
+        each
+        for each in candidates
+        if _has_selected_state(selection, each)
+        and selection.queue in ("", each.queue)
+        and task in ("", each.task)
+        and (not each.job_id or error in each.error.casefold())
+    ]
+
+
+def _has_selected_state(selection: JobSelection, candidate: Candidate) -> bool:
+    """Checks `states`, and the options with which a bulk action narrows them."""
+    if candidate.state not in selection.states:
+        return False
+    if selection.needs_dead_letter and candidate.state == "failed" and not candidate.has_message:
+        return False
+    if selection.needs_failure:
+        return candidate.awaits_retry or (selection.with_waiting_parents and candidate.has_parked)
+    return True
+
+
+def _keep_unchecked(selection: JobSelection, candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Returns the jobs for which `criteria` cannot be evaluated, because their message is gone.
+    Without the message only properties can be checked, and only if the job has indexed them."""
+    needs_message = selection.needs_message
+    return [
+        each
+        for each in candidates
+        if not each.has_message and (needs_message or not each.is_indexed)
+    ]
+
+
+def _keep_with_properties(
+    selection: JobSelection, candidates: Sequence[Candidate]
+) -> OperationSteps[list[Candidate]]:
+    """Plain messages always pass, because their properties are checked later, together with the
+    rest of the message."""
+    jobs = [each for each in candidates if each.job_id]
+    seqs = yield from _select_with_properties(selection, jobs)
+    return [each for each in candidates if each.seq in seqs or not each.job_id]
 
 
 def _select_with_properties(
