@@ -213,3 +213,14 @@ def test_a_restore_leaves_out_the_child_of_a_canceled_parent(mq, is_canceled):
         mq.cancel_job("top")
     mq.retry_job("outside")
     assert mq.get_job("child").state == ("canceled" if is_canceled else "blocked")
+
+
+@pytest.mark.parametrize("keep_arguments", [False, True])
+def test_a_childs_cleanup_hides_the_properties_that_the_parent_hides(world, mq, keep_arguments):
+    mq.create_queue("undo")
+    mq.enqueue("q", id="top", properties=ACME, keep_arguments=keep_arguments)
+    gather(mq, "q", *mqlite.chain(job("kids", id="child"), on_cancel=job("undo")))
+    mq.cancel_job("child")
+    world.maintain()
+    [cleanup] = mq.list_jobs("undo", properties=ACME)
+    assert cleanup.properties == (ACME if keep_arguments else {})

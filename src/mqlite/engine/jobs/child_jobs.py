@@ -82,54 +82,87 @@ def enqueue_children(
     parent_id: str, gather_id: int, requested: Sequence[OutJob], max_bytes: int, own_ids: set[str]
 ) -> OperationSteps[bool]:
     """Enqueues the children, and links them to the parent's gather. Returns whether any of them may
-    have to wait for another job. Raises the errors of an ordinary enqueue."""
+    have to wait for another job. Raises the errors of an ordinary enqueue.
+
+    If a job with a child's id or unique key already exists, the enqueue returns the existing job
+    with `duplicate` set. The parent then waits for the existing job.
+
+    `own_ids` are ids that the application chose, although they look like generated ones. Their
+    children get a note, so that a rerun of the parent can warn that it may find them again.
+    """
     inherited, hidden = yield from job_properties.read_of_unfinished(parent_id)
-    requested = [_inherit(job, inherited | {PARENT_PROPERTY: parent_id}) for job in requested]
-    for job in requested:
-        if job.on_cancel:
-            job.on_cancel = tuple(
-                replace(call, job=_inherit(call.job, inherited)) for call in job.on_cancel
-            )
-            for call in job.on_cancel if hidden else ():
-                call.job.keep_arguments = False  # It would otherwise show the hidden properties.
+    requested = [_as_child(job, parent_id, inherited, bool(hidden)) for job in requested]
     children: list[Job] = yield from job_enqueueing.enqueue(requested, max_bytes).create_steps()
+    pairs = [*zip(children, requested, strict=True)]
+    created = {child.seq_number: job for child, job in pairs if not child.duplicate}
     if hidden:
-        stored = {
-            child.seq_number: job
-            for child, job in zip(children, requested, strict=True)
-            if job.debounce_ms or not child.duplicate
-        }
-        yield from job_properties.hide(stored, hidden)
-    # Only a rerun and its descendants can have a digest without its property.
-    created = {
-        child.seq_number: job
-        for child, job in zip(children, requested, strict=True)
-        if not child.duplicate
-    }
+        yield from _hide_properties(pairs, hidden)
+    # Only a rerun and its descendants can have a digest without its property. A pause may apply to
+    # that property, and the enqueue could not know that.
     if (yield from job_properties.pass_on_digests(parent_id, inherited, created)):
         yield from held_jobs.apply_controls([*created])
     if own_ids:
         notes = [(seq, True) for seq, job in created.items() if job.id in own_ids]
         yield from job_notes.add("own_id", notes)
-    # If a job with a child's id or unique key already exists, the enqueue returns the existing job
-    # with `duplicate` set. The parent then waits for the existing job.
+    yield from _mark_awaited(parent_id, children)
+    if found_by_id := [child for child, job in pairs if child.duplicate and child.id == job.id]:
+        yield from _warn_reruns(parent_id, min(found_by_id, key=lambda child: child.seq_number))
+    yield from _link_to_gather(parent_id, gather_id, children)
+    return (yield from _may_wait_for_other_jobs(pairs))
+
+
+def _as_child(
+    job: OutJob, parent_id: str, inherited: dict[str, str], has_hidden_properties: bool
+) -> OutJob:
+    """Returns a copy of the job that names its parent. The copy and its `on_cancel` jobs inherit
+    those of the parent's properties that they do not set themselves."""
+    child = _inherit(job, inherited | {PARENT_PROPERTY: parent_id})
+    if child.on_cancel:
+        child.on_cancel = tuple(
+            replace(call, job=_inherit(call.job, inherited)) for call in child.on_cancel
+        )
+        if has_hidden_properties:
+            for call in child.on_cancel:
+                call.job.keep_arguments = False  # It would otherwise show the hidden properties.
+    return child
+
+
+def _hide_properties(
+    pairs: Sequence[tuple[Job, OutJob]], hidden: dict[str, str]
+) -> OperationSteps[None]:
+    """Hides the parent's hidden properties in the children that have stored them. Those are the new
+    jobs, and the existing jobs into which a debounced child may have been merged."""
+    stored = {
+        child.seq_number: job for child, job in pairs if job.debounce_ms or not child.duplicate
+    }
+    return job_properties.hide(stored, hidden)
+
+
+def _mark_awaited(parent_id: str, children: Sequence[Job]) -> OperationSteps[None]:
     if new_ids := [child.id for child in children if not child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [(parent_id, json.dumps(new_ids))])
     # This parent did not create the duplicates, so they do not get it as their `parent_id`.
     if existing_ids := [child.id for child in children if child.duplicate]:
         yield ExecuteMany(MARK_CHILDREN_AWAITED, [("", json.dumps(existing_ids))])
-        pairs = zip(children, requested, strict=True)
-        if found := [child for child, job in pairs if child.duplicate and child.id == job.id]:
-            yield from _warn_reruns(parent_id, min(found, key=lambda child: child.seq_number))
-    # Record that the parent waits for each child. `place` numbers these rows. A parent can gather
-    # several times, so each gather uses a separate range of numbers.
+
+
+def _link_to_gather(
+    parent_id: str, gather_id: int, children: Sequence[Job]
+) -> OperationSteps[None]:
+    """Records that the parent waits for each child. `place` numbers these rows. A parent can gather
+    several times, so each gather uses a separate range of numbers."""
     first_place = waits.first_child_place(gather_id)
     rows = [(parent_id, place, child.id) for place, child in enumerate(children, first_place)]
     yield ExecuteMany(job_predecessors.INSERT_DEPENDENCY, rows)
-    for queue_name in {job.queue for job in requested}:
+
+
+def _may_wait_for_other_jobs(pairs: Sequence[tuple[Job, OutJob]]) -> OperationSteps[bool]:
+    """A new child can wait only for its predecessors, or for earlier jobs of its FIFO group or
+    `strict_fifo` queue. A job that already existed may also be waiting for its own children."""
+    for queue_name in {job.queue for _, job in pairs}:
         if (yield from require_queue(queue_name)).is_strict_fifo:
             return True
-    return bool(existing_ids) or any(job.after or job.message.group_id for job in requested)
+    return any(child.duplicate or job.after or job.message.group_id for child, job in pairs)
 
 
 def _warn_reruns(parent_id: str, found: Job) -> OperationSteps[None]:
