@@ -13,7 +13,7 @@ There are two ways to enqueue:
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Final
@@ -26,7 +26,7 @@ from mqlite.engine.jobs import cancel_call_storing, job_tracking, unique_jobs
 from mqlite.engine.jobs.job_insertion import insert_jobs
 from mqlite.engine.jobs.job_validation import check_jobs, is_clearly_valid
 from mqlite.engine.jobs.single_job import prepare_insert
-from mqlite.engine.jobs.unique_jobs import PropertyCheck
+from mqlite.engine.jobs.unique_jobs import DeduplicatedJobs, PropertyCheck
 from mqlite.engine.messages import send
 from mqlite.engine.messages.insertion import PreparedEnqueue
 from mqlite.engine.sizes import metadata_length
@@ -130,7 +130,27 @@ def _enqueue(
     # The general path: skip the jobs whose id or unique key is taken, and insert the other jobs.
     existing_rows = yield Statement(SELECT_CALL_IDS, (json.dumps([job.id for job in jobs]),))
     call_id_by_existing_id = dict(existing_rows)
-    jobs_with_new_ids = [job for job in jobs if job.id not in call_id_by_existing_id]
+    deduplicated = yield from _insert_new_jobs(jobs, call_id_by_existing_id, now, call_id, check)
+    # For a job whose unique key was taken, the result is the job that has the key.
+    result_ids = [deduplicated.original_id_by_duplicate_id.get(job.id, job.id) for job in jobs]
+    stored_jobs = yield from job_tracking.find_jobs(result_ids)
+    if len(stored_jobs) < len({*result_ids}):
+        # `SELECT_CALL_IDS` found a finished job, but another transaction has since deleted it.
+        raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
+    yield from _apply_pauses_and_check_workers(deduplicated.new_jobs, stored_jobs)
+    results = [stored_jobs[id_] for id_ in result_ids]
+    return _flag_duplicates(jobs, results, deduplicated, call_id_by_existing_id, call_id)
+
+
+def _insert_new_jobs(
+    jobs: Sequence[OutJob],
+    existing_ids: Container[str],
+    now: int,
+    call_id: int,
+    check: PropertyCheck | None,
+) -> OperationSteps[DeduplicatedJobs]:
+    """Inserts the jobs whose id and unique key are both free, and stores the `on_cancel` jobs."""
+    jobs_with_new_ids = [job for job in jobs if job.id not in existing_ids]
     queues: dict[str, Queue] = {}
     for name in dict.fromkeys(job.queue for job in jobs_with_new_ids):
         queues[name] = yield from require_queue(name)
@@ -145,33 +165,43 @@ def _enqueue(
     # repeated enqueues with the same unique key into one waiting job. If that job has already
     # started, a new job is inserted instead, and the older job must not be retried.
     yield from superseded.cancel_after_enqueue(deduplicated.supersedable_ids)
+    return deduplicated
 
-    # For a job whose unique key was taken, the result is the job that has the key.
-    original_id_by_duplicate_id = deduplicated.original_id_by_duplicate_id
-    result_ids = [original_id_by_duplicate_id.get(job.id, job.id) for job in jobs]
-    stored_jobs = yield from job_tracking.find_jobs(result_ids)
-    if len(stored_jobs) < len({*result_ids}):
-        # `SELECT_CALL_IDS` found a finished job, but another transaction has since deleted it.
-        raise Unavailable("a job with this id was being deleted; retry", reason="database_locked")
-    inserted = (stored_jobs[job.id] for job in deduplicated.new_jobs)
+
+def _apply_pauses_and_check_workers(
+    new_jobs: Sequence[OutJob], stored_jobs: dict[str, Job]
+) -> OperationSteps[None]:
+    """Holds the new jobs that a pause covers, and warns if older workers would ignore a new job's
+    limit. It updates `stored_jobs`, so that the caller's results show both."""
+    inserted = (stored_jobs[job.id] for job in new_jobs)
     if paused := [job for job in inserted if job.paused and job.state == "queued"]:
         yield from held_jobs.apply_controls([job.seq_number for job in paused])
         stored_jobs |= yield from job_tracking.find_jobs([job.id for job in paused])
-    if weighted := [
-        job.id for job in deduplicated.new_jobs if job.limit and job.limit._is_weighted
-    ]:
+    # The warning would be the same for all these jobs, so only the first one carries it.
+    if weighted := [job.id for job in new_jobs if job.limit and job.limit._is_weighted]:
         stored_jobs[weighted[0]].warning = yield from older_workers.describe_ignored_quotas()
-    # A job is reported as a duplicate if its unique key was taken, or if another request has
-    # already used its id.
+
+
+def _flag_duplicates(
+    jobs: Sequence[OutJob],
+    results: Sequence[Job],
+    deduplicated: DeduplicatedJobs,
+    call_id_by_existing_id: Mapping[str, int],
+    call_id: int,
+) -> list[Job]:
+    """Returns the result of each job, with `duplicate` set if its unique key was taken, or if
+    another request has already used its id. An id that an earlier try of this request has stored
+    makes no duplicate."""
     ids_from_other_requests = {
         id_
         for id_, stored_call_id in call_id_by_existing_id.items()
         if markers.plain_call_id(stored_call_id) != markers.plain_call_id(call_id)
     }
-    duplicate_ids = original_id_by_duplicate_id.keys() | ids_from_other_requests
+    duplicate_ids = deduplicated.original_id_by_duplicate_id.keys() | ids_from_other_requests
+    # Several jobs can have the same result, so a duplicate gets a copy of it.
     return [
-        replace(stored_jobs[id_], duplicate=True, warning=deduplicated.warnings.get(job.id, ""))
+        replace(result, duplicate=True, warning=deduplicated.warnings.get(job.id, ""))
         if job.id in duplicate_ids
-        else stored_jobs[id_]
-        for job, id_ in zip(jobs, result_ids, strict=True)
+        else result
+        for job, result in zip(jobs, results, strict=True)
     ]
