@@ -1,11 +1,30 @@
 """Orders the waiting jobs of a weighted key, so that its shares get equal cost.
 
-Each priority has a *clock*. A share's turn is the clock when it arrived or was last served, plus the
-cost of its next job. The lowest turn is served next, and advances the clock to it. So no share saves
-up turns or owes any.
+A share's *turn* is a number, and the share with the lowest turn gets the next slot. Of equal turns,
+the older job goes first. Each priority has a *clock*, which counts cost, not time: it is the
+highest turn served so far. When a share arrives or is served, its turn becomes the clock plus the
+cost of its next job. So a share neither saves up turns while it is idle, nor owes any afterwards.
+
+Suppose that share A enqueues jobs that cost 20, and share B then enqueues jobs that cost 30:
+
+    Gets a slot    Clock    A's turn    B's turn
+    (none yet)         0          20          30
+    A1                20          40          30
+    B1                30          40          60
+    A2                40          60          60
+    A3, the older     60          80          60
+    B2                60          80          90
+
+A has got three slots and B two, and each has used a cost of 60. With a quota of 120, A4 is next but
+does not fit. `weighted_admission.py` decides what happens then; this module only gives the order.
+It is the order in which jobs get slots. Jobs that hold slots together may start in another.
 
 The clock also advances by the quota that goes unused. Otherwise a stream of tiny jobs could keep a
 large one waiting for hours, although the quota has room for it.
+
+A *line* is a share's waiting jobs in one queue and priority, oldest first. The type `Share`
+identifies a line. All lines of one share and priority have the same turn. A key can have thousands
+of lines, so `Turns` reads only a *page* of each queue: the few lines that are served first.
 """
 
 from __future__ import annotations
@@ -14,7 +33,7 @@ import heapq
 import json
 from collections import defaultdict, deque
 from collections.abc import Collection, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine import lookups
 from mqlite.engine.state.limits import costs, shares, slot_queries
@@ -26,6 +45,7 @@ from mqlite.engine.steps import ExecuteMany, OperationSteps, Statement, bind, op
 from mqlite.types.limits import MAX_PRIORITY
 
 _MAX_CAPPED_TO_READ: Final = 4
+"""If more shares than this are at their cap, pages leave them out, or they would fill the page."""
 _COMPARED_SHARES: Final = 100
 """Among so many shares, equal turns go by arrival. No index has that order."""
 
@@ -73,40 +93,71 @@ DELETE_IDLE_CLOCKS: Final = Sql.write(
     f"DELETE FROM mqlite_share_clocks WHERE limit_key = ? AND {_IS_IDLE}"
 )
 
-_Order = tuple[int, int, int, int]
-"""The rank of a queue, the negated priority, the turn, and the `seq` of a job."""
+_NOT_READ: Final = 0
+"""The `seq` of a line until `peek` has seen its first job. It sorts before every real `seq`, so all
+lines with equal turns are read before one of them is served."""
+_PAGE_END: Final = -1
+"""The `seq` of the item that marks where a queue's page ends. Unread lines may belong there."""
+
+
+class _LineInTurn(NamedTuple):
+    """An item of the heap. These tuples sort in the order in which their lines are served."""
+
+    queue_rank: int
+    negative_priority: int
+    turn: int
+    seq: int
+    """The `seq` of the line's first job, or `_NOT_READ` or `_PAGE_END`."""
+    line: Share
+
+    def ties_with(self, other: _LineInTurn) -> bool:
+        """Whether only the age of their first jobs decides between the two lines."""
+        return (
+            self.turn == other.turn
+            and self.negative_priority == other.negative_priority
+            and self.queue_rank == other.queue_rank
+        )
 
 
 class ReadAgain(Exception):
-    """The shares that were read are too few, or their entries were out of date."""
+    """The page was too small, or its entries were out of date. Start again with a new `Turns`."""
 
 
 class Turns:
-    """Hands out a key's waiting jobs in turn. A *line* is a share's jobs in one queue and priority."""
+    """Hands out a key's waiting jobs in turn.
+
+    Call `read` first. Then call `peek` for each job, and answer with `serve`, with `skip_line`, or
+    by adding the job's queue to `closed_queues`. Only `save` stores the new turns and clocks.
+    """
 
     def __init__(self, key: LimitKeyState, usage: Usage, page_size: int) -> None:
         self._key = key
         self._usage = usage
         self._page_size = page_size
         self._clocks: dict[int, int] = {}
+        """By priority."""
         self._turns: dict[tuple[int, str], int] = {}
         """By priority and share."""
         self._served: set[tuple[int, str]] = set()
+        """The keys of `_turns` whose values have changed."""
         self._last_seen: dict[int, WeightedJob] = {}
-        """By priority, the job whose numbers the clock follows."""
-        self._heap: list[tuple[_Order, Share, bool]] = []
-        """The lines. An item with True instead marks the place where a queue's page ends."""
+        """By priority, the last job from `peek`. Its quota and period say how much goes unused."""
+        self._heap: list[_LineInTurn] = []
+        """An item's turn and `seq` may be too low. `peek` corrects them when the item is first."""
         self._jobs: dict[Share, deque[WeightedJob]] = defaultdict(deque)
+        """Each line's jobs that were read, and are not served yet."""
         self._read_counts: dict[Share, int] = {}
         self._complete: set[Share] = set()
+        """The lines that were read to their end."""
         self.closed_queues: set[int] = set()
         """The queues whose further jobs the caller does not want."""
 
     def read(self, ranks: dict[int, int], contested: Collection[str]) -> OperationSteps[None]:
-        """Reads the lines of these queues; a lower rank goes first.
+        """Reads a page of each queue in `ranks`. A queue with a lower rank is served first.
 
-        If many shares are at their cap, it leaves out those that are not `contested`. A job that
-        brings a higher cap then waits until one job of its share has ended.
+        If many shares are at their cap, the pages leave them out. A job that brings a higher cap
+        then waits until one job of its share has ended. The `contested` shares are never left out,
+        because their waiting jobs may take a slot from their own holders.
         """
         key = self._key
         yield from self._read_clocks()
@@ -126,12 +177,14 @@ class Turns:
             for priority, turn, share in rows:
                 line = Share(key.name, queue_id, priority, share)
                 self._turns[priority, share] = min(turn, self._turns.get((priority, share), turn))
-                self._heap.append(((rank, -priority, turn, 0), line, False))
+                self._heap.append(_LineInTurn(rank, -priority, turn, _NOT_READ, line))
             if len(rows) == self._page_size:
-                self._heap.append(((rank, -priority, turn + 1, -1), line, True))
+                # The page ends after all lines that have the turn of its last line.
+                self._heap.append(_LineInTurn(rank, -priority, turn + 1, _PAGE_END, line))
         heapq.heapify(self._heap)
 
     def _read_clocks(self) -> OperationSteps[None]:
+        """Adds the quota that has gone unused to each clock, but stops at the highest turn."""
         rows = yield Statement(SELECT_CLOCKS, (self._key.name,))
         for priority, turn, unused, per_ms, updated_at, last_turn in rows:
             gain = unused * (self._key.now - updated_at) // per_ms if unused else 0
@@ -144,6 +197,7 @@ class Turns:
             priority = found[0] - 1
 
     def _add_oldest(self, queue_id: int, priority: int, count: int) -> OperationSteps[list[int]]:
+        """Adds entries for the first jobs of at most this priority. Returns their priorities."""
         name = self._key.name
         rows = yield bind(
             SELECT_OLDEST_JOBS, key=name, queue_id=queue_id, priority=priority, limit=count
@@ -152,36 +206,41 @@ class Turns:
         return [priority for _, priority in rows]
 
     def peek(self) -> OperationSteps[WeightedJob | None]:
-        """Returns the job whose turn it is. Raises ReadAgain."""
+        """Returns the job whose turn it is, or None if no line is left. Raises ReadAgain."""
         while self._heap:
-            order, line, ends_page = self._heap[0]
+            first = self._heap[0]
+            line = first.line
             if line.queue_id in self.closed_queues:
                 self.skip_line()
-            elif ends_page:
+            elif first.seq == _PAGE_END:
                 raise ReadAgain
             elif self._needs_jobs(line):
-                yield from self._read_jobs_near(line)
+                yield from self._read_jobs_near(first)
             elif not (jobs := self._jobs[line]):
                 self.skip_line()
             else:
-                current = *order[:2], self._turns[line.priority, line.share], jobs[0].job.seq
-                if current == order:
+                turn, seq = self._turns[line.priority, line.share], jobs[0].job.seq
+                if turn == first.turn and seq == first.seq:
                     self._last_seen[line.priority] = jobs[0]
-                    self._clocks.setdefault(line.priority, order[2] - jobs[0].cost)
+                    self._clocks.setdefault(line.priority, turn - jobs[0].cost)
                     yield from self._usage.read_for(jobs[0])
                     return jobs[0]
-                heapq.heapreplace(self._heap, (current, line, False))
+                # The share was served or the line was read meanwhile, so another may be first.
+                current = _LineInTurn(first.queue_rank, first.negative_priority, turn, seq, line)
+                heapq.heapreplace(self._heap, current)
         return None
 
     def skip_line(self) -> None:
+        """Passes over all jobs of the first line. Its share keeps its turn."""
         heapq.heappop(self._heap)
 
     def serve(self) -> None:
-        """Ends the turn of the job from `peek`."""
-        (_, _, turn, _), line, _ = self._heap[0]
+        """Records that the job from `peek` gets a slot, and gives its share a new turn."""
+        first = self._heap[0]
+        line = first.line
         jobs, share = self._jobs[line], (line.priority, line.share)
         served = jobs.popleft()
-        clock = self._clocks[line.priority] = max(self._clocks[line.priority], turn)
+        clock = self._clocks[line.priority] = max(self._clocks[line.priority], first.turn)
         self._turns[share] = clock + (jobs[0] if jobs else served).cost
         self._served.add(share)
 
@@ -189,23 +248,25 @@ class Turns:
         """`serve` needs the cost of the second job."""
         return len(self._jobs[line]) < 2 and line not in self._complete
 
-    def _read_jobs_near(self, first: Share) -> OperationSteps[None]:
-        """Reads more of this line, and of the next ones. Each read is larger than the last."""
-        count = self._read_counts.get(first, 0)
-        turn = self._heap[0][0][:3]
+    def _read_jobs_near(self, first: _LineInTurn) -> OperationSteps[None]:
+        """Reads more jobs of the first line, and of the lines that will probably need that next.
+        To save round trips, each read covers more lines, and more jobs of a line, than the last."""
+        count = self._read_counts.get(first.line, 0)
         nearest = heapq.nsmallest(1 + 3 * len(self._read_counts), self._heap)
-        tied = (each for each in self._heap if each[0][:3] == turn)
+        tied = filter(first.ties_with, self._heap)
         lines = {
-            line: None
-            for _, line, _ in (*nearest, *tied)
-            if self._needs_jobs(line) and self._read_counts.get(line, 0) == count
+            each.line: None
+            for each in (*nearest, *tied)
+            if self._needs_jobs(each.line) and self._read_counts.get(each.line, 0) == count
         }
         yield from self._read_jobs([*lines], count, max(4 * count, 3))
 
     def _read_jobs(self, lines: Sequence[Share], start: int, end: int) -> OperationSteps[None]:
+        """Reads the jobs from index `start` to `end` of each line. If an entry is out of date, it
+        corrects the entry and raises ReadAgain."""
         key = self._key
         for line in lines:
-            if not line.share:
+            if not line.share:  # Jobs from before the key had shares may have no entries yet.
                 yield from self._add_oldest(line.queue_id, line.priority, end)
         oldest = yield from shares.read_oldest(lines, end)
         wanted = {seq: line for line in lines for seq in oldest[line][start:]}
@@ -213,7 +274,7 @@ class Turns:
         if stale := [
             seq
             for seq, line in wanted.items()
-            if seq not in found or found[seq].job[1:3] != (line.queue_id, line.priority)
+            if seq not in found or not _is_in_line(found[seq], line)
         ]:
             more = yield from shares.read_oldest([*{wanted[seq] for seq in stale}], self._page_size)
             yield from shares.update([key.name], {*stale}.union(*more.values()))
@@ -226,6 +287,7 @@ class Turns:
         self._complete.update(line for line in lines if len(oldest[line]) < end)
 
     def save(self) -> OperationSteps[None]:
+        """Stores the new turns, and each clock with the quota that is unused from now on."""
         name, now, used = self._key.name, self._key.now, self._usage.cost
         if turns := [
             SET_TURNS_OF_SHARE.bind(turn=self._turns[at, share], share=share, key=name, priority=at)
@@ -246,9 +308,14 @@ class Turns:
             yield ExecuteMany(SET_CLOCK, clocks)
 
 
+def _is_in_line(candidate: WeightedJob, line: Share) -> bool:
+    return candidate.job.queue_id == line.queue_id and candidate.job.priority == line.priority
+
+
 @operation(try_without_write_lock=True)
 def forget_idle_clocks(after_key: str) -> OperationSteps[str]:
-    """Returns where to continue, or "" at the end."""
+    """Deletes some clocks of priorities in which no job waits. Returns the key after which to
+    continue, or "" at the end."""
     if not (rows := (yield Statement(SELECT_IDLE_CLOCKS, (after_key,)))):
         return ""
     names = sorted({name for (name,) in rows})
