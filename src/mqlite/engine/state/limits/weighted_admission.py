@@ -1,11 +1,36 @@
-"""Chooses the jobs that get the slots of a weighted key.
+"""Chooses the jobs that get the slots of a weighted key: one with a quota, or a cap for each share.
 
-The jobs are considered in turn. One that does not fit may displace unstarted jobs. Otherwise it is
-passed over if its share is at its cap, and else the others wait behind it, so that it cannot starve.
+Read `admission.py` first, which defines waiting jobs, holders and skipped jobs. A weighted key adds
+these terms:
 
-With several queues, others must not wait for a job that no worker would start. So a job saves room,
-or takes it from another queue, only once a receiver has *asked* for it. To find that out, its queue
-gets a standby. That queue is then passed over until a claim meets the standby.
+- The *quota* limits the sum of the jobs' *costs* in a period, such as tokens a minute.
+- The *cap* (`share_concurrency`) limits the slots of one share, such as a tenant.
+- A job's *bound* is the option that keeps it from a slot: its cap, quota, concurrency or rate.
+
+`weighted_turns.py` hands out the waiting jobs in turn, and has an example. For each job:
+
+1. If it does not fit, it may take the slots of unstarted holders, such as those of lower priority.
+2. If it fits then, it gets a slot.
+3. If its share is at its cap, it is passed over, and the other shares continue.
+4. Otherwise all later jobs wait behind it, even those that would fit. So it *saves room*: if 40 of
+   a quota are left, and it costs 90, a later job that costs 10 waits too. Without this rule, a
+   stream of small jobs would starve a large one.
+
+With several queues, jobs must not wait behind one that no worker would start. So a job saves room,
+or takes it from another queue's job of the same priority, only once a receiver has *asked for* it
+by trying to claim from its queue. To find that out, its queue gets a standby; see `standbys.py`.
+That queue is then passed over until a claim meets the standby, and calls `assign` with a `Demand`.
+
+The plain scheduler in `admission.py` differs in these ways:
+
+- Its slots are interchangeable, so it only counts the free ones, and one job displaces one holder.
+  Here a job displaces as many holders as it needs, or none.
+- Its shares take turns job by job (`shares.py`). Here they take turns by cost.
+- It gives a share its turn even if the share's queue has no worker, so the other queues wait until
+  that slot's reservation ends, after one second. Here such a queue is passed over once it has a
+  standby. The others wait only for a slot that it got before that.
+- It skips a locked job, and keeps its other changes. Here the changes depend on each other, so they
+  are first tried in memory, as a *plan*. If one of its jobs is locked, a new plan skips that job.
 """
 
 from __future__ import annotations
@@ -25,6 +50,7 @@ from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import OperationSteps, Statement, fetch
 
 _FIRST_PAGE_SIZE: Final = 8
+"""How many lines of each queue a plan reads at first; see `weighted_turns.py`."""
 _MAX_RESERVATION_MS: Final = 60_000
 
 SELECT_QUEUES_OF_ACTIVE: Final = Sql.no_lock(
@@ -33,15 +59,19 @@ SELECT_QUEUES_OF_ACTIVE: Final = Sql.no_lock(
 
 
 class Demand(NamedTuple):
+    """What the claim in progress asks for. Outside a claim, the defaults ask for nothing."""
+
     queue_id: int = 0
     max_messages: int = 0
     ranks: Mapping[int, int] = {}
-    """For a worker with a strict order, each queue's place relative to the claimed one."""
+    """For a worker with a strict order, each queue's place relative to the claimed one. A queue
+    that the worker prefers has a negative rank."""
 
     def rank(self, queue_id: int) -> int:
         return self.ranks.get(queue_id, 0)
 
     def asks_for(self, queue_id: int) -> bool:
+        """Whether the receiver claims from this queue, or would rather do so."""
         return queue_id == self.queue_id or self.rank(queue_id) < 0
 
 
@@ -49,6 +79,8 @@ _NO_DEMAND: Final = Demand()
 
 
 class _Plan:
+    """Decides which jobs gain and lose slots, without moving any slot yet."""
+
     def __init__(
         self, key: LimitKeyState, claim: Demand, holders: Sequence[WeightedHolder], page_size: int
     ) -> None:
@@ -56,57 +88,84 @@ class _Plan:
         self._claim = claim
         self._usage = Usage(key)
         self._holders = dict.fromkeys(each for each in holders if each.seq not in key.skipped_seqs)
+        """The unstarted jobs that can still lose their slots, in the order in which they would."""
         self._ready_counts = Counter(each.queue_id for each in holders)
+        """How many unstarted jobs each queue has under this plan."""
         self._busy_queues = {each.queue_id for each in holders if each.reserved_until_ms <= key.now}
-        """The queues that leave slots unused."""
+        """The queues with an unstarted job whose slot is not reserved. Their workers count as busy."""
         self.turns = Turns(key, self._usage, page_size)
         self.admitted: list[WeightedJob] = []
         self.revoked: list[WeightedHolder] = []
         self.still_wanted: list[WeightedJob] = []
         """The jobs without a slot that a receiver has asked for."""
         self.standby_queues: set[int] = set()
+        """The queues that need a standby, to find out whether a receiver wants their jobs."""
         self.saving_queue = 0
-        """The queue of the job behind which all others wait."""
+        """The queue of the asked-for job behind which all others wait, or 0."""
 
     def make(self, queues: Collection[int], top_priority: int) -> OperationSteps[None]:
-        key, usage, turns = self._key, self._usage, self.turns
-        contested = {
-            each.share
-            for each in self._holders
-            if each.priority < top_priority or len(queues) > (each.queue_id in queues)
-        }
-        yield from turns.read({queue: self._claim.rank(queue) for queue in queues}, contested)
+        """Considers the waiting jobs of `queues` in turn. `top_priority` is the highest priority
+        among the key's waiting jobs. Raises ReadAgain."""
+        usage, turns = self._usage, self.turns
+        ranks = {queue: self._claim.rank(queue) for queue in queues}
+        yield from turns.read(ranks, self._find_contested_shares(queues, top_priority))
         while candidate := (yield from turns.peek()):
             if usage.find_bound(candidate):
-                for holder in usage.make_room(candidate, self._find_revocable(candidate)):
-                    del self._holders[holder]
-                    self._ready_counts[holder.queue_id] -= 1
-                    self.revoked.append(holder)
+                self._displace_holders_for(candidate)
             if not (bound := usage.find_bound(candidate)):
-                usage.count(candidate, 1)
-                self._ready_counts[candidate.job.queue_id] += 1
-                self.admitted.append(candidate)
-                turns.serve()
+                self._admit(candidate)
             elif bound == "share_concurrency":
-                if key.spans_queues and self._is_capped_by_other_queue(candidate):
-                    self._wait_for_receiver(candidate)
+                if self._key.spans_queues and self._is_capped_by_other_queue(candidate):
+                    self._note_waiting(candidate)
                 turns.skip_line()
-            elif not (key.spans_queues and (bound == "quota" or self._ready_counts.total())):
-                return
-            elif self._wait_for_receiver(candidate):
+            elif not self._may_serve_other_queue(bound):
+                return  # All others wait behind this job.
+            elif self._note_waiting(candidate):
                 self.saving_queue = candidate.job.queue_id
-                return
-            else:
+                return  # A receiver wants this job, so all others wait behind it.
+            else:  # The job's queue may have no worker, so the other queues continue.
                 turns.closed_queues.add(candidate.job.queue_id)
 
+    def _find_contested_shares(self, queues: Collection[int], top_priority: int) -> set[str]:
+        """A share is contested if a higher priority, or another queue, may take one of its slots."""
+        return {
+            each.share
+            for each in self._holders
+            if each.priority < top_priority or any(other != each.queue_id for other in queues)
+        }
+
+    def _displace_holders_for(self, candidate: WeightedJob) -> None:
+        """Revokes enough slots for the job to fit, or none if that is impossible."""
+        for holder in self._usage.make_room(candidate, self._find_revocable(candidate)):
+            del self._holders[holder]
+            self._ready_counts[holder.queue_id] -= 1
+            self.revoked.append(holder)
+
+    def _admit(self, candidate: WeightedJob) -> None:
+        self._usage.count(candidate, 1)
+        self._ready_counts[candidate.job.queue_id] += 1
+        self.admitted.append(candidate)
+        self.turns.serve()
+
+    def _may_serve_other_queue(self, bound: str) -> bool:
+        """Whether a job of another queue could start although this bound stops the current one.
+
+        A cheaper job may fit into the quota. Concurrency and rate count all jobs alike, so another
+        job needs the slot of an unstarted one.
+        """
+        return self._key.spans_queues and (bound == "quota" or self._ready_counts.total() > 0)
+
     def _is_asked_for(self, candidate: WeightedJob) -> bool:
+        """Whether a receiver would probably start the job if it had a slot."""
         queue_id = candidate.job.queue_id
         if self._claim.asks_for(queue_id):
             return self._ready_counts[queue_id] < self._claim.max_messages
+        # An earlier claim has come for the job in vain.
         return candidate.job.missed_claim == 1 and queue_id not in self._busy_queues
 
-    def _wait_for_receiver(self, candidate: WeightedJob) -> bool:
-        """Returns whether one has asked for the job already."""
+    def _note_waiting(self, candidate: WeightedJob) -> bool:
+        """Records a job that gets no slot, and returns whether a receiver has asked for it. If so,
+        the job joins `still_wanted`. Otherwise its queue joins `standby_queues`."""
         if is_asked_for := self._is_asked_for(candidate):
             self.still_wanted.append(candidate)
         else:
@@ -114,17 +173,19 @@ class _Plan:
         return is_asked_for
 
     def _is_capped_by_other_queue(self, candidate: WeightedJob) -> bool:
+        """Whether the job's share has an unstarted job in another queue, whose slot could move."""
         queues = {each.queue_id for each in self._holders if each.share == candidate.share}
         queues.update(each.job.queue_id for each in self.admitted if each.share == candidate.share)
         return bool(queues - {candidate.job.queue_id})
 
     def _find_revocable(self, candidate: WeightedJob) -> list[WeightedHolder]:
+        """Returns the holders whose slots this job may take."""
         job, claim, is_asked_for = candidate.job, self._claim, self._is_asked_for(candidate)
 
         def is_revocable(holder: WeightedHolder) -> bool:
             if is_asked_for and holder.queue_id != job.queue_id:
                 if claim.rank(holder.queue_id) > claim.rank(job.queue_id):
-                    return True
+                    return True  # The worker's strict order overrides a reservation.
                 if holder.reserved_until_ms <= self._key.now:
                     return not claim.asks_for(holder.queue_id)
             # A claim must not take the slots from the jobs that its worker is about to start.
