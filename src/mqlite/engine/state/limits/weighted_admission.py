@@ -44,7 +44,7 @@ from mqlite.engine.state import follow_ups
 from mqlite.engine.state.limits import costs, shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.costs import Usage, WeightedHolder, WeightedJob
 from mqlite.engine.state.limits.slot_changes import SLOT_RESERVATION_MS
-from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob
+from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.state.limits.weighted_turns import ReadAgain, Turns
 from mqlite.engine.statements import Sql, in_list, no_text_index
 from mqlite.engine.steps import OperationSteps, Statement, fetch
@@ -197,46 +197,89 @@ class _Plan:
 def assign(
     key: LimitKeyState, newly_due_seqs: Collection[int] = (), claim: Demand = _NO_DEMAND
 ) -> OperationSteps[None]:
-    """Takes a locked key that has a waiting job."""
+    """Gives the slots of a locked key to the jobs that should have them.
+
+    The jobs in `newly_due_seqs` keep their positions in their queues, as in `assign_slots`. The
+    caller must retry the key later if `key.skipped_seqs` is not empty afterwards.
+    """
     if key.is_paused or not (first := key.next_waiting_job):
         return
-    lowest = key.lowest_holder_priority
-    is_contested = lowest is not None and (key.spans_queues or first.priority > lowest)
-    if not is_contested and key.free_slot_count(first) <= 0:
+    may_revoke = _may_revoke_slots(key, first)
+    if not may_revoke and key.free_slot_count(first) <= 0:
         return
+    queues = yield from _prepare_queues(key, first, claim)
+    holders = (yield from costs.read_holders(key)) if may_revoke else []
+    plan = yield from _make_and_lock_plan(key, claim, holders, queues, first.priority)
+    yield from _carry_out(key, plan, claim, newly_due_seqs)
+    if key.spans_queues:
+        yield from _await_receivers(key, plan, claim)
+
+
+def _may_revoke_slots(key: LimitKeyState, first: WaitingJob) -> bool:
+    """Whether a holder might lose its slot, to another queue or to a higher priority."""
+    lowest = key.lowest_holder_priority
+    return lowest is not None and (key.spans_queues or first.priority > lowest)
+
+
+def _prepare_queues(
+    key: LimitKeyState, first: WaitingJob, claim: Demand
+) -> OperationSteps[set[int]]:
+    """Returns the queues whose waiting jobs take part. Also makes sure that each queue's first job
+    has an entry among the shares, without which `Turns` might not find the queue's jobs."""
     firsts, passed_over = [first], set()
     if key.spans_queues:
-        firsts = [job for _, job in (yield from slot_queries.select_first_waiting_per_queue([key]))]
+        firsts = yield from _read_first_job_of_each_queue(key)
+        # A waiting job whose message is active is a standby that no claim has met yet.
         seqs = json.dumps([job.seq for job in firsts if not claim.asks_for(job.queue_id)])
         passed_over = {*(yield from fetch(int, SELECT_QUEUES_OF_ACTIVE, seqs))}
         # Listings and the doctor rely on a key with waiting jobs having a slot.
         if len(passed_over) == len(firsts) and not (key.occupied_slots or key.slots_in_rate_period):
             passed_over.clear()
     yield from shares.update([key.name], [job.seq for job in firsts])
-    holders = (yield from costs.read_holders(key)) if is_contested else []
-    queues, page_size = {job.queue_id for job in firsts} - passed_over, _FIRST_PAGE_SIZE
+    return {job.queue_id for job in firsts} - passed_over
+
+
+def _read_first_job_of_each_queue(key: LimitKeyState) -> OperationSteps[list[WaitingJob]]:
+    return [job for _, job in (yield from slot_queries.select_first_waiting_per_queue([key]))]
+
+
+def _make_and_lock_plan(
+    key: LimitKeyState,
+    claim: Demand,
+    holders: Sequence[WeightedHolder],
+    queues: Collection[int],
+    top_priority: int,
+) -> OperationSteps[_Plan]:
+    """Makes plans until one has read enough lines, and all its messages can be locked."""
+    page_size = _FIRST_PAGE_SIZE
     while True:
         plan = _Plan(key, claim, holders, page_size)
         try:
-            yield from plan.make(queues, first.priority)
+            yield from plan.make(queues, top_priority)
         except ReadAgain:
             page_size = min(8 * page_size, 2**31)
         else:
             if (yield from _lock(key, plan.admitted, plan.revoked)):
-                break
+                return plan
+
+
+def _carry_out(
+    key: LimitKeyState, plan: _Plan, claim: Demand, newly_due_seqs: Collection[int]
+) -> OperationSteps[None]:
+    """Stores the plan's turns and slots. A share whose job has lost its slot goes to the front."""
     yield from plan.turns.save()
+    # The jobs that the claim asks for keep their positions too, so that it finds them.
     asked_for = (each.job.seq for each in plan.admitted if claim.asks_for(each.job.queue_id))
     yield from _move_slots(key, plan.admitted, plan.revoked, {*newly_due_seqs, *asked_for})
     if plan.revoked:
         yield from shares.give_turns_back([key.name], [each.seq for each in plan.revoked])
-    if key.spans_queues:
-        yield from _await_receivers(key, plan, claim)
 
 
 def _lock(
     key: LimitKeyState, admitted: Sequence[WeightedJob], revoked: Sequence[WeightedHolder]
 ) -> OperationSteps[bool]:
-    """The changes depend on each other, so none is made unless all messages can be locked."""
+    """Locks the jobs' messages, and returns whether it has got them all. The others are skipped
+    from now on, and so is a holder that a worker has claimed meanwhile."""
     if not (seqs := {each.job.seq for each in admitted} | {each.seq for each in revoked}):
         return True
     rows = yield Statement(slot_queries.LOCK_DEFERRED_OR_ACTIVE, (json.dumps([*seqs]),))
@@ -267,7 +310,12 @@ def _move_slots(
 
 
 def _reservation_ms(candidate: WeightedJob) -> int:
-    """Room that took long to save is not given away only because the job's worker is briefly busy."""
+    """Returns how long the job's new slot is reserved, so that other queues cannot take it.
+
+    Room that took long to save is not given away only because the job's worker is briefly busy. So
+    a job that a receiver has asked for keeps it as long as the quota needs to provide its cost: 30
+    seconds for half of a minute's quota.
+    """
     if candidate.job.missed_claim != 1:
         return SLOT_RESERVATION_MS if candidate.share else 0
     saved_ms = candidate.per_ms * candidate.cost // candidate.quota if candidate.quota else 0
