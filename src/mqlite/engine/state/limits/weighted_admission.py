@@ -324,33 +324,53 @@ def _reservation_ms(candidate: WeightedJob) -> int:
 
 def _await_receivers(key: LimitKeyState, plan: _Plan, claim: Demand) -> OperationSteps[None]:
     """Makes sure that each waiting queue is considered again: at a claim, or by a follow-up."""
+    # Later plans must know that a receiver has asked for these jobs.
     if seqs := [each.job.seq for each in plan.still_wanted if each.job.missed_claim != 1]:
         yield from slot_changes.mark_asked_for(key, seqs)
+
+    # The claimed queue gets no standby yet, because this very claim would meet it.
     queues = (plan.standby_queues | {each.queue_id for each in plan.revoked}) - {plan.saving_queue}
-    firsts = [job for _, job in (yield from slot_queries.select_first_waiting_per_queue([key]))]
+    firsts = yield from _read_first_job_of_each_queue(key)
     standbys = [(key, job) for job in firsts if job.queue_id in queues - {claim.queue_id}]
     yield from slot_changes.activate_messages(standbys, (), as_standbys=True)
-    holders, waiting = (yield from costs.read_holders(key)), {job.queue_id for job in firsts}
-    # The flag lets a worker with a strict order notice a job in a queue that it prefers.
+
+    holders = yield from costs.read_holders(key)
+    yield from _flag_competing_holders(holders, {job.queue_id for job in firsts}, claim)
+    due_at_ms = _next_assignment_at(key.now, plan, holders, owes_standby=claim.queue_id in queues)
+    if due_at_ms is not None:
+        yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key.name], due_at_ms=due_at_ms)
+
+
+def _flag_competing_holders(
+    holders: Sequence[WeightedHolder], waiting_queues: set[int], claim: Demand
+) -> OperationSteps[None]:
+    """Sets the `standby` flag of the holders whose slots a job in another queue waits for. The flag
+    lets a worker with a strict order notice a job in a queue that it prefers."""
     if seqs := [
         each.seq
         for each in holders
-        if waiting - {each.queue_id}
+        if waiting_queues - {each.queue_id}
         and not (each.has_standby_flag or claim.asks_for(each.queue_id))
     ]:
         yield from slot_changes.set_standby_flag_if_active(seqs)
+
+
+def _next_assignment_at(
+    now: int, plan: _Plan, holders: Sequence[WeightedHolder], *, owes_standby: bool
+) -> int | None:
+    """Returns when a follow-up must call `assign` again, or None if none is needed. `owes_standby`
+    means that the claimed queue needs a standby, which only the follow-up can make."""
     due_times = set()
-    if claim.queue_id in queues:  # The claim itself would meet a standby that it made now.
-        due_times.add(key.now + (0 if plan.admitted else SLOT_RESERVATION_MS))
+    if owes_standby:
+        due_times.add(now + (0 if plan.admitted else SLOT_RESERVATION_MS))
     if plan.still_wanted:
-        due_times |= {
-            each.reserved_until_ms for each in holders if each.reserved_until_ms > key.now
-        }
-        # These jobs had no slots yet when the plan looked for slots to take.
+        # A wanted job may take a slot once its reservation has ended.
+        due_times |= {each.reserved_until_ms for each in holders if each.reserved_until_ms > now}
+        # It may also take an unreserved slot that this plan has given. The plan could not, because
+        # it takes slots only from the earlier holders.
         if not all(map(_reservation_ms, plan.admitted)):
-            due_times.add(key.now + SLOT_RESERVATION_MS)
-    if due_times:
-        yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key.name], due_at_ms=min(due_times))
+            due_times.add(now + SLOT_RESERVATION_MS)
+    return min(due_times, default=None)
 
 
 def displace_for_arrivals(
