@@ -12,14 +12,14 @@ these terms:
 1. If it does not fit, it may take the slots of unstarted holders, such as those of lower priority.
 2. If it fits then, it gets a slot.
 3. If its share is at its cap, it is passed over, and the other shares continue.
-4. Otherwise all later jobs wait behind it, even those that would fit. So it *saves room*: if 40 of
-   a quota are left, and it costs 90, a later job that costs 10 waits too. Without this rule, a
-   stream of small jobs would starve a large one.
+4. Otherwise all jobs with later turns wait behind it, even those that would fit. So it *saves
+   room*: if 40 of a quota are left and it costs 90, the next job waits even if it costs only 10.
+   Without this rule, a stream of small jobs would starve a large one.
 
 With several queues, jobs must not wait behind one that no worker would start. So a job saves room,
-or takes it from another queue's job of the same priority, only once a receiver has *asked for* it
-by trying to claim from its queue. To find that out, its queue gets a standby; see `standbys.py`.
-That queue is then passed over until a claim meets the standby, and calls `assign` with a `Demand`.
+or takes a slot that another queue leaves unused, only once a receiver has *asked for* it by trying
+to claim from its queue. To find that out, its queue gets a standby; see `standbys.py`. That queue
+is then passed over until a claim meets the standby, and calls `assign` with a `Demand`.
 
 The plain scheduler in `admission.py` differs in these ways:
 
@@ -92,7 +92,7 @@ class _Plan:
         self._ready_counts = Counter(each.queue_id for each in holders)
         """How many unstarted jobs each queue has under this plan."""
         self._busy_queues = {each.queue_id for each in holders if each.reserved_until_ms <= key.now}
-        """The queues with an unstarted job whose slot is not reserved. Their workers count as busy."""
+        """The queues that leave a slot unused beyond its reservation, if it had one."""
         self.turns = Turns(key, self._usage, page_size)
         self.admitted: list[WeightedJob] = []
         self.revoked: list[WeightedHolder] = []
@@ -127,7 +127,7 @@ class _Plan:
                 turns.closed_queues.add(candidate.job.queue_id)
 
     def _find_contested_shares(self, queues: Collection[int], top_priority: int) -> set[str]:
-        """A share is contested if a higher priority, or another queue, may take one of its slots."""
+        """Returns the shares of which a higher priority, or another queue, may take a slot."""
         return {
             each.share
             for each in self._holders
@@ -376,9 +376,15 @@ def _next_assignment_at(
 def displace_for_arrivals(
     key: LimitKeyState, priority: int, counts: Mapping[str, int], newly_due_seqs: Collection[int]
 ) -> OperationSteps[bool]:
-    """Lets so many jobs of each share displace the unstarted jobs of the shares that have most, by
-    cost. Each frees at least its own cost, so it uses none of the room that a large job is saving.
-    Returns whether any has."""
+    """Gives shares whose jobs have just arrived their part of the slots; see `share_arrivals.py`.
+
+    `counts` says how many new jobs of this priority each share has without a slot. The arriving
+    share whose unstarted jobs cost least, the *taker*, displaces jobs of the share whose unstarted
+    jobs cost most, the *giver*. That repeats as long as the giver keeps as much as the taker has.
+
+    Each job frees at least its own cost, so it uses none of the room that a large job is saving.
+    Returns whether any slot has moved.
+    """
     if key.is_paused:
         return False
     holders, usage = defaultdict(list), Usage(key)
@@ -388,12 +394,7 @@ def displace_for_arrivals(
             holders[holder.share].append(holder)
             totals[holder.share] += holder.cost
     most = sum(map(len, holders.values()))
-    counts = {share: min(count, most) for share, count in counts.items()}
-    jobs = yield from shares.read_next_jobs(key.name, priority, counts)
-    lines: dict[str, list[WeightedJob]] = defaultdict(list)
-    found = yield from costs.read_candidates(key, (job.seq for job in jobs))
-    for candidate in sorted(found.values()):
-        lines[candidate.share].append(candidate)
+    lines = yield from _read_arrived_jobs(key, priority, counts, max_per_share=most)
     admitted: list[WeightedJob] = []
     revoked: list[WeightedHolder] = []
     yield from usage.read_shares()
@@ -416,10 +417,24 @@ def displace_for_arrivals(
     return True
 
 
+def _read_arrived_jobs(
+    key: LimitKeyState, priority: int, counts: Mapping[str, int], max_per_share: int
+) -> OperationSteps[dict[str, list[WeightedJob]]]:
+    """Returns the next waiting jobs of each share in `counts`, oldest first."""
+    counts = {share: min(count, max_per_share) for share, count in counts.items()}
+    jobs = yield from shares.read_next_jobs(key.name, priority, counts)
+    lines: dict[str, list[WeightedJob]] = defaultdict(list)
+    found = yield from costs.read_candidates(key, (job.seq for job in jobs))
+    for candidate in sorted(found.values()):
+        lines[candidate.share].append(candidate)
+    return lines
+
+
 def _exchange(
     usage: Usage, candidate: WeightedJob, holders: Sequence[WeightedHolder], max_cost: int
 ) -> Sequence[WeightedHolder]:
-    """Counts the job instead of the first holders, and returns those; or changes nothing."""
+    """Replaces the first holders by the job in `usage`, and returns them: as few as cover its cost.
+    If they cost more than `max_cost`, or the job still does not fit, it changes nothing."""
     freed = count = 0
     while freed < candidate.cost and count < len(holders):
         freed, count = freed + holders[count].cost, count + 1
