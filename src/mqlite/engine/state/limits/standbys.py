@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.catalog import Queue
-from mqlite.engine.state import follow_ups
+from mqlite.engine.state import follow_ups, message_transitions
 from mqlite.engine.state.limits import (
     admission,
     shares,
@@ -72,6 +72,25 @@ class Claimant(NamedTuple):
         return other_queue.name in earlier_queues
 
 
+class _FlaggedKeys(NamedTuple):
+    """The locked limit keys of the flagged messages. A key without a waiting job is left out."""
+
+    plain: list[LimitKeyState]
+    weighted: list[LimitKeyState]
+    has_standby: bool
+    """Whether one of the flagged messages belongs to a job without a slot."""
+    names_with_expired: set[str]
+    """The keys whose expired slots were deleted when they were locked."""
+
+    def has_competing_jobs(self) -> bool:
+        """Whether a flagged job may still gain or lose a slot, or has to be deferred."""
+        return (
+            self.has_standby
+            or any(key.spans_queues for key in self.weighted)
+            or not all(map(_is_flagged_only_to_count_starts, self.plain))
+        )
+
+
 def reassign_slots(
     queue: Queue, flagged_seqs: Sequence[int], max_messages: int, claimant: Claimant
 ) -> OperationSteps[None]:
@@ -83,46 +102,88 @@ def reassign_slots(
     (hidden from claims). Other waiting jobs with the same limit keys may get slots too.
     """
     now: int = yield GET_TIME
-    keys, has_waiting_job, freed = yield from _lock_limit_keys_of(flagged_seqs)
-    if weighted := [key for key in keys if key.is_weighted]:
-        claim = weighted_admission.Demand(
-            queue.id, max_messages, (yield from _rank(queue, claimant))
-        )
-        for key in weighted:
-            if has_waiting_job or key.name in freed or (key.spans_queues and claim.ranks):
-                yield from weighted_admission.assign(key, claim=claim)
-        skipping = [key.name for key in weighted if key.skipped_seqs]
-        yield from follow_ups.record_retry(follow_ups.ASSIGN_SLOTS, skipping)
-        keys = [key for key in keys if not key.is_weighted]
+    keys = yield from _lock_limit_keys_of(flagged_seqs)
+    if keys.weighted:
+        yield from _assign_weighted_keys(keys, queue, max_messages, claimant)
     # Maintenance no longer finds the expired slots that the lock has deleted.
     yield from admission.assign_slots(
         (
             key.name
-            for key in keys
-            if key.name in freed and key.counts_starts and not key.spans_queues
+            for key in keys.plain
+            if key.name in keys.names_with_expired and _is_flagged_only_to_count_starts(key)
         ),
         claiming_queue_id=queue.id,
     )
-    # A job that counts starts has the flag even if no other queue competes with it.
-    may_wait = has_waiting_job or any(key.spans_queues for key in weighted)
-    if not may_wait and all(key.counts_starts and not key.spans_queues for key in keys):
+    if not keys.has_competing_jobs():
         yield slot_changes.set_standby_flag(json.dumps(flagged_seqs), on=False)
         return
-    # Slots that time has just freed go to the shares in turn, not to the queue that asks first.
-    if unassigned := [
-        key.name
-        for key in keys
-        if key.has_shares
-        and key.spans_queues
-        and key.next_waiting_job
-        and key.free_slot_count(key.next_waiting_job) > 0
-    ]:
-        yield from admission.assign_slots(unassigned, claiming_queue_id=queue.id)
-        keys, _, _ = yield from _lock_limit_keys_of(flagged_seqs)
-    keys = [
-        key for key in keys if not key.is_weighted and (key.spans_queues or not key.counts_starts)
-    ]
 
+    # Slots that time has just freed go to the shares in turn, not to the queue that asks first.
+    if unassigned := [key.name for key in keys.plain if _has_free_slot_for_next_turn(key)]:
+        yield from admission.assign_slots(unassigned, claiming_queue_id=queue.id)
+        keys = yield from _lock_limit_keys_of(flagged_seqs)
+
+    contested = [key for key in keys.plain if not _is_flagged_only_to_count_starts(key)]
+    unstarted_by_key = yield from _move_plain_slots(contested, queue, max_messages, claimant, now)
+    key_names_still_waiting = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
+    yield from _schedule_later_assignments(unstarted_by_key, key_names_still_waiting, now)
+
+
+def _lock_limit_keys_of(seqs: Sequence[int]) -> OperationSteps[_FlaggedKeys]:
+    """Locks the limit keys of these jobs, which also deletes the keys' expired slots."""
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_KEYS_AND_EXPIRIES, (json.dumps(seqs),))
+    keys, _ = yield from slot_queries.lock_limit_keys(sorted({name for name, _, _ in rows}))
+    return _FlaggedKeys(
+        plain=[key for key in keys if not key.is_weighted],
+        weighted=[key for key in keys if key.is_weighted],
+        has_standby=any(phase == "limited" for _, phase, _ in rows),
+        names_with_expired={name for name, _, free_at in rows if free_at and free_at <= now},
+    )
+
+
+def _is_flagged_only_to_count_starts(key: LimitKeyState) -> bool:
+    """A job that counts starts has the flag even if no other queue competes with it."""
+    return key.counts_starts and not key.spans_queues
+
+
+def _has_free_slot_for_next_turn(key: LimitKeyState) -> bool:
+    """Whether a key with shares and several queues has a free slot for its next waiting job."""
+    if not (key.has_shares and key.spans_queues and key.next_waiting_job):
+        return False
+    return key.free_slot_count(key.next_waiting_job) > 0
+
+
+def _assign_weighted_keys(
+    keys: _FlaggedKeys, queue: Queue, max_messages: int, claimant: Claimant
+) -> OperationSteps[None]:
+    """Runs the weighted scheduler for each key whose slots this claim may change: a standby wants
+    one, one has expired, or the claimant's strict order may favour another queue."""
+    claim = weighted_admission.Demand(queue.id, max_messages, (yield from _rank(queue, claimant)))
+    for key in keys.weighted:
+        has_expired_slot = key.name in keys.names_with_expired
+        if keys.has_standby or has_expired_slot or (key.spans_queues and claim.ranks):
+            yield from weighted_admission.assign(key, claim=claim)
+    skipping = [key.name for key in keys.weighted if key.skipped_seqs]
+    yield from follow_ups.record_retry(follow_ups.ASSIGN_SLOTS, skipping)
+
+
+def _rank(own_queue: Queue, claimant: Claimant) -> OperationSteps[dict[int, int]]:
+    """Returns `Demand.ranks`."""
+    ranks = {}
+    if claimant.strict_order and own_queue.name in claimant.queues:
+        for rank, name in enumerate(claimant.queues, -claimant.queues.index(own_queue.name)):
+            queue = yield ResolveName(name)
+            if rank and isinstance(queue, Queue) and not queue.is_delivery_paused:
+                ranks[queue.id] = rank
+    return ranks
+
+
+def _move_plain_slots(
+    keys: Sequence[LimitKeyState], queue: Queue, max_messages: int, claimant: Claimant, now: int
+) -> OperationSteps[dict[LimitKeyState, list[UnstartedJob]]]:
+    """Moves the slots of plain keys to the jobs that the claimant would start. Returns each key's
+    unstarted jobs from before the move."""
     # For each key, choose the queue whose jobs should get the slots. The first waiting jobs of that
     # queue are the *candidates*.
     target_queues = yield from _choose_target_queues(keys, queue, claimant)
@@ -145,32 +206,7 @@ def reassign_slots(
     # Give out any slots that are still free, and choose new standbys.
     changed_key_names = {key.name for key, _ in (*to_revoke, *admitted)}
     yield from admission.assign_slots(changed_key_names, claiming_queue_id=queue.id)
-
-    key_names_still_waiting = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
-    yield from _schedule_later_assignments(unstarted_by_key, key_names_still_waiting, now)
-
-
-def _lock_limit_keys_of(
-    seqs: Sequence[int],
-) -> OperationSteps[tuple[list[LimitKeyState], bool, set[str]]]:
-    """Locks the limit keys of these jobs. Returns the state of each key that has a waiting job,
-    whether any of these jobs is waiting itself, and the keys whose expired slots this has freed."""
-    now: int = yield GET_TIME
-    rows = yield Statement(SELECT_KEYS_AND_EXPIRIES, (json.dumps(seqs),))
-    keys, _ = yield from slot_queries.lock_limit_keys(sorted({name for name, _, _ in rows}))
-    freed = {name for name, _, free_at in rows if free_at and free_at <= now}
-    return keys, any(phase == "limited" for _, phase, _ in rows), freed
-
-
-def _rank(own_queue: Queue, claimant: Claimant) -> OperationSteps[dict[int, int]]:
-    """Returns `Demand.ranks`."""
-    ranks = {}
-    if claimant.strict_order and own_queue.name in claimant.queues:
-        for rank, name in enumerate(claimant.queues, -claimant.queues.index(own_queue.name)):
-            queue = yield ResolveName(name)
-            if rank and isinstance(queue, Queue) and not queue.is_delivery_paused:
-                ranks[queue.id] = rank
-    return ranks
+    return unstarted_by_key
 
 
 def _choose_target_queues(
@@ -274,7 +310,7 @@ def _clear_flags_and_defer_waiting(
     key_by_waiting_seq = {seq: limit_key for seq, limit_key, phase in rows if phase == "limited"}
     if key_by_waiting_seq:
         seqs_json = json.dumps([*key_by_waiting_seq])
-        yield ExecuteMany(slot_changes.DEFER, [(seqs_json,)])
+        yield ExecuteMany(message_transitions.DEFER_WAITING_JOBS, [(seqs_json,)])
         if claimant.is_worker:
             yield slot_changes.mark_waiting(seqs_json, reserve_next_slot=True)
     return {*key_by_waiting_seq.values()}
