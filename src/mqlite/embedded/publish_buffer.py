@@ -20,6 +20,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
+from enum import Enum, auto
 from functools import partial
 from itertools import groupby
 from time import monotonic
@@ -113,6 +114,17 @@ class BufferEntry(msgspec.Struct, eq=False):
         ]
 
 
+class _WriteStatus(Enum):
+    """The outcomes of `_write_with_retries` that carry no data."""
+
+    WRITTEN = auto()
+    HELD = auto()
+    """An application's open transaction holds one of the batch's keys. Nothing was written."""
+    LOST = auto()
+    """`flush_and_close` has run out of time. The batch stays in `pending_messages`, and is reported
+    as lost."""
+
+
 class _SplitNeeded(NamedTuple):
     """A transient error has kept a batch of several requests from being written."""
 
@@ -120,8 +132,37 @@ class _SplitNeeded(NamedTuple):
     """Whether a commit with a lost response may still take effect."""
 
 
-class _Held:
-    """An open transaction has kept a batch from being written."""
+class _Rejected(NamedTuple):
+    """The batch has failed with an error that is not retried."""
+
+    error: Exception
+
+
+_WriteOutcome = _WriteStatus | _SplitNeeded | _Rejected
+
+
+class _BatchWrite:
+    """A batch, and what its tries have shown so far."""
+
+    def __init__(
+        self, batch: Sequence[BufferEntry], *, outcome_unknown: bool, may_wait: bool
+    ) -> None:
+        self.batch = batch
+        self.message_count = sum(len(each.messages) for each in batch)
+        self.can_split = len(batch) > 1 or (batch[0].separate_requests and self.message_count > 1)
+        """Whether the batch has more than one request."""
+        self.may_wait = may_wait
+        """Whether a try waits for a lock that an application's transaction holds."""
+        self.outcome_unknown = outcome_unknown
+        """Whether an earlier try may have committed."""
+        self.failures = 0
+
+    def is_held_by(self, error: Exception) -> bool:
+        """Whether the batch counts as held after this error. A batch that may be written already
+        must be checked first, and the record of dropped messages needs no key."""
+        return _is_held(error, self.may_wait) and not (
+            self.outcome_unknown or self.batch[0].drop_reason
+        )
 
 
 def _split_by_request(batch: Sequence[BufferEntry]) -> list[BufferEntry]:
@@ -460,18 +501,20 @@ class BackgroundPublisher:
         outcome_unknown = False
         while batch:
             part, batch = batch[:next_size], batch[next_size:]
-            failure = self._write_with_retries(
+            outcome = self._write_with_retries(
                 part, outcome_unknown=outcome_unknown, may_wait=may_wait
             )
-            if isinstance(failure, _SplitNeeded):
+            if isinstance(outcome, _SplitNeeded):
                 requests = _split_by_request(part)
                 batch = [*requests, *batch]
                 size, next_size = len(requests) // 2, 1
-                outcome_unknown = failure.outcome_unknown
+                outcome_unknown = outcome.outcome_unknown
                 continue
-            if isinstance(failure, _Held):
+            if outcome is _WriteStatus.HELD:
                 return [*part, *batch]
-            if failure is not None and (held := self._write_separately(part, failure)):
+            if isinstance(outcome, _Rejected) and (
+                held := self._write_separately(part, outcome.error)
+            ):
                 return [*held, *batch]
             if monotonic() >= self._give_up_at:
                 break
@@ -500,61 +543,61 @@ class BackgroundPublisher:
 
     def _write_with_retries(
         self, batch: Sequence[BufferEntry], *, outcome_unknown: bool = False, may_wait: bool = False
-    ) -> Exception | _SplitNeeded | _Held | None:
-        """Writes a batch. If it has only one request, retries transient errors until `_give_up_at`.
+    ) -> _WriteOutcome:
+        """Writes a batch, and returns the outcome instead of raising an error.
 
-        Returns a permanent error instead of raising it. None means that the caller has nothing left
-        to do: the batch was written, or time has run out.
+        After a transient error, a single request is retried until `_give_up_at`. A batch of several
+        requests is returned to be split instead.
         """
-        failures = 0
-        can_split = len(batch) > 1 or (batch[0].separate_requests and len(batch[0].messages) > 1)
-        message_count = sum(len(each.messages) for each in batch)
+        write = _BatchWrite(batch, outcome_unknown=outcome_unknown, may_wait=may_wait)
         while True:
             began, was_closing = monotonic(), self._closing
             try:
-                if reason := batch[0].drop_reason:
-                    self._store.run(dropped.record(batch[0].topic.name, reason, message_count))
-                    self._remove_from_pending(batch, failed=message_count)
-                elif outcome_unknown and self._is_written(batch):
-                    # An earlier try has committed, and the batch must not be written twice.
-                    self._remove_from_pending(batch, persisted=message_count)
-                elif failures and can_split:
-                    return _SplitNeeded(outcome_unknown)
-                else:
-                    batch = self._with_current_routes(batch)
-                    operation = self._build_operation(batch)
-                    operation.fail_fast_if_locked = not may_wait
-                    self._record_results(batch, self._store.run(operation))
-                self._record_flush("success", message_count, began)
-                if self._closing:  # Each successful write gives `flush_and_close` more time.
-                    self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
-                return None
+                return self._try_to_write(write, began)
             except (Unavailable, OutcomeUnknown) as error:
-                outcome_unknown = outcome_unknown or isinstance(error, OutcomeUnknown)
-                is_held = _is_held(error, may_wait) and not (
-                    outcome_unknown or batch[0].drop_reason
-                )
+                write.outcome_unknown |= isinstance(error, OutcomeUnknown)
+                is_held = write.is_held_by(error)
                 if is_held and self._sets_aside:
-                    self._record_flush("retry", message_count, began)
+                    self._record_flush("retry", write.message_count, began)
                     if self._closing:  # The database works, so other requests must get their try.
                         self._give_up_at = max(self._give_up_at, monotonic() + _MAX_RETRY_DELAY_S)
-                    return _Held()
-                self._record_flush("retry", message_count, began, error)
+                    return _WriteStatus.HELD
+                self._record_flush("retry", write.message_count, began, error)
                 is_late = was_closing and monotonic() >= self._give_up_at
                 if is_held and (is_late or self._drops_held_messages):
                     # The database works, so the requests with other keys can still be written.
                     self._drops_held_messages = True
                     self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
-                    return error
+                    return _Rejected(error)
                 # The server's time limit may exceed ours, so a smaller part always gets one try.
-                if is_late and (failures or not can_split):
-                    # The batch stays in `pending_messages`, which `flush_and_close` logs as lost.
-                    return None
-                failures += 1
-                time.sleep(backoff(failures, _FIRST_RETRY_DELAY_S, _MAX_RETRY_DELAY_S))
+                if is_late and (write.failures or not write.can_split):
+                    return _WriteStatus.LOST
+                write.failures += 1
+                time.sleep(backoff(write.failures, _FIRST_RETRY_DELAY_S, _MAX_RETRY_DELAY_S))
             except Exception as error:
-                self._record_flush("failed", message_count, began)
-                return error
+                self._record_flush("failed", write.message_count, began)
+                return _Rejected(error)
+
+    def _try_to_write(self, write: _BatchWrite, began: float) -> _WriteOutcome:
+        """Makes one try. Returns WRITTEN or `_SplitNeeded`, or raises the store's error."""
+        batch, message_count = write.batch, write.message_count
+        if reason := batch[0].drop_reason:
+            self._store.run(dropped.record(batch[0].topic.name, reason, message_count))
+            self._remove_from_pending(batch, failed=message_count)
+        elif write.outcome_unknown and self._is_written(batch):
+            # An earlier try has committed, and the batch must not be written twice.
+            self._remove_from_pending(batch, persisted=message_count)
+        elif write.failures and write.can_split:
+            return _SplitNeeded(write.outcome_unknown)
+        else:
+            batch = write.batch = self._with_current_routes(batch)  # A retry keeps the new routes.
+            operation = self._build_operation(batch)
+            operation.fail_fast_if_locked = not write.may_wait
+            self._record_results(batch, self._store.run(operation))
+        self._record_flush("success", message_count, began)
+        if self._closing:  # Each successful write gives `flush_and_close` more time.
+            self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
+        return _WriteStatus.WRITTEN
 
     def _record_flush(
         self, result: FlushResult, message_count: int, began: float, error: Exception | None = None
@@ -674,7 +717,8 @@ class BackgroundPublisher:
         LOGGER.error("%d messages were not published to %r: %s", count, entry.topic.name, reason)
         entry.drop_reason = reason
         pending_before = self.pending_messages
-        if self._write_with_retries([entry]) is not None:
+        if self._write_with_retries([entry]) not in (_WriteStatus.WRITTEN, _WriteStatus.LOST):
+            # Not even the record of the drop could be written.
             self._remove_from_pending([entry], failed=count)
         if _is_held(error):  # This happens only while closing, when no message is added.
             self._held_messages += pending_before - self.pending_messages
