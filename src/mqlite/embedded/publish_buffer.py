@@ -8,7 +8,7 @@ Messages are grouped at three levels:
 - A *batch* is a list of entries that a background thread writes in one transaction.
 
 A topic is *held* while one of its entries waits for an application's open transaction. Its entries
-are then set aside, in order, for a thread of its own, so that other topics do not wait.
+are then set aside in `HeldTopics`, so that other topics do not wait.
 """
 
 from __future__ import annotations
@@ -17,18 +17,17 @@ import math
 import queue
 import threading
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from functools import partial
 from itertools import groupby
 from time import monotonic
 from typing import ClassVar, Final, NamedTuple
 from weakref import WeakSet
 
-import msgspec
-
+from mqlite.embedded.buffer_entries import BufferEntry, split_by_request
+from mqlite.embedded.held_topics import HeldTopics
 from mqlite.engine.catalog import Topic, look_up, require_topic, topic_not_found_error
 from mqlite.engine.messages import delivery_status, dropped, publishing
 from mqlite.engine.messages.routing import Routes, check_groups, update_routes
@@ -50,7 +49,7 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.safe_logging import get_logger
 from mqlite.runtime.threads import new_daemon_thread
-from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S, Store
+from mqlite.stores.store import Store
 from mqlite.stores.tickets import ResultSink
 from mqlite.types.messages import Publication, Published
 
@@ -64,9 +63,6 @@ _FIRST_RETRY_DELAY_S: Final = 0.1
 _MAX_RETRY_DELAY_S: Final = 1.0
 _CLOSE_TIMEOUT_S: Final = 10.0
 """How long `flush_and_close` keeps retrying without a successful write."""
-_WAITS_OF_BUSY_TOPIC: Final = 2
-"""A held topic is *busy* after this many successful waits: its locks pass from one short transaction
-to the next. If each of its requests waited separately, it would never catch up."""
 _LASTING_REASONS: Final = ("disk_full", "read_only", "database_gone")
 """While a write fails for one of these reasons, which need an operator, no message is accepted."""
 _started_publishers: Final[WeakSet[BackgroundPublisher]] = WeakSet()
@@ -80,38 +76,6 @@ class BufferLimits(NamedTuple):
 
     max_messages: int = 100_000
     max_bytes: int = 256 * 1024 * 1024
-
-
-class BufferEntry(msgspec.Struct, eq=False):
-    """Messages that were accepted but are not written yet."""
-
-    topic: Topic
-    """The topic at the time when the messages were accepted. The topic may since have been deleted
-    and created again under the same name."""
-    messages: Sequence[Publication]
-    routes: Routes | None
-    """Which subscriptions accept each message, or None if the topic has no filters."""
-    size_bytes: int
-    separate_requests: bool = False
-    """True if each message came from a request of its own, and False if all came from one
-    request."""
-    accepted_at: float = msgspec.field(default_factory=monotonic)
-    drop_reason: str = ""
-    """Why the messages cannot be published. If it is set, only that fact is written."""
-
-    def split_by_request(self) -> list[BufferEntry]:
-        """Returns one entry for each request, so that each can fail independently."""
-        return self.split(1) if self.separate_requests else [self]
-
-    def split(self, size: int) -> list[BufferEntry]:
-        """Returns entries of at most `size` messages, without routes."""
-        parts = [
-            self.messages[start : start + size] for start in range(0, len(self.messages), size)
-        ]
-        return [
-            BufferEntry(self.topic, part, None, estimate_bytes(part), accepted_at=self.accepted_at)
-            for part in parts
-        ]
 
 
 class _WriteStatus(Enum):
@@ -165,10 +129,6 @@ class _BatchWrite:
         )
 
 
-def _split_by_request(batch: Sequence[BufferEntry]) -> list[BufferEntry]:
-    return [part for entry in batch for part in entry.split_by_request()]
-
-
 def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
     """Returns a key for grouping entries. Entries with equal keys can be published together.
 
@@ -183,22 +143,6 @@ def _is_held(error: Exception, has_waited: bool = False) -> bool:
     """Whether a write has failed because an application's transaction holds one of its keys."""
     reason = error.reason if isinstance(error, Unavailable) else ""
     return reason == "open_transaction" or (has_waited and reason == "database_locked")
-
-
-def _first_requests(requests: deque[BufferEntry], count: int) -> list[BufferEntry]:
-    """Returns a held topic's next batch. It exceeds `count` as long as all its messages are in one
-    FIFO group, because those could not overtake each other anyway."""
-    batch: list[BufferEntry] = []
-    groups: set[str] = set()
-    message_count = 0
-    for request in requests:
-        groups.update(each.group_id for each in request.messages)
-        is_one_group = len(groups) == 1 and "" not in groups
-        if message_count >= _MAX_BATCH_MESSAGES or (len(batch) >= count and not is_one_group):
-            break
-        batch.append(request)
-        message_count += len(request.messages)
-    return batch
 
 
 class BackgroundPublisher:
@@ -233,34 +177,28 @@ class BackgroundPublisher:
         self.pending_messages = 0
         """How many messages are accepted but not written yet. `pending_bytes` is their size."""
         self.pending_bytes = 0
-        self._held_messages = 0
-        """How many messages `flush_and_close` has dropped because a transaction holds their key."""
-        self._drops_held_messages = False
-        self._held: dict[str, deque[BufferEntry]] = {}
-        """The unwritten requests of each held topic, by its UUID."""
-        self._held_threads: dict[str, threading.Thread] = {}
-        self._sets_aside = True
-        """False at the end of `flush_and_close`, when only held topics are left."""
         self.meter = BufferMeter()
+        self._held_topics = HeldTopics(
+            self._lock,
+            self.meter,
+            _MAX_BATCH_MESSAGES,
+            write=self._write,
+            is_closing=lambda: self._closing,
+            has_time_left=lambda: monotonic() < self._give_up_at,
+        )
         self._write_error: Exception | None = None
         """The transient error for which the current batch is being retried."""
 
     @property
     def lost_messages(self) -> int:
         """How many messages `flush_and_close` has not written."""
-        return self.pending_messages + self._held_messages
+        return self.pending_messages + self._held_topics.dropped_messages
 
     def warnings(self) -> list[str]:
         """Returns warnings for `status` while messages cannot be written."""
         if (error := self._write_error) is not None:
             return [f"{self.pending_messages} accepted messages are not written yet: {error}"]
-        with self._lock:
-            return [
-                f"{sum(len(each.messages) for each in requests)} accepted messages are not written"
-                f" yet: topic {requests[0].topic.name!r} waits for an open transaction"
-                for requests in self._held.values()
-                if monotonic() - requests[0].accepted_at > DEFAULT_LOCK_TIMEOUT_S
-            ]
+        return self._held_topics.warnings()
 
     def enqueue_from_loop(
         self,
@@ -419,75 +357,22 @@ class BackgroundPublisher:
                 if self.pending_messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
-        self._finish_held_topics()
+        self._held_topics.finish()
 
     def _write_or_set_aside(self, batch: Sequence[BufferEntry]) -> None:
+        held_topics = self._held_topics
         with self._lock:
             self.meter.oldest_accepted_at_s = batch[0].accepted_at
-            self._set_aside([each for each in batch if each.topic.uuid in self._held])
-            batch = [each for each in batch if each.topic.uuid not in self._held]
+            held_topics.set_aside([each for each in batch if held_topics.holds(each.topic)])
+            batch = [each for each in batch if not held_topics.holds(each.topic)]
         by_topic: dict[str, list[BufferEntry]] = {}
         for entry in self._write(batch):
             by_topic.setdefault(entry.topic.uuid, []).append(entry)
         for entries in by_topic.values():
             held = self._write(entries) if len(by_topic) > 1 else entries
             with self._lock:
-                self._set_aside(held)
+                held_topics.set_aside(held)
         self.meter.oldest_accepted_at_s = None
-
-    def _set_aside(self, entries: Sequence[BufferEntry]) -> None:
-        """The caller holds the lock."""
-        for request in _split_by_request(entries):
-            self._held.setdefault(request.topic.uuid, deque()).append(request)
-        self._note_oldest_held()
-        for uuid in self._held.keys() - self._held_threads.keys():
-            with suppress(RuntimeError):  # The program is exiting, and will flush the buffer.
-                write = partial(self._write_held_topic, uuid)
-                thread = new_daemon_thread(write, "mqlite-publisher-held")
-                thread.start()
-                self._held_threads[uuid] = thread
-
-    def _note_oldest_held(self) -> None:
-        firsts = (requests[0].accepted_at for requests in self._held.values())
-        self.meter.oldest_held_at_s = min(firsts, default=None)
-
-    def _write_held_topic(self, uuid: str) -> None:
-        """Writes until no request is left, or a wait fails while the buffer closes. Unless the topic is
-        busy, only its first request waits, so that no other group or key stays locked meanwhile."""
-        requests, written, waits = self._held[uuid], 0, 0
-        while monotonic() < self._give_up_at:
-            is_busy = waits >= _WAITS_OF_BUSY_TOPIC
-            # Batches grow slowly, because a failed try costs as much as many small writes.
-            count = _MAX_BATCH_MESSAGES if is_busy else 1 + written // 10
-            with self._lock:
-                batch = _first_requests(requests, count)
-            unwritten = batch if is_busy else self._write(batch)
-            # Short tries alone would never reach the front of a lock's queue.
-            if must_wait := bool(unwritten) and (is_busy or count == 1):
-                unwritten = self._write(unwritten, may_wait=True)
-                waits = 0 if unwritten else waits + 1
-            with self._lock:
-                for _ in batch:
-                    requests.popleft()
-                requests.extendleft(reversed(unwritten))
-                if not requests:
-                    del self._held[uuid], self._held_threads[uuid]
-                self._note_oldest_held()
-            if not requests or (self._closing and must_wait and unwritten):
-                return
-            written = 0 if unwritten else written + len(batch)
-
-    def _finish_held_topics(self) -> None:
-        """Waits for the held requests until `_give_up_at`, and then drops those that are still held."""
-        for thread in self._held_threads.copy().values():
-            thread.join()
-        self._sets_aside = False
-        with self._lock:
-            held, self._held = self._held, {}
-            self._note_oldest_held()
-        for requests in held.values():
-            while requests and monotonic() < self._give_up_at:
-                self._write([requests.popleft() for _ in _first_requests(requests, len(requests))])
 
     def _write(self, batch: Sequence[BufferEntry], *, may_wait: bool = False) -> list[BufferEntry]:
         """Writes a batch in order, and drops the requests that cannot be written. If it meets a held
@@ -505,7 +390,7 @@ class BackgroundPublisher:
                 part, outcome_unknown=outcome_unknown, may_wait=may_wait
             )
             if isinstance(outcome, _SplitNeeded):
-                requests = _split_by_request(part)
+                requests = split_by_request(part)
                 batch = [*requests, *batch]
                 size, next_size = len(requests) // 2, 1
                 outcome_unknown = outcome.outcome_unknown
@@ -530,7 +415,7 @@ class BackgroundPublisher:
         fail again. A request that has become too large, because its topic has grown, is written in
         parts.
         """
-        parts = _split_by_request(batch)
+        parts = split_by_request(batch)
         if len(parts) == 1 and isinstance(error, MessageTooLarge):
             parts = parts[0].split(math.ceil(len(parts[0].messages) / 2))
         if len(parts) == 1:
@@ -557,16 +442,16 @@ class BackgroundPublisher:
             except (Unavailable, OutcomeUnknown) as error:
                 write.outcome_unknown |= isinstance(error, OutcomeUnknown)
                 is_held = write.is_held_by(error)
-                if is_held and self._sets_aside:
+                if is_held and self._held_topics.takes_requests:
                     self._record_flush("retry", write.message_count, began)
                     if self._closing:  # The database works, so other requests must get their try.
                         self._give_up_at = max(self._give_up_at, monotonic() + _MAX_RETRY_DELAY_S)
                     return _WriteStatus.HELD
                 self._record_flush("retry", write.message_count, began, error)
                 is_late = was_closing and monotonic() >= self._give_up_at
-                if is_held and (is_late or self._drops_held_messages):
+                if is_held and (is_late or self._held_topics.has_timed_out):
                     # The database works, so the requests with other keys can still be written.
-                    self._drops_held_messages = True
+                    self._held_topics.has_timed_out = True
                     self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
                     return _Rejected(error)
                 # The server's time limit may exceed ours, so a smaller part always gets one try.
@@ -721,7 +606,7 @@ class BackgroundPublisher:
             # Not even the record of the drop could be written.
             self._remove_from_pending([entry], failed=count)
         if _is_held(error):  # This happens only while closing, when no message is added.
-            self._held_messages += pending_before - self.pending_messages
+            self._held_topics.dropped_messages += pending_before - self.pending_messages
 
     def _remove_from_pending(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
         """Subtracts a batch from the buffer's totals, and adds the numbers of persisted, duplicate
