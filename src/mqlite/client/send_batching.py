@@ -1,9 +1,28 @@
-"""Batches the async client's concurrent single sends or publishes into one HTTP request, so that they share
-the overhead of that request.
+"""Batches the async client's concurrent single sends or publishes into one HTTP request, so that
+they share the overhead of that request.
 
-Sends can share a request if they have the same destination: the same queue and options. Each send
-still succeeds or fails individually. The broker reports a result for each message. If it refuses the
-whole request or meets a lock, `requests/merged_sends.py` takes the batch apart.
+Sends can share a request if they have the same *destination*: the same queue or topic, and options.
+The sends of one request are a *batch*. They collect for one iteration of the event loop, or until
+one of the destination's two requests is free. A send that stays alone at an idle destination is no
+batch: it becomes an ordinary request, which waits for its lock in the broker.
+
+Each send still succeeds or fails individually. `requests/merged_sends.py` explains how a batch is
+taken apart, and defines *held* keys, *parts* and the *free part*. The broker responds in four ways:
+
+1. It stores the batch, and reports a result for each message. That can be the message's own error,
+   such as a conflict of its id.
+2. It refuses the batch with an error that one message may have caused. The client then sends each
+   message alone, in order.
+3. It finds a key held, stores nothing, and reports the parts (`SendsHeld`). The client sends the
+   free part again. Each other part continues in a task of its own, and waits for its lock there.
+4. It fails in any other way. Every send of the batch gets that error.
+
+A batch keeps the order of its calls, and so does each part. Once the broker has reported a FIFO
+group as held, the group's later sends wait behind that part, in the order of their calls. For a
+`strict_fifo` queue, a later send first makes a try of its own, and joins them only if it is held.
+
+Otherwise two requests can overtake each other, because they run concurrently. So a caller that
+needs an order must await one send before it starts the next, or pass all messages to one call.
 """
 
 from __future__ import annotations
@@ -49,9 +68,11 @@ MAX_REQUESTS_PER_DESTINATION: Final = 2
 request while the broker works on the first. Only a send that has found its destination idle can wait
 for an application's lock in one of these requests, so the other one stays available."""
 _MAX_WAITING_REQUESTS: Final = 32
-"""The held parts of batches leave half of the client's connections to other calls."""
+"""How many requests may wait for held keys in the broker at a time. That leaves half of the
+client's connections to other calls."""
 _TRY_TIMES_S: Final = (0.5, 1.5, 3)
-"""When each further part tries again, until it too may wait in a request."""
+"""While all waiting requests are in use, a further held part makes a *short try* at each of these
+times: it sends a request that does not wait for its lock."""
 _LOCK_TIMEOUT_S: Final = 5
 """How long a broker waits for a lock while no other wait succeeds."""
 
@@ -123,9 +144,12 @@ class RequestBatcher:
         self._positions = count()
         self._waiting_limit = asyncio.Semaphore(_MAX_WAITING_REQUESTS)
         self._successful_waits = 0
+        """Counts the waiting requests that succeeded. A change shows that locks get released."""
         self._trying_limit = asyncio.Semaphore(MAX_REQUESTS_PER_DESTINATION)
+        """Limits the concurrent short tries of `_TRY_TIMES_S`."""
         self._held_groups: dict[tuple[SendDestination, str], deque[QueuedSend]] = {}
-        """The sends that wait behind an earlier part of their FIFO group."""
+        """The sends that wait behind a held part, by destination and FIFO group. The group ""
+        stands for the parts that go to `strict_fifo` queues."""
         self._broker_lacks_per_message_results = False
         """Whether the broker has turned out to be too old to report a result for each message."""
 
@@ -262,13 +286,14 @@ class RequestBatcher:
                 for part in parts:
                     if part[0].is_strict or is_one_part([each.message for each in part]):
                         self._start_task(loop, self._finish_in_order(destination, part))
-                    else:
+                    else:  # Only the free part can mix groups.
                         batch += part
         finally:
             loop.call_soon(free_slot)  # The senders that have a result can join the next batch.
 
     def _join_held_group(self, destination: SendDestination, queued: QueuedSend) -> bool:
-        """Returns whether the send now waits behind others. A try of its own could pass them."""
+        """If the send's group is held, adds the send to those that wait, and returns True. A try of
+        its own could overtake them."""
         group_id = queued.message.group_id
         waiting = self._held_groups.get((destination, group_id)) if group_id else None
         if waiting is not None:
@@ -276,7 +301,11 @@ class RequestBatcher:
         return waiting is not None
 
     async def _finish_in_order(self, destination: SendDestination, part: list[QueuedSend]) -> None:
-        """A group has one request at a time, because the waiters for a lock can pass each other."""
+        """Finishes a part that may be held, and then the sends that have joined its group.
+
+        A group has one request at a time, because requests that wait for a lock can overtake each
+        other. So if another task is already finishing the group, the part is left to that task.
+        """
         sender, first = _RequestSender(self, destination), part[0]
         key = destination, "" if first.is_strict else first.message.group_id
         if not (first.is_strict or first.message.group_id):
@@ -292,9 +321,15 @@ class RequestBatcher:
                 del self._held_groups[key]
 
     async def wait_for_lock(self, store: Callable[[bool], Awaitable[None]]) -> None:
-        """Stores a held part. `store` takes `may_wait`. Raises what its last call raises.
+        """Stores a held part. Waits for a free request, and meanwhile tries without waiting at each
+        of `_TRY_TIMES_S`.
 
-        As in a store, the timeout starts again while other waits succeed. A part may then need several
+        `store(True)` sends a request that waits in the broker until the lock is free, and raises
+        Unavailable after the broker's timeout. `store(False)` makes a short try, and raises
+        SendsHeld if the part is still held.
+
+        If no request becomes free, a last short try after `_LOCK_TIMEOUT_S` decides the outcome.
+        But the timeout starts again while other parts' waits succeed. A part may then need several
         of an application's commits, but it does not fail only because many others came before it.
         """
         while True:
@@ -342,7 +377,11 @@ class RequestBatcher:
     async def request_batch(
         self, destination: SendDestination, messages: list[Any], *, may_wait: bool
     ) -> list[Any]:
-        """Sends one request, and returns each message's result or its own error."""
+        """Sends one request, and returns each message's result or its own error.
+
+        Without `may_wait`, the request is marked as `merged`, so that the broker reports a held key
+        instead of waiting for it.
+        """
         request_type, queue, scheduled_at_ms, ttl_ms = msgspec.structs.astuple(destination)
         request = (
             Publish(topic=queue, messages=messages, merged=not may_wait)
@@ -367,6 +406,8 @@ class RequestBatcher:
 
 
 class _RequestSender(BatchSender[QueuedSend]):
+    """Stores the batches and parts of one destination through requests to the broker."""
+
     def __init__(self, batcher: RequestBatcher, destination: SendDestination) -> None:
         self._batcher = batcher
         self._destination = destination

@@ -1,12 +1,31 @@
 """Takes a batch of several callers' sends apart, if one of them is refused or needs a held lock.
 
-Such a batch waits as a whole for mqlite's own transactions, which are short. Once an application's
-transaction is seen to hold one of its keys, the batch is split into *parts*. A part has the sends of
-one FIFO group, which must stay in order, or a single send without a group. The parts then continue
-independently, and only a held one waits. Those that need no held key stay together, as the *free part*.
+A *batch* is a list of single sends to one queue or topic that share a transaction. The async client
+forms batches in `client/send_batching.py`, and an embedded handle in `embedded/send_batching.py`.
+The callers know nothing of each other, so one's bad message or lock must not fail the others.
 
-Several held groups never wait in one transaction. It would keep the locks of some while it waits for
-the others, and so could deadlock with the application.
+A bad message, such as one that is too large, makes the whole transaction fail. The sends are then
+tried one by one, in order, and only the bad one gets an error.
+
+A send may need the lock of a *key*, such as its FIFO group or its message id. A batch waits as a
+whole for mqlite's own transactions, which are short. But on PostgreSQL an application's transaction
+can keep a key for a long time. The key is then *held*, as are the sends that need it. A batch that
+meets a held key stores nothing, and is split into *parts*:
+
+- All sends to `strict_fifo` queues form one part, with the other sends of their groups.
+- Each other held FIFO group is a part, and so is each held send without a group.
+- The remaining sends stay together, as the *free part*. If it is not known which sends are held,
+  there is no free part: each group, and each send without a group, is a part of its own.
+
+Each part is tried again, and waits for its lock only if it is still held. For example, a batch has
+the sends a1, b1, a2 and c1, whose letters are their groups, and an application holds group a. The
+free part [b1, c1] is stored immediately. The part [a1, a2] is stored when the application's
+transaction ends, or fails with Unavailable if its wait times out.
+
+The sends of one part keep their order. Different parts can overtake each other.
+
+Several held groups never wait in one transaction. It would keep the locks of some while it waits
+for the others, and so could deadlock with the application.
 """
 
 from __future__ import annotations
@@ -35,7 +54,8 @@ S = TypeVar("S", bound=SingleSend)
 
 
 class SendsHeld(Exception):
-    """A batch has met a lock, and has stored nothing. `parts` numbers each message's part."""
+    """A batch has met a lock, and has stored nothing. `parts` has a number for each message, and
+    messages with equal numbers form a part."""
 
     def __init__(self, parts: list[int]) -> None:
         super().__init__()
@@ -51,7 +71,10 @@ def number_parts(
     messages: Sequence[OutMessage], strict_indexes: Iterable[int], held_ids: Set[str]
 ) -> list[int]:
     """Returns the number of each message's part. `strict_indexes` are the messages that go to a
-    `strict_fifo` queue, and `held_ids` the groups and message ids that an application holds."""
+    `strict_fifo` queue, and `held_ids` the groups and message ids that an application holds.
+
+    For the groups a, b, a and c, of which a is held, the result is [1, 5, 1, 5].
+    """
     groups = [message.group_id or index for index, message in enumerate(messages)]
     numbers = {groups[index]: STRICT_PART for index in strict_indexes}
     held_groups = {
@@ -67,6 +90,7 @@ def number_parts(
 
 
 def split(batch: Sequence[S], part_keys: Iterable[Hashable]) -> list[list[S]]:
+    """Returns one part for each distinct key. Each part keeps the order of the batch."""
     parts: dict[Hashable, list[S]] = {}
     for each, key in zip(batch, part_keys, strict=True):
         parts.setdefault(key, []).append(each)
@@ -78,7 +102,8 @@ class BatchSender(ABC, Generic[S]):
 
     @abstractmethod
     async def _store(self, batch: list[S], *, may_wait: bool) -> None:
-        """Runs one transaction, and passes on its results. Without `may_wait`, raises SendsHeld."""
+        """Stores the batch in one transaction, and gives each send its result. If a key is held,
+        it waits only if `may_wait` is set, and otherwise raises SendsHeld."""
 
     @abstractmethod
     def _may_concern_one(self, error: BaseException, batch: list[S]) -> bool:
@@ -89,7 +114,11 @@ class BatchSender(ABC, Generic[S]):
             send.result_sink.set_exception(error)
 
     async def try_batch(self, batch: list[S], *, may_wait: bool = False) -> list[list[S]]:
-        """Returns the parts that a lock has left without an outcome."""
+        """Tries to store the sends, and gives each its result or error, unless a lock stops it.
+
+        Returns the parts that a lock has left without an outcome. With `may_wait`, these are the
+        sends whose wait has timed out.
+        """
         if not (batch := [each for each in batch if not each.result_sink.done()]):
             return []
         try:
@@ -106,6 +135,8 @@ class BatchSender(ABC, Generic[S]):
         return []
 
     async def _try_one_by_one(self, batch: list[S], may_wait: bool) -> list[list[S]]:
+        """Finds the bad message of a refused batch. If a send meets a lock, this returns it and all
+        later sends as parts, so that none overtakes it in its group."""
         for index, send in enumerate(batch):
             if await self.try_batch([send], may_wait=may_wait):
                 rest = batch[index:]
@@ -113,15 +144,17 @@ class BatchSender(ABC, Generic[S]):
         return []
 
     async def finish(self, parts: list[list[S]]) -> None:
-        """Gives every send in these parts its outcome."""
+        """Gives every send in these parts its outcome. The parts run concurrently."""
         await asyncio.gather(*map(self._finish_part, parts))
 
     async def _finish_part(self, part: list[S]) -> None:
+        """Tries the part without waiting, then waits for its lock, and at last tries each send."""
         held = await self.try_batch(part)
-        if len(held) != 1:
+        if len(held) != 1:  # Either every send has its outcome, or the part was split further.
             await self.finish(held)
             return
-        # If the wait times out, the cause may be the key of one message, and not their group.
+        # If the wait times out, the cause may be the key of one message, and not their group. So
+        # each send gets a last try, unless it was alone or its group is known to be held.
         for late in await self.try_batch(held[0], may_wait=True):
             held_groups = set()
             for send in late:
@@ -132,6 +165,7 @@ class BatchSender(ABC, Generic[S]):
                     or await self.try_batch([send])
                 ):
                     self._fail(send, lock_timeout_error())
+                    # Without a key of its own, only the send's group can have been held.
                     if not (message.message_id or getattr(message, "idempotency_key", "")):
                         held_groups.add(message.group_id)
 
