@@ -27,8 +27,10 @@ The plain scheduler in `admission.py` differs in these ways:
   Here a job displaces as many holders as it needs, or none.
 - Its shares take turns job by job (`shares.py`). Here they take turns by cost.
 - It gives a share its turn even if the share's queue has no worker, so the other queues wait until
-  that slot's reservation ends, after one second. Here such a queue is passed over once it has a
-  standby. The others wait only for a slot that it got before that.
+  that slot's reservation ends, after one second. That happens once. Here such a queue is passed
+  over once it has a standby, and the others wait only for a slot that it got before. But if every
+  queue has a standby and the key has no slot in use, none is passed over. So under a cap with one
+  slot and no period, the others wait at each turn of that share.
 - It skips a locked job, and keeps its other changes. Here the changes depend on each other, so they
   are first tried in memory, as a *plan*. If one of its jobs is locked, a new plan skips that job.
 """
