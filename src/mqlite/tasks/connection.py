@@ -29,15 +29,11 @@ from mqlite.requests.events import EventReader
 from mqlite.runtime import forks
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
+from mqlite.stores.schema_option import DEFAULT_SCHEMA
 from mqlite.stores.transactions.orm import is_postgres_connection
 from mqlite.stores.urls import is_server_url
 from mqlite.tasks import unattended
-from mqlite.tasks.location import (
-    DEFAULT_SCHEMA,
-    AppLocation,
-    HandleFactory,
-    max_message_bytes_from_env,
-)
+from mqlite.tasks.location import AppLocation, HandleFactory, max_message_bytes_from_env
 from mqlite.tasks.queue_setup import create_missing_queues
 from mqlite.tasks.steps.transactions import is_async_connection, is_mqlite_handle
 from mqlite.tasks.wait_hints import WaitHints
