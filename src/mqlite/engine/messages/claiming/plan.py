@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import Literal
 
 import msgspec
 
@@ -57,7 +57,7 @@ class WorkerCapacity(msgspec.Struct, frozen=True):
     whose rate limit counts starts."""
 
 
-class TryPlan(NamedTuple):
+class TryPlan(msgspec.Struct, frozen=True):
     """The decisions for one try to take messages."""
 
     limit: int
@@ -70,10 +70,9 @@ class ClaimPlan(msgspec.Struct, frozen=True):
     mode: ReceiveMode
     limit: int
     """The most messages to take. It can be 0."""
-    start_limit: int
-    """Replaces `limit` once the claim has met a job whose rate limit counts starts. The claim counts
-    as that job's start, so the job must not wait in the worker."""
     idle_handlers: int
+    """Equals the requested limit if the receiver has not said how many it can start."""
+    max_starts: int
     prefetch_rule: tuple[int, str] | tuple[()]
     """The extra parameters of `LEASE_AHEAD`, or () if the receiver has named no `prefetch_tasks`."""
     max_last_deliveries: int | None
@@ -87,7 +86,8 @@ class ClaimPlan(msgspec.Struct, frozen=True):
     def plan_try(self, *, is_first: bool, counts_starts: bool) -> TryPlan:
         """`counts_starts` says whether an earlier try has met a job whose rate limit counts starts."""
         if counts_starts:
-            return TryPlan(self.start_limit, "at_end")
+            # The claim counts as that job's start, so the job must not wait in the worker.
+            return TryPlan(min(self.limit, max(self.max_starts, self.idle_handlers)), "at_end")
         if self.first_commit == "early_unless_last" and not is_first:
             return TryPlan(self.limit, "at_end")
         return TryPlan(self.limit, self.first_commit)
@@ -128,8 +128,8 @@ def plan_claim(
     return ClaimPlan(
         mode=mode,
         limit=limit,
-        start_limit=min(limit, max(capacity.max_starts, idle_handlers)),
         idle_handlers=idle_handlers,
+        max_starts=capacity.max_starts,
         prefetch_rule=(
             () if tasks is None else (idle_handlers, json.dumps(tasks, ensure_ascii=False))
         ),

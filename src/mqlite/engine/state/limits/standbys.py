@@ -21,6 +21,8 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+import msgspec
+
 from mqlite.engine.catalog import Queue
 from mqlite.engine.state import follow_ups, message_transitions
 from mqlite.engine.state.limits import (
@@ -51,7 +53,7 @@ SELECT_KEYS_AND_EXPIRIES: Final = Sql.no_lock(f"""
 """)
 
 
-class Claimant(NamedTuple):
+class Claimant(msgspec.Struct, frozen=True):
     """The worker or other receiver that is claiming messages."""
 
     is_worker: bool = False
