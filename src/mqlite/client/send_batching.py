@@ -55,7 +55,7 @@ from mqlite.requests.merged_sends import (
     BatchSender,
     SendsHeld,
     SingleSend,
-    is_one_part,
+    is_one_group,
 )
 from mqlite.requests.publishing import Publish
 from mqlite.requests.sending import Send
@@ -65,8 +65,8 @@ MAX_BATCH_MESSAGES: Final = 256
 MAX_BATCH_BYTES: Final = 1024 * 1024
 MAX_REQUESTS_PER_DESTINATION: Final = 2
 """The limit on concurrent requests for one destination. With two, the client can build the next
-request while the broker works on the first. Only a send that has found its destination idle can wait
-for an application's lock in one of these requests, so the other one stays available."""
+request while the broker works on the first. Batches never wait for an application's lock in these
+requests. At most one lone send does, so the other request stays available."""
 _MAX_WAITING_REQUESTS: Final = 32
 """How many requests may wait for held keys in the broker at a time. That leaves half of the
 client's connections to other calls."""
@@ -284,7 +284,7 @@ class RequestBatcher:
                     batch = [each for each in batch if not self._join_held_group(destination, each)]
                 parts, batch = await sender.try_batch(batch), []
                 for part in parts:
-                    if part[0].is_strict or is_one_part([each.message for each in part]):
+                    if part[0].is_strict or is_one_group([each.message for each in part]):
                         self._start_task(loop, self._finish_in_order(destination, part))
                     else:  # Only the free part can mix groups.
                         batch += part

@@ -5,9 +5,12 @@ batch still succeeds or fails independently.
 
 Batches are formed in two ways:
 
-- For async code, `SendBatcher` collects the sends of one event loop iteration into one operation.
+- For async code, `SendBatcher` collects the sends of one event loop iteration, and starts a further
+  batch after every 64 messages or 1 MiB.
 - For sync code, the store collects the sends of different threads.
   `SendBatcher.build_merge_spec` describes how to combine those sends.
+
+`requests/merged_sends.py` explains how a batch is taken apart if it meets a lock or a bad message.
 """
 
 from __future__ import annotations
@@ -37,7 +40,7 @@ from mqlite.requests.merged_sends import (
     BatchSender,
     SendsHeld,
     SingleSend,
-    is_one_part,
+    is_one_group,
     number_parts,
     split,
 )
@@ -97,7 +100,7 @@ def _may_concern_one_send(error: BaseException) -> bool:
 
 def limit_lock_wait(operation: Operation[Any], messages: Sequence[OutMessage]) -> None:
     """Keeps the operation of several callers' messages from waiting for an application's lock."""
-    operation.combines_requests = not is_one_part(messages)
+    operation.combines_requests = not is_one_group(messages)
     # A single part cannot be split, so the store need not find out who holds its lock. The caller
     # makes it wait, in a way that delays no other part.
     operation.is_short_try = not operation.combines_requests
@@ -189,7 +192,8 @@ class SendBatch:
         is_divisible = isinstance(error, LockContended) or _may_concern_one_send(error)
         if not is_divisible or len(self.sends) == 1:
             self._fail_all(error)
-        elif self._batcher.store.merges_operations:  # Its threads would reorder single sends.
+        elif self._batcher.store.merges_operations:
+            # The store's threads would reorder single sends, so retry them part by part.
             self._batcher.retry_in_parts(self._request, self.sends, error)
         else:
             for pending in self.sends:

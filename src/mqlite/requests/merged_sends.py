@@ -5,7 +5,9 @@ forms batches in `client/send_batching.py`, and an embedded handle in `embedded/
 The callers know nothing of each other, so one's bad message or lock must not fail the others.
 
 A bad message, such as one that is too large, makes the whole transaction fail. The sends are then
-tried one by one, in order, and only the bad one gets an error.
+tried one by one, in order, and only the bad one gets an error. A conflict of a message's id fails no
+transaction: it is only that send's result. On SQLite, where no key is ever held, an embedded handle
+retries the sends itself, without this module.
 
 A send may need the lock of a *key*, such as its FIFO group or its message id. A batch waits as a
 whole for mqlite's own transactions, which are short. But on PostgreSQL an application's transaction
@@ -62,7 +64,7 @@ class SendsHeld(Exception):
         self.parts = parts
 
 
-def is_one_part(messages: Sequence[OutMessage]) -> bool:
+def is_one_group(messages: Sequence[OutMessage]) -> bool:
     """Whether there is only one message, or all are in one FIFO group."""
     return len({each.group_id or index for index, each in enumerate(messages)}) <= 1
 
@@ -73,7 +75,8 @@ def number_parts(
     """Returns the number of each message's part. `strict_indexes` are the messages that go to a
     `strict_fifo` queue, and `held_ids` the groups and message ids that an application holds.
 
-    For the groups a, b, a and c, of which a is held, the result is [1, 5, 1, 5].
+    For the groups a, b, a and c, of which a is held, the result is [1, 5, 1, 5]. A part has the
+    position of its first message as its number, and the free part the number after the last.
     """
     groups = [message.group_id or index for index, message in enumerate(messages)]
     numbers = {groups[index]: STRICT_PART for index in strict_indexes}
@@ -153,21 +156,23 @@ class BatchSender(ABC, Generic[S]):
         if len(held) != 1:  # Either every send has its outcome, or the part was split further.
             await self.finish(held)
             return
-        # If the wait times out, the cause may be the key of one message, and not their group. So
-        # each send gets a last try, unless it was alone or its group is known to be held.
-        for late in await self.try_batch(held[0], may_wait=True):
-            held_groups = set()
-            for send in late:
-                message = send.message
-                if (
-                    len(late) == 1
-                    or message.group_id in held_groups
-                    or await self.try_batch([send])
-                ):
-                    self._fail(send, lock_timeout_error())
-                    # Without a key of its own, only the send's group can have been held.
-                    if not (message.message_id or getattr(message, "idempotency_key", "")):
-                        held_groups.add(message.group_id)
+        for timed_out in await self.try_batch(held[0], may_wait=True):
+            await self._give_last_tries(timed_out)
+
+    async def _give_last_tries(self, part: list[S]) -> None:
+        """Finishes a part whose wait has timed out. The cause may be the key of one message, and
+        not their group. So each send gets a last try, unless it is already known to be held."""
+        held_groups = set()
+        for send in part:
+            message = send.message
+            is_held = len(part) == 1 or message.group_id in held_groups
+            if not is_held:
+                is_held = bool(await self.try_batch([send]))
+            if is_held:
+                self._fail(send, lock_timeout_error())
+                # Without a key of its own, only the send's group can have been held.
+                if not (message.message_id or getattr(message, "idempotency_key", "")):
+                    held_groups.add(message.group_id)
 
 
 def lock_timeout_error() -> Unavailable:

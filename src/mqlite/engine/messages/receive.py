@@ -90,8 +90,8 @@ def claim(
     capacity: WorkerCapacity = _ANY_CAPACITY,
     caller: ClaimCaller = _LOCAL_CALLER,
 ) -> OperationSteps[ClaimedMessages]:
-    """Claims up to `limit` messages. The batch ends at 32 MiB, but has at least one message if any
-    is ready.
+    """Claims up to `limit` messages. The batch ends at 32 MiB, but that size never excludes its
+    first message.
 
     - `attempt_id` identifies the request. A retry with the same id gets the same messages again.
     - `lease_ms` overrides the queue's lock duration.
@@ -196,8 +196,8 @@ class _ClaimBatch:
             )
             this_try = self._plan_later_try()
             if not (should_retry and this_try.limit):
-                # A worker without an idle handler may be unable to prefetch the next job. If it has
-                # tried again, a job was ready, so another receiver should be woken.
+                # A second try means that a message was ready. A worker without an idle handler may
+                # be unable to prefetch it, so another receiver should be woken.
                 is_busy_worker = bool(plan.prefetch_rule) and not plan.idle_handlers
                 claimed.has_more = is_busy_worker and try_number > 0
                 return

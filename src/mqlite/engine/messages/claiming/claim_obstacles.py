@@ -1,10 +1,13 @@
 """Handles a claim that came back empty.
 
-Usually the queue simply has no ready message. But there are two obstacles that can be removed:
+Usually the queue simply has no ready message. But there are obstacles that can be removed:
 
 - A job is on *standby*: it is not yet decided whether the job may run. For example, the queues A
   and B each have a job, and the two jobs share a limit of "one at a time". The decision is left
   until a receiver comes for one of them. A claim that meets such a job takes nothing.
+- A pause or a limit's override applies to a job at the front of the queue, which does not show that
+  yet.
+- A job has already used its slot for one start, and was released. It needs a new slot.
 - A follow-up is due, which can make messages ready.
 """
 
@@ -35,7 +38,7 @@ def remove_obstacles(
     """Removes any obstacle that it can, and returns whether the claim should try again.
 
     `claimant` describes the receiver. `may_commit` says that the caller runs no more SQL if the
-    result is False. The jobs that count starts, and lose their flag here, are added to
+    result is False. The jobs that count starts, and lose their `standby` flag here, are added to
     `counting_starts`.
     """
     check = bind(SELECT_OBSTACLES, queue_id=queue.id, now=now, limit=max_messages, due_by=now)

@@ -30,7 +30,8 @@ def find_last_deliveries(queue: Queue, claimed: ClaimedMessages) -> list[int]:
 def separate_last_deliveries(
     queue: Queue, claimed: ClaimedMessages, max_last_deliveries: int, now: int
 ) -> OperationSteps[None]:
-    """Keeps only the first last delivery, or all other messages if none is allowed."""
+    """If the receiver accepts a last delivery, keeps the first one and releases everything else,
+    even earlier messages. Otherwise it releases only the last deliveries."""
     if not (last := find_last_deliveries(queue, claimed)):
         return
     kept = {last[0]} if max_last_deliveries else {*range(len(claimed))} - {*last}

@@ -1,8 +1,8 @@
 """Decides how many messages a claim may take, and when it may commit, before it takes any.
 
-The moment of the commit decides what a claim costs. The statement that leases messages can *commit
-early*, together with itself. On PostgreSQL the whole claim is then one round trip. But the claim
-may run no SQL after an early commit, so it needs a transaction in four cases:
+A claim *commits early* if it lets the store send the leasing statement and the commit together. On
+PostgreSQL that saves the round trips for BEGIN and COMMIT, and on SQLite only a savepoint. But the
+claim may run no SQL after an early commit, so it needs a whole transaction in four cases:
 
 - It has an attempt id, and must record its batch.
 - It adds followers; see `followers.py`.
@@ -12,6 +12,9 @@ may run no SQL after an early commit, so it needs a transaction in four cases:
 
 The first three are known in advance, and `plan_claim` considers them. The fourth shows only after a
 try has taken nothing, so `ClaimPlan.plan_try` considers it for each try.
+
+An early commit is only a permission. Receive-and-delete never uses it for its deletes, and neither
+does `lease_one` if it must reserve memory afterwards.
 """
 
 from __future__ import annotations
@@ -48,13 +51,14 @@ class WorkerCapacity(msgspec.Struct, frozen=True):
     passes the number of its idle handlers."""
     last_alone: bool = False
     """Whether a last delivery must come without any other message, for a batch handler. In that
-    case, `max_last_deliveries` says only whether one is accepted at all."""
+    case, `max_last_deliveries` says only whether one is accepted at all. If the queue allows only
+    one delivery, `last_alone` turns both options off."""
     prefetch_tasks: Sequence[str] | None = None
     """If given, a batch exceeds the idle handlers only as far as all its jobs are first attempts of
     these tasks."""
     max_starts: int = 0
-    """The number of idle handlers, if it exceeds `max_last_deliveries`. It limits a batch with jobs
-    whose rate limit counts starts."""
+    """Limits a batch with jobs whose rate limit counts starts. It counts only if it is larger than
+    `max_last_deliveries`, which a worker may keep below the number of its idle handlers."""
 
 
 class TryPlan(msgspec.Struct, frozen=True):
@@ -71,7 +75,8 @@ class ClaimPlan(msgspec.Struct, frozen=True):
     limit: int
     """The most messages to take. It can be 0."""
     idle_handlers: int
-    """Equals the requested limit if the receiver has not said how many it can start."""
+    """How many messages the receiver can surely start: its `max_last_deliveries`. Without that
+    option, or with `last_alone`, it is the requested limit."""
     max_starts: int
     prefetch_rule: tuple[int, str] | tuple[()]
     """The extra parameters of `LEASE_AHEAD`, or () if the receiver has named no `prefetch_tasks`."""
@@ -105,14 +110,14 @@ def plan_claim(
 ) -> ClaimPlan:
     """`supports_combined_writes` is true on PostgreSQL, which alone has `LEASE_UNLESS_LAST`."""
     max_last_deliveries, last_alone = capacity.max_last_deliveries, capacity.last_alone
-    has_one_attempt = queue.config.max_delivery_count == 1
-    if last_alone and has_one_attempt:
+    delivers_only_once = queue.config.max_delivery_count == 1
+    if last_alone and delivers_only_once:
         # Every delivery is a last one, so a batch handler would never get two messages.
         max_last_deliveries, last_alone = None, False
     idle_handlers = limit if last_alone or max_last_deliveries is None else max_last_deliveries
 
     # Two kinds of queue never need to give back a last delivery, and so can commit early.
-    if has_one_attempt:  # Every delivery is a last one, so the claim just takes fewer messages.
+    if delivers_only_once:  # Every delivery is a last one, so the claim just takes fewer.
         limit, max_last_deliveries = min(limit, idle_handlers), None
     elif queue.config.max_delivery_count >= UNLIMITED_DELIVERIES:  # No delivery is a last one.
         max_last_deliveries = None

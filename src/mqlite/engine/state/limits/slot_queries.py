@@ -168,6 +168,10 @@ class WaitingJob(NamedTuple):
     """1 if a worker tried to claim the job but could not get it a slot, and otherwise 0. The job's
     next slot is then reserved; see `UnstartedJob.reserved_until_ms`."""
 
+    @property
+    def was_asked_for(self) -> bool:
+        return self.missed_claim == 1
+
 
 class UnstartedJob(NamedTuple):
     """A job that has a slot but has not started. The slot can still move to another job.

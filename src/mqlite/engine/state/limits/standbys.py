@@ -161,11 +161,11 @@ def _assign_weighted_keys(
 ) -> OperationSteps[None]:
     """Runs the weighted scheduler for each key whose slots this claim may change: a standby wants
     one, one has expired, or the claimant's strict order may favour another queue."""
-    claim = weighted_admission.Demand(queue.id, max_messages, (yield from _rank(queue, claimant)))
+    demand = weighted_admission.Demand(queue.id, max_messages, (yield from _rank(queue, claimant)))
     for key in keys.weighted:
         has_expired_slot = key.name in keys.names_with_expired
-        if keys.has_standby or has_expired_slot or (key.spans_queues and claim.ranks):
-            yield from weighted_admission.assign(key, claim=claim)
+        if keys.has_standby or has_expired_slot or (key.spans_queues and demand.ranks):
+            yield from weighted_admission.assign(key, demand=demand)
     skipping = [key.name for key in keys.weighted if key.skipped_seqs]
     yield from follow_ups.record_retry(follow_ups.ASSIGN_SLOTS, skipping)
 

@@ -1,7 +1,7 @@
 """Chooses the jobs that get the slots of a weighted key: one with a quota, or a cap for each share.
 
-Read `admission.py` first, which defines waiting jobs, holders and skipped jobs. A weighted key adds
-these terms:
+Read `admission.py` first, which defines waiting jobs, holders and skipped jobs. `standbys.py`
+defines standbys and reserved slots. A weighted key adds these terms:
 
 - The *quota* limits the sum of the jobs' *costs* in a period, such as tokens a minute.
 - The *cap* (`share_concurrency`) limits the slots of one share, such as a tenant.
@@ -12,9 +12,17 @@ these terms:
 1. If it does not fit, it may take the slots of unstarted holders, such as those of lower priority.
 2. If it fits then, it gets a slot.
 3. If its share is at its cap, it is passed over, and the other shares continue.
-4. Otherwise all jobs with later turns wait behind it, even those that would fit. So it *saves
-   room*: if 40 of a quota are left and it costs 90, the next job waits even if it costs only 10.
-   Without this rule, a stream of small jobs would starve a large one.
+4. If its bound is the quota, the concurrency or the rate, all jobs with later turns wait behind it,
+   even those that would fit. So it *saves room*. Without this rule, a stream of small jobs would
+   starve a large one.
+
+A job saves room only once its turn has come. Suppose that 40 of a quota are left, a job that costs
+90 arrives, and another share then enqueues jobs that cost 10. These have earlier turns than the
+large one, so four of them use the 40. Their share's turn grows by 10 with each. Once it has passed
+that of the large job, the small jobs wait until there has been room for 90.
+
+Jobs get slots when they are enqueued, if any are free. So a share that arrives later may find them
+all taken. `displace_for_arrivals` then gives it some of those whose jobs have not started.
 
 With several queues, jobs must not wait behind one that no worker would start. So a job saves room,
 or takes a slot that another queue leaves unused, only once a receiver has *asked for* it by trying
@@ -26,11 +34,10 @@ The plain scheduler in `admission.py` differs in these ways:
 - Its slots are interchangeable, so it only counts the free ones, and one job displaces one holder.
   Here a job displaces as many holders as it needs, or none.
 - Its shares take turns job by job (`shares.py`). Here they take turns by cost.
-- It gives a share its turn even if the share's queue has no worker, so the other queues wait until
-  that slot's reservation ends, after one second. That happens once. Here such a queue is passed
-  over once it has a standby, and the others wait only for a slot that it got before. But if every
-  queue has a standby and the key has no slot in use, none is passed over. So under a cap with one
-  slot and no period, the others wait at each turn of that share.
+- It gives a share its turn even if the share's queue has no worker. That slot is reserved for one
+  second, during which the other queues cannot use it. Here a queue is passed over while its standby
+  is unclaimed, unless the key would then have no slot in use. `docs/architecture.md` has a table
+  of the resulting delays.
 - It skips a locked job, and keeps its other changes. Here the changes depend on each other, so they
   are first tried in memory, as a *plan*. If one of its jobs is locked, a new plan skips that job.
 """
@@ -84,10 +91,10 @@ class _Plan:
     """Decides which jobs gain and lose slots, without moving any slot yet."""
 
     def __init__(
-        self, key: LimitKeyState, claim: Demand, holders: Sequence[WeightedHolder], page_size: int
+        self, key: LimitKeyState, demand: Demand, holders: Sequence[WeightedHolder], page_size: int
     ) -> None:
         self._key = key
-        self._claim = claim
+        self._demand = demand
         self._usage = Usage(key)
         self._holders = dict.fromkeys(each for each in holders if each.seq not in key.skipped_seqs)
         """The unstarted jobs that can still lose their slots, in the order in which they would."""
@@ -109,7 +116,7 @@ class _Plan:
         """Considers the waiting jobs of `queues` in turn. `top_priority` is the highest priority
         among the key's waiting jobs. Raises ReadAgain."""
         usage, turns = self._usage, self.turns
-        ranks = {queue: self._claim.rank(queue) for queue in queues}
+        ranks = {queue: self._demand.rank(queue) for queue in queues}
         yield from turns.read(ranks, self._find_contested_shares(queues, top_priority))
         while candidate := (yield from turns.peek()):
             if usage.find_bound(candidate):
@@ -160,10 +167,10 @@ class _Plan:
     def _is_asked_for(self, candidate: WeightedJob) -> bool:
         """Whether a receiver would probably start the job if it had a slot."""
         queue_id = candidate.job.queue_id
-        if self._claim.asks_for(queue_id):
-            return self._ready_counts[queue_id] < self._claim.max_messages
+        if self._demand.asks_for(queue_id):
+            return self._ready_counts[queue_id] < self._demand.max_messages
         # An earlier claim has come for the job in vain.
-        return candidate.job.missed_claim == 1 and queue_id not in self._busy_queues
+        return candidate.job.was_asked_for and queue_id not in self._busy_queues
 
     def _note_waiting(self, candidate: WeightedJob) -> bool:
         """Records a job that gets no slot, and returns whether a receiver has asked for it. If so,
@@ -182,22 +189,22 @@ class _Plan:
 
     def _find_revocable(self, candidate: WeightedJob) -> list[WeightedHolder]:
         """Returns the holders whose slots this job may take."""
-        job, claim, is_asked_for = candidate.job, self._claim, self._is_asked_for(candidate)
+        job, demand, is_asked_for = candidate.job, self._demand, self._is_asked_for(candidate)
 
         def is_revocable(holder: WeightedHolder) -> bool:
             if is_asked_for and holder.queue_id != job.queue_id:
-                if claim.rank(holder.queue_id) > claim.rank(job.queue_id):
+                if demand.rank(holder.queue_id) > demand.rank(job.queue_id):
                     return True  # The worker's strict order overrides a reservation.
                 if holder.reserved_until_ms <= self._key.now:
-                    return not claim.asks_for(holder.queue_id)
+                    return not demand.asks_for(holder.queue_id)
             # A claim must not take the slots from the jobs that its worker is about to start.
-            return holder.priority < job.priority and not claim.queue_id
+            return holder.priority < job.priority and not demand.queue_id
 
         return [*filter(is_revocable, self._holders)]
 
 
 def assign(
-    key: LimitKeyState, newly_due_seqs: Collection[int] = (), claim: Demand = _NO_DEMAND
+    key: LimitKeyState, newly_due_seqs: Collection[int] = (), demand: Demand = _NO_DEMAND
 ) -> OperationSteps[None]:
     """Gives the slots of a locked key to the jobs that should have them.
 
@@ -209,12 +216,12 @@ def assign(
     may_revoke = _may_revoke_slots(key, first)
     if not may_revoke and key.free_slot_count(first) <= 0:
         return
-    queues = yield from _prepare_queues(key, first, claim)
+    queues = yield from _prepare_queues(key, first, demand)
     holders = (yield from costs.read_holders(key)) if may_revoke else []
-    plan = yield from _make_and_lock_plan(key, claim, holders, queues, first.priority)
-    yield from _carry_out(key, plan, claim, newly_due_seqs)
+    plan = yield from _make_and_lock_plan(key, demand, holders, queues, first.priority)
+    yield from _carry_out(key, plan, demand, newly_due_seqs)
     if key.spans_queues:
-        yield from _await_receivers(key, plan, claim)
+        yield from _await_receivers(key, plan, demand)
 
 
 def _may_revoke_slots(key: LimitKeyState, first: WaitingJob) -> bool:
@@ -224,7 +231,7 @@ def _may_revoke_slots(key: LimitKeyState, first: WaitingJob) -> bool:
 
 
 def _prepare_queues(
-    key: LimitKeyState, first: WaitingJob, claim: Demand
+    key: LimitKeyState, first: WaitingJob, demand: Demand
 ) -> OperationSteps[set[int]]:
     """Returns the queues whose waiting jobs take part. Also makes sure that each queue's first job
     has an entry among the shares, without which `Turns` might not find the queue's jobs."""
@@ -232,7 +239,7 @@ def _prepare_queues(
     if key.spans_queues:
         firsts = yield from _read_first_job_of_each_queue(key)
         # A waiting job whose message is active is a standby that no claim has met yet.
-        seqs = json.dumps([job.seq for job in firsts if not claim.asks_for(job.queue_id)])
+        seqs = json.dumps([job.seq for job in firsts if not demand.asks_for(job.queue_id)])
         passed_over = {*(yield from fetch(int, SELECT_QUEUES_OF_ACTIVE, seqs))}
         # Listings and the doctor rely on a key with waiting jobs having a slot.
         if len(passed_over) == len(firsts) and not (key.occupied_slots or key.slots_in_rate_period):
@@ -247,7 +254,7 @@ def _read_first_job_of_each_queue(key: LimitKeyState) -> OperationSteps[list[Wai
 
 def _make_and_lock_plan(
     key: LimitKeyState,
-    claim: Demand,
+    demand: Demand,
     holders: Sequence[WeightedHolder],
     queues: Collection[int],
     top_priority: int,
@@ -255,7 +262,7 @@ def _make_and_lock_plan(
     """Makes plans until one has read enough lines, and all its messages can be locked."""
     page_size = _FIRST_PAGE_SIZE
     while True:
-        plan = _Plan(key, claim, holders, page_size)
+        plan = _Plan(key, demand, holders, page_size)
         try:
             yield from plan.make(queues, top_priority)
         except ReadAgain:
@@ -266,12 +273,12 @@ def _make_and_lock_plan(
 
 
 def _carry_out(
-    key: LimitKeyState, plan: _Plan, claim: Demand, newly_due_seqs: Collection[int]
+    key: LimitKeyState, plan: _Plan, demand: Demand, newly_due_seqs: Collection[int]
 ) -> OperationSteps[None]:
     """Stores the plan's turns and slots. A share whose job has lost its slot goes to the front."""
     yield from plan.turns.save()
     # The jobs that the claim asks for keep their positions too, so that it finds them.
-    asked_for = (each.job.seq for each in plan.admitted if claim.asks_for(each.job.queue_id))
+    asked_for = (each.job.seq for each in plan.admitted if demand.asks_for(each.job.queue_id))
     yield from _move_slots(key, plan.admitted, plan.revoked, {*newly_due_seqs, *asked_for})
     if plan.revoked:
         yield from shares.give_turns_back([key.name], [each.seq for each in plan.revoked])
@@ -318,33 +325,33 @@ def _reservation_ms(candidate: WeightedJob) -> int:
     a job that a receiver has asked for keeps it as long as the quota needs to provide its cost: 30
     seconds for half of a minute's quota.
     """
-    if candidate.job.missed_claim != 1:
+    if not candidate.job.was_asked_for:
         return SLOT_RESERVATION_MS if candidate.share else 0
     saved_ms = candidate.per_ms * candidate.cost // candidate.quota if candidate.quota else 0
     return min(max(saved_ms, SLOT_RESERVATION_MS), _MAX_RESERVATION_MS)
 
 
-def _await_receivers(key: LimitKeyState, plan: _Plan, claim: Demand) -> OperationSteps[None]:
+def _await_receivers(key: LimitKeyState, plan: _Plan, demand: Demand) -> OperationSteps[None]:
     """Makes sure that each waiting queue is considered again: at a claim, or by a follow-up."""
     # Later plans must know that a receiver has asked for these jobs.
-    if seqs := [each.job.seq for each in plan.still_wanted if each.job.missed_claim != 1]:
+    if seqs := [each.job.seq for each in plan.still_wanted if not each.job.was_asked_for]:
         yield from slot_changes.mark_asked_for(key, seqs)
 
     # The claimed queue gets no standby yet, because this very claim would meet it.
     queues = (plan.standby_queues | {each.queue_id for each in plan.revoked}) - {plan.saving_queue}
     firsts = yield from _read_first_job_of_each_queue(key)
-    standbys = [(key, job) for job in firsts if job.queue_id in queues - {claim.queue_id}]
+    standbys = [(key, job) for job in firsts if job.queue_id in queues - {demand.queue_id}]
     yield from slot_changes.activate_messages(standbys, (), as_standbys=True)
 
     holders = yield from costs.read_holders(key)
-    yield from _flag_competing_holders(holders, {job.queue_id for job in firsts}, claim)
-    due_at_ms = _next_assignment_at(key.now, plan, holders, owes_standby=claim.queue_id in queues)
+    yield from _flag_competing_holders(holders, {job.queue_id for job in firsts}, demand)
+    due_at_ms = _next_assignment_at(key.now, plan, holders, owes_standby=demand.queue_id in queues)
     if due_at_ms is not None:
         yield from follow_ups.record(follow_ups.ASSIGN_SLOTS, [key.name], due_at_ms=due_at_ms)
 
 
 def _flag_competing_holders(
-    holders: Sequence[WeightedHolder], waiting_queues: set[int], claim: Demand
+    holders: Sequence[WeightedHolder], waiting_queues: set[int], demand: Demand
 ) -> OperationSteps[None]:
     """Sets the `standby` flag of the holders whose slots a job in another queue waits for. The flag
     lets a worker with a strict order notice a job in a queue that it prefers."""
@@ -352,7 +359,7 @@ def _flag_competing_holders(
         each.seq
         for each in holders
         if waiting_queues - {each.queue_id}
-        and not (each.has_standby_flag or claim.asks_for(each.queue_id))
+        and not (each.has_standby_flag or demand.asks_for(each.queue_id))
     ]:
         yield from slot_changes.set_standby_flag_if_active(seqs)
 

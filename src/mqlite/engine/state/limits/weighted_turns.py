@@ -5,7 +5,8 @@ the older job goes first. Each priority has a *clock*, which counts cost, not ti
 highest turn served so far. When a share arrives or is served, its turn becomes the clock plus the
 cost of its next job. So a share neither saves up turns while it is idle, nor owes any afterwards.
 
-Suppose that share A enqueues jobs that cost 20, and share B then enqueues jobs that cost 30:
+Suppose that one `enqueue_batch` adds jobs of share A that cost 20, and then jobs of share B that
+cost 30. Both shares are then waiting before the first slot is given:
 
     Gets a slot    Clock    A's turn    B's turn
     (none yet)         0          20          30
@@ -22,9 +23,10 @@ It is the order in which jobs get slots. Jobs that hold slots together may start
 The clock also advances by the quota that goes unused. Otherwise a stream of tiny jobs could keep a
 large one waiting for hours, although the quota has room for it.
 
-A *line* is a share's waiting jobs in one queue and priority, oldest first. The type `Share`
-identifies a line. All lines of one share and priority have the same turn. A key can have thousands
-of lines, so `Turns` reads only a *page* of each queue: the few lines that are served first.
+In this module a *line* is no FIFO group, but a share's waiting jobs in one queue and priority,
+oldest first. The type `Share` identifies a line. All lines of one share and priority have the same
+turn. A key can have thousands of lines, so `Turns` reads only a *page* of each queue: the few lines
+that are served first.
 """
 
 from __future__ import annotations
