@@ -130,8 +130,11 @@ def dispatch(
     if type(request) is sending.Send:  # Checked first, for speed.
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
-        enqueued: T = store.run(_build_enqueue(request, database.max_message_bytes))
-        return enqueued  # Jobs need no preparation.
+        check = _property_check(request) if request.inherited_properties else None
+        enqueue = job_enqueueing.enqueue(
+            request.jobs, database.max_message_bytes, request.call_id, check
+        )
+        return store.run(enqueue)  # type: ignore[return-value]  # Jobs need no preparation.
     if isinstance(request, receiving.Receive):
         return database.claimer.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):  # A long poll for something else, such as a job's result.
@@ -197,7 +200,11 @@ async def dispatch_async(
     elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
     elif type(request) is jobs.Enqueue:
-        return await store.run_async(_build_enqueue(request, database.max_message_bytes))
+        check = _property_check(request) if request.inherited_properties else None
+        enqueue = job_enqueueing.enqueue(
+            request.jobs, database.max_message_bytes, request.call_id, check
+        )
+        return await store.run_async(enqueue)
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.long_polls)
     else:
@@ -258,7 +265,11 @@ def operation_for_transaction(
         routes = sender.compute_routes(request, target)
         return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
-        return _build_enqueue(request, sender.max_message_bytes)
+        check = _property_check(request) if request.inherited_properties else None
+        enqueue: Operation[Any] = job_enqueueing.enqueue(
+            request.jobs, sender.max_message_bytes, request.call_id, check
+        )
+        return enqueue
     if isinstance(request, values.SetValue | values.AppendItem):
         return write_value(request, sender.max_message_bytes)
     if isinstance(request, values.GetValues):
@@ -274,7 +285,5 @@ def operation_for_transaction(
     return builders[type(request)](request)
 
 
-def _build_enqueue(request: jobs.Enqueue, max_bytes: int) -> Operation[Any]:
-    inherited = request.inherited_properties
-    check = PropertyCheck(inherited, log_shared_job) if inherited else None
-    return job_enqueueing.enqueue(request.jobs, max_bytes, request.call_id, check)
+def _property_check(request: jobs.Enqueue) -> PropertyCheck:
+    return PropertyCheck(request.inherited_properties, log_shared_job)
