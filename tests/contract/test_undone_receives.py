@@ -189,7 +189,8 @@ def test_a_claim_without_response_budget_claims_nothing(world: World) -> None:
     mq = world.mq
     mq.create_queue("q")
     mq.send_batch("q", [b"a", b"bc"])
+    caller = engine.ClaimCaller(reserve_memory=full)
     for mode in ("peek_lock", "receive_and_delete"):
         with pytest.raises(Canceled):
-            world.core.store.run(engine.claim("q", 2, mode=mode, reserve_memory=full))  # type: ignore[arg-type]
+            world.core.store.run(engine.claim("q", 2, mode=mode, caller=caller))  # type: ignore[arg-type]
     assert counts(mq, "q") == {"active": 2}
