@@ -17,6 +17,7 @@ RECIPES = [block for block in pages.shell("docs/operations.md") if "mqlite resto
 PLATFORMS = ["plain", "systemd", "docker", "kubernetes", "fly"]
 LOCAL_FORMS = {
     r"(systemctl|docker (stop|start)|kubectl -n mqlite (scale|wait|apply|delete)) .*": ":",
+    r"(DIR=.*)": r"\1-$$",  # Unlike an operator, the test can run it twice within a second.
     r"docker run .* mqlite (restore .*)": r"mqlite \1",
     r"kubectl -n mqlite cp (\S+) mqlite-restore:(\S+)": r"cp \1 \2",
     r"kubectl -n mqlite exec mqlite-restore -- (.*)": r"\1",
@@ -44,7 +45,7 @@ def local_form(line):
     return line
 
 
-def run(script, folder):
+def run(script, folder, warnings=""):
     environment = {
         "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         "MQLITE_ENDPOINT": "http://127.0.0.1:1",  # An operator's shell often has one.
@@ -52,7 +53,8 @@ def run(script, folder):
     done = subprocess.run(
         ["/bin/sh", "-e", "-c", script], cwd=folder, env=environment, capture_output=True, text=True
     )
-    assert (done.returncode, done.stderr) == (0, "")
+    assert done.returncode == 0, done.stderr
+    assert re.fullmatch(warnings, done.stderr), done.stderr
     return done.stdout
 
 
@@ -70,11 +72,14 @@ def test_a_recipe_twice_in_a_row_keeps_every_state(recipe, tmp_path):
         mq.create_queue("q")
         mq.send("q", "in the snapshot")
     run("mqlite backup --db volume/mq.db mq-1.db", tmp_path)
+    # Fly's recipe restores into a new directory.
+    warnings = "warning: there was no database at .*\n" if "fly " in str(recipe) else ""
 
     for text in ("before the first restore", "before the second"):
         with mqlite.open(database) as mq:
             mq.send("q", text)
-        database = Path(re.match(r"ok: restored (\S+) from", run(script, tmp_path))[1])
+        output = run(script, tmp_path, warnings)
+        database = Path(re.match(r"ok: restored (\S+) from", output)[1])
         assert texts(database) == ["in the snapshot"]
 
     others = [path for path in tmp_path.rglob("mq.db") if path != database.resolve()]
