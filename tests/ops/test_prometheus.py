@@ -20,7 +20,7 @@ from mqlite.broker.serve import serving
 from mqlite.requests.activity import Heartbeat
 from mqlite.types.activity import WorkerReport
 from ops.test_observability import alerts, dashboard
-from support import postgres
+from support import configured, postgres
 from support.external import libraries, program
 from support.patience import eventually
 
@@ -125,11 +125,12 @@ def test_each_fault_fires_its_own_alert_and_the_panels_show_direct_work(tmp_path
 @pytest.mark.slow
 def test_an_outage_is_not_a_deleted_database():
     with psycopg.connect(postgres.server(), autocommit=True) as admin:
-        admin.execute("CREATE DATABASE outage")
-        with mqlite.open(f"{postgres.server()}&dbname=outage") as mq:
-            admin.execute("ALTER DATABASE outage ALLOW_CONNECTIONS false")
+        url = configured.database()
+        name = url.rpartition("dbname=")[2]
+        with mqlite.open(url) as mq:
+            admin.execute(f"ALTER DATABASE {name} ALLOW_CONNECTIONS false")
             sessions = (
-                "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'outage'"
+                f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = '{name}'"
             )
             eventually(lambda: not admin.execute(sessions).fetchall())
             runtime = mq.observe().runtime
