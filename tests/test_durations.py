@@ -18,7 +18,7 @@ CONTEXTS = {
     "default": decimal.Context(),
     "short": decimal.Context(prec=2, rounding=decimal.ROUND_UP),
     "narrow": decimal.Context(Emax=2, Emin=-2),
-    "trapping": decimal.Context(prec=1, traps=[*decimal.Context().traps]),
+    "trapping": decimal.Context(prec=1, traps=[*decimal.DefaultContext.traps]),
 }
 
 
