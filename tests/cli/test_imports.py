@@ -48,7 +48,10 @@ print(*sys.modules)
 """
     child = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
     assert child.returncode == 0, child.stderr
-    unneeded = "asyncio calendar email http.client ssl subprocess zoneinfo"
+    unneeded = (
+        "asyncio calendar email http.client ssl subprocess zoneinfo"
+        " mqlite.engine.jobs.unique_jobs mqlite.engine.state.limits.standbys"
+    )
     assert set(unneeded.split()) & set(child.stdout.split()) == set()
 
 

@@ -20,8 +20,7 @@ from mqlite.embedded.request_tables import build_plan, operation_builders, write
 from mqlite.embedded.sending import SendOperationBuilder, SendOrPublish, target_name
 from mqlite.embedded.shared_jobs import log_shared_job
 from mqlite.embedded.watches import watch, watch_async
-from mqlite.engine.jobs import job_enqueueing
-from mqlite.engine.jobs.unique_jobs import PropertyCheck
+from mqlite.engine.jobs import job_enqueueing, unique_jobs
 from mqlite.engine.messages import deferred_receives, receive
 from mqlite.engine.state import stored_values
 from mqlite.engine.steps import Operation
@@ -285,5 +284,5 @@ def operation_for_transaction(
     return builders[type(request)](request)
 
 
-def _property_check(request: jobs.Enqueue) -> PropertyCheck:
-    return PropertyCheck(request.inherited_properties, log_shared_job)
+def _property_check(request: jobs.Enqueue) -> unique_jobs.PropertyCheck:
+    return unique_jobs.PropertyCheck(request.inherited_properties, log_shared_job)

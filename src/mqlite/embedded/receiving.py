@@ -22,9 +22,9 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.messages import batching, receive, undo_claims
-from mqlite.engine.messages.claiming.plan import WorkerCapacity
+from mqlite.engine.messages.claiming import plan
 from mqlite.engine.sizes import size_of
-from mqlite.engine.state.limits.standbys import Claimant
+from mqlite.engine.state.limits import standbys
 from mqlite.engine.steps import Operation
 from mqlite.requests.receiving import RECEIVE_AND_DELETE, Receive, WorkerReceive
 from mqlite.runtime.interrupts import CLEANUP_TIMEOUT_S, run_in_new_thread, try_acquire
@@ -229,8 +229,8 @@ class MessageClaimer:
             mode="receive_and_delete" if deletes else "peek_lock",
             attempt_id=request.receive_attempt_id,
             per_group=request.max_per_group,
-            claimant=Claimant(request.worker, request.served_queues, request.strict_order),
-            capacity=WorkerCapacity(
+            claimant=standbys.Claimant(request.worker, request.served_queues, request.strict_order),
+            capacity=plan.WorkerCapacity(
                 max_last_deliveries=max_last_deliveries,
                 last_alone=request.last_alone,
                 prefetch_tasks=request.prefetch_tasks,

@@ -22,4 +22,5 @@ if not TYPE_CHECKING:
         "job_tracking",
         "job_updates",
         "parking",
+        "unique_jobs",
     )

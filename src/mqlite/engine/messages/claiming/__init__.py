@@ -8,4 +8,5 @@ if not TYPE_CHECKING:
     __getattr__ = defer_submodules(
         __name__,
         "followers",
+        "plan",
     )
