@@ -13,6 +13,8 @@ from typing import Any
 
 from psycopg.conninfo import conninfo_attempts
 
+from mqlite.errors import InvalidArgument
+
 Address = tuple[str, str]
 """A server's IP address or socket directory, and its port."""
 
@@ -49,8 +51,16 @@ class HostHistory:
 
     def in_order(self, parameters: dict[str, Any]) -> dict[str, Any]:
         """Returns libpq's parameters with the last working server first, and those that have gone
-        silent last. A host name can stand for several servers, so this resolves the names."""
-        by_address = {_address_of(each): each for each in conninfo_attempts(parameters)}
+        silent last. A host name can stand for several servers, so this resolves the names.
+        Raises InvalidArgument for a malformed name, such as `a..b`."""
+        try:
+            attempts = conninfo_attempts(parameters)
+        except UnicodeError:  # Python encodes a name before it looks the name up.
+            raise InvalidArgument(
+                "the database's host name is not valid: each part between its dots needs 1 to 63"
+                " characters that a host name allows"
+            ) from None
+        by_address = {_address_of(each): each for each in attempts}
         addresses = sorted(
             by_address, key=lambda each: (each != self._last_working, self.went_silent_at(each))
         )

@@ -96,8 +96,6 @@ def parse_location(url: str) -> PostgresLocation:
         raise InvalidArgument(
             "the database URL is not valid: in a name or password, / is written %2F and @ %40"
         )
-    if not parameters.get("hostaddr"):  # Otherwise the names are not looked up.
-        _check_host_names(str(parameters.get("host", "")))
     schema = own_options.get("schema", "public")
     check_schema_name(schema)
     pool_size = own_options.get("connections", str(DEFAULT_POOL_SIZE))
@@ -106,20 +104,6 @@ def parse_location(url: str) -> PostgresLocation:
     return PostgresLocation(
         parameters, schema, int(pool_size), is_schema_named="schema" in own_options
     )
-
-
-def _check_host_names(hosts: str) -> None:
-    """Raises InvalidArgument for a name such as `a..b`, which Python refuses to look up."""
-    for host in hosts.split(","):
-        if host.startswith(("/", "@")) or host[1:2] == ":":  # These name a Unix socket.
-            continue
-        try:
-            host.encode("idna")
-        except UnicodeError:
-            raise InvalidArgument(
-                "the database's host name is not valid: each part between its dots needs 1 to 63"
-                " characters that a host name allows"
-            ) from None
 
 
 def _split_query(query: str) -> tuple[dict[str, str], str]:
