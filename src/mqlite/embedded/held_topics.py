@@ -61,8 +61,8 @@ class HeldTopics:
         """False once `finish` writes the last requests. The publisher then retries a held batch,
         instead of returning it to be set aside."""
         self.has_timed_out = False
-        """Whether closing has waited for a held key in vain. Further held requests are then dropped
-        after their first try."""
+        """Whether a wait for a held key has timed out during closing. Further held requests are
+        then dropped after their first try."""
         self.dropped_messages = 0
         """How many messages closing has dropped because a transaction holds their key."""
 

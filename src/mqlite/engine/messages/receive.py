@@ -204,8 +204,8 @@ class _ClaimBatch:
         claimed.has_more = True  # The tries are used up, but ready messages might remain.
 
     def _create_token(self) -> OperationSteps[str]:
-        """Returns the lock token from which each message's own is derived. Also tells the store how
-        to release those leases, in case it loses its connection during the claim."""
+        """Returns the lock token from which each message's token is derived. Also registers the
+        release of those leases, which the store runs if it loses its connection during the claim."""
         # If the receiver is in this process, the lock token identifies the process. Maintenance can
         # then reclaim the receiver's leases when the process ends.
         process_mark = None if self._caller.is_remote else (yield GET_PROCESS_MARK)

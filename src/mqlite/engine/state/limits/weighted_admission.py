@@ -169,7 +169,7 @@ class _Plan:
         queue_id = candidate.job.queue_id
         if self._demand.asks_for(queue_id):
             return self._ready_counts[queue_id] < self._demand.max_messages
-        # An earlier claim has come for the job in vain.
+        # An earlier claim has tried to take the job, but found no slot for it.
         return candidate.job.was_asked_for and queue_id not in self._busy_queues
 
     def _note_waiting(self, candidate: WeightedJob) -> bool:

@@ -128,8 +128,8 @@ class ReadAgain(Exception):
 class Turns:
     """Hands out a key's waiting jobs in turn.
 
-    Call `read` first. Then call `peek` for each job, and answer with `serve`, with `skip_line`, or
-    by adding the job's queue to `closed_queues`. Only `save` stores the new turns and clocks.
+    Call `read` first. Then call `peek` for each job. After each `peek`, call `serve` or `skip_line`,
+    or add the job's queue to `closed_queues`. Only `save` stores the new turns and clocks.
     """
 
     def __init__(self, key: LimitKeyState, usage: Usage, page_size: int) -> None:
