@@ -108,6 +108,7 @@ if TYPE_CHECKING:
         TaskStats as TaskStats,
         WorkerInfo as WorkerInfo,
     )
+    from .types.broadcasts import Broadcast as Broadcast
     from .types.controls import (
         LimitInfo as LimitInfo,
         PausedProperty as PausedProperty,
@@ -175,6 +176,7 @@ else:
             TransactionConflict TransactionNotWritable Unauthenticated Unavailable Unsupported
             VersionConflict WorkerCrashed WrongProcess
         """,
+        "types.broadcasts": "Broadcast",
         "types.job_events": "JobEvent",
         "types.job_steps": "JobStep",
         "types.controls": "LimitInfo PausedProperty PausedTask",

@@ -10,7 +10,7 @@ would cause a circular import, because `mqlite.receiver` imports this module.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator, Iterator
 from functools import cached_property, partial
 from types import TracebackType
 from typing import (
@@ -29,6 +29,7 @@ from mqlite.clock import Clock
 from mqlite.errors import NotFound
 from mqlite.requests import (
     activity,
+    broadcasts,
     bulk,
     controls,
     deadletters,
@@ -58,6 +59,7 @@ from mqlite.requests.base import (
     run_requests,
     run_requests_async,
 )
+from mqlite.types.broadcasts import Broadcast
 from mqlite.types.job_events import JobEvent
 from mqlite.types.messages import Received
 from mqlite.types.times import Duration
@@ -314,6 +316,24 @@ class BaseMQ(TransactionOperations, BaseHandle):
     history = make_sync_method(reports.history)
     list_stats = make_sync_method(reports.list_stats)
 
+    broadcast = make_sync_method(broadcasts.broadcast)
+
+    def follow(
+        self, *channels: str, after: str | None = None, heartbeat: Duration | None = None
+    ) -> Generator[Broadcast, None, None]:
+        """Iterate over the broadcasts of up to 100 channels, once each and in order.
+
+        The first item is a "reset", unless the loop can continue from the position `after`. A
+        "reset" also comes whenever values may be missing. With `heartbeat`, an item of that kind
+        follows each such period of silence, once a read has shown that nothing is waiting.
+
+        The loop waits through outages. Raises InvalidArgument. The iterator raises Closed, and a
+        broker's refusal, such as PermissionDenied or Unsupported.
+        """
+        from mqlite.api.following import BroadcastIterator  # Most programs never follow.
+
+        return BroadcastIterator(self, channels, after, heartbeat)
+
     def job_events(
         self, job: jobs.JobRef, *, after: int | str | None = None, timeout: Duration | None = None
     ) -> Iterator[JobEvent]:
@@ -462,6 +482,24 @@ class AsyncBaseMQ(AsyncTransactionOperations, BaseHandle):
     observe = make_async_method(reports.observe)
     history = make_async_method(reports.history)
     list_stats = make_async_method(reports.list_stats)
+
+    broadcast = make_async_method(broadcasts.broadcast)
+
+    def follow(
+        self, *channels: str, after: str | None = None, heartbeat: Duration | None = None
+    ) -> AsyncGenerator[Broadcast, None]:
+        """Iterate over the broadcasts of up to 100 channels, once each and in order.
+
+        The first item is a "reset", unless the loop can continue from the position `after`. A
+        "reset" also comes whenever values may be missing. With `heartbeat`, an item of that kind
+        follows each such period of silence, once a read has shown that nothing is waiting.
+
+        The loop waits through outages. Raises InvalidArgument. The iterator raises Closed, and a
+        broker's refusal, such as PermissionDenied or Unsupported.
+        """
+        from mqlite.api.following import AsyncBroadcastIterator  # Most programs never follow.
+
+        return AsyncBroadcastIterator(self, channels, after, heartbeat)
 
     def job_events(
         self, job: jobs.JobRef, *, after: int | str | None = None, timeout: Duration | None = None

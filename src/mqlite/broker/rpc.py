@@ -37,6 +37,7 @@ from mqlite.engine.messages.send import SequenceNumbers
 from mqlite.errors import Closed, DedupConflict, MqliteError, PermissionDenied
 from mqlite.requests.activity import Heartbeat
 from mqlite.requests.base import Request, WatchRequest
+from mqlite.requests.broadcasts import ReadBroadcasts
 from mqlite.requests.bulk import BulkStep
 from mqlite.requests.controls import PauseProperty, PauseTask, ResumeProperty, ResumeTask
 from mqlite.requests.jobs import Enqueue
@@ -120,7 +121,8 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             return await _run_receive(call, request)
         case WatchRequest():  # A read that can wait for its result to change.
             watch_result = await _poll(call, request)
-            call.log_success_at_debug = not watch_result
+            # Every broadcast ends a read of each following process, which would flood the log.
+            call.log_success_at_debug = not watch_result or type(request) is ReadBroadcasts
             if isinstance(watch_result, Job):
                 _hide_arguments_unless_permitted(watch_result, call)
             return rpc.build_response(watch_result)

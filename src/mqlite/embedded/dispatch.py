@@ -26,6 +26,7 @@ from mqlite.engine.state import stored_values
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument
 from mqlite.requests import (
+    broadcasts,
     jobs,
     publishing,
     queues,
@@ -47,6 +48,7 @@ _SKIP_MAINTENANCE: Final = frozenset(
     (
         sending.Send,
         publishing.Publish,
+        broadcasts.SendBroadcast,
         queues.CreateQueue,
         values.SetValue,
         values.AppendItem,

@@ -1,4 +1,4 @@
-"""Plans for the queue and topic requests that are not just a single transaction.
+"""Plans for the queue, topic and broadcast requests that are not just a single transaction.
 
 `request_tables.py` chooses the plan for a request.
 """
@@ -18,9 +18,11 @@ from mqlite.engine.admin import (
 from mqlite.engine.messages import deadletters as engine_deadletters, send
 from mqlite.engine.messages.views import browse
 from mqlite.engine.schedules import schedules as engine_schedules
+from mqlite.engine.state import broadcasts as engine_broadcasts
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
 from mqlite.errors import InvalidArgument
 from mqlite.requests import (
+    broadcasts,
     deadletters,
     receiving,
     schedules,
@@ -32,6 +34,13 @@ from mqlite.types.limits import DEFAULT_PEEK_MESSAGES, MAX_PEEK_MESSAGES, Reserv
 from mqlite.types.messages import MESSAGE_STATES, PeekedMessages
 from mqlite.types.queues import FilterTest, ReplayResult
 from mqlite.types.schedules import DEFAULT_NEXT_RUNS, MAX_NEXT_RUNS
+
+
+def broadcast(database: OpenDatabase, request: broadcasts.SendBroadcast) -> TransactionPlan[None]:
+    # An HTTP client may send no stamp, or JSON that Python cannot decode, such as 1e999. Such a
+    # value would fail in every follower.
+    data = bytes(broadcasts.encode_value(request.value))
+    return engine_broadcasts.send(request.channel, data, request.stamp or broadcasts.new_stamp())
 
 
 def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[str | None]:

@@ -58,6 +58,7 @@ from mqlite.engine.state import delayed, failure_history, stored_values
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
 from mqlite.requests import (
     activity,
+    broadcasts,
     bulk,
     controls,
     deadletters,
@@ -300,6 +301,7 @@ database, for example to read its size limit."""
 
 _PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
     CheckName: lambda database, r: name_hints.get_hint(r.kind, r.name, r.value),
+    broadcasts.SendBroadcast: plans.broadcast,
     topics.Subscribe: plans.subscribe,
     topics.DeclareSubscription: plans.declare_subscription,
     topics.CheckSubscription: plans.check_subscription,

@@ -12,15 +12,16 @@ from typing import Any, Final
 
 from mqlite.embedded.long_poll_stopper import LongPollStopper
 from mqlite.engine.activity import job_inspection
-from mqlite.engine.effects import WakeWaiters
+from mqlite.engine.effects import NEW_BROADCAST, WakeWaiters
 from mqlite.engine.jobs import job_events, job_tracking
 from mqlite.engine.messages.views import readiness
-from mqlite.engine.state import stored_values
+from mqlite.engine.state import broadcasts, stored_values
 from mqlite.engine.state.jobs import job_ending
 from mqlite.engine.steps import Operation
 from mqlite.errors import Closed
 from mqlite.requests.activity import GetStack
 from mqlite.requests.base import WatchRequest
+from mqlite.requests.broadcasts import ReadBroadcasts
 from mqlite.requests.events import ReadEvents
 from mqlite.requests.jobs import CanceledJobs, GetJob
 from mqlite.requests.receiving import Readiness, WaitForMessages
@@ -28,6 +29,7 @@ from mqlite.requests.values import GetValues
 from mqlite.runtime.interrupts import run_in_new_thread
 from mqlite.stores.store import Store
 from mqlite.stores.waiters import TaskWaiter, ThreadWaiter, Unchanged
+from mqlite.types.broadcasts import BroadcastPage
 from mqlite.types.job_events import EventPage
 from mqlite.types.jobs import Job
 from mqlite.types.limits import MAX_WAIT_MS
@@ -85,6 +87,17 @@ class _EventCondition(_Condition):
 
     def to_response(self, result: job_events.EventRead) -> EventPage:
         return result.page
+
+
+class _BroadcastCondition(_Condition):
+    def __init__(self, request: ReadBroadcasts) -> None:
+        super().__init__(broadcasts.read(request.after, request.channels), wake_on=[NEW_BROADCAST])
+        self._channels = request.channels
+
+    def check_result(self, page: BroadcastPage, /) -> bool:
+        # The next query need not pass the other channels' values again.
+        self.query = broadcasts.read(page.position, self._channels)
+        return bool(page.events or page.has_more or page.reset)
 
 
 class _CancelCondition(_Condition):
@@ -159,6 +172,8 @@ def _condition_of(request: WatchRequest[Any]) -> _Condition:
         )
     if isinstance(request, ReadEvents):
         return _EventCondition(request)
+    if isinstance(request, ReadBroadcasts):
+        return _BroadcastCondition(request)
     if isinstance(request, GetStack):
         return _Condition(
             query=job_inspection.read_stack(request.id, request.after),

@@ -108,6 +108,10 @@ class WakeWaiters(_Effect, frozen=True, tag="Signal"):
         return cls(cls.FIRST_CHANNEL + name_hash)
 
 
+NEW_BROADCAST: Final = WakeWaiters.for_name("broadcasts")
+"""Wakes the readers of broadcasts, whatever their channels."""
+
+
 class CatalogChanged(_Effect, frozen=True, tag="Changed"):
     """Announces that the queue or topic of this name was created, changed or deleted.
 

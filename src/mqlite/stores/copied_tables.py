@@ -15,9 +15,15 @@ from typing import Final, NamedTuple
 from mqlite.engine.migrations import load_migrations
 from mqlite.engine.steps import Row
 
-_TRANSIENT_TABLES: Final = ("mqlite_effects", "mqlite_locks", "mqlite_cleanups")
+_TRANSIENT_TABLES: Final = (
+    "mqlite_effects",
+    "mqlite_locks",
+    "mqlite_cleanups",
+    "mqlite_broadcasts",
+)
 """Tables that the migrations create, but that must not be copied. They hold pending notifications,
-locks and the times of cleanups, which matter only to the processes that use the source database."""
+locks, the times of cleanups and the last minutes of broadcasts. These matter only to the processes
+that use the source database."""
 BOOKKEEPING_TABLES: Final = (
     *_TRANSIENT_TABLES,
     "mqlite_ledger",

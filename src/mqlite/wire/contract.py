@@ -17,6 +17,7 @@ from mqlite.errors import MqliteError, NotFound, QueueChanged
 from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import (
     activity,
+    broadcasts,
     bulk,
     controls,
     deadletters,
@@ -45,6 +46,7 @@ from mqlite.types.activity import (
     TaskStats,
     WorkerInfo,
 )
+from mqlite.types.broadcasts import BroadcastPage
 from mqlite.types.controls import LimitInfo, PausedProperty, PausedTask
 from mqlite.types.job_events import EventPage
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
@@ -381,6 +383,9 @@ RPCS: Final = (
     _admin_rpc(reruns.PreviewRerun, RerunPlan, READ),
     _admin_rpc(reruns.GetRerunCalls, RerunCalls, READ),
     _admin_rpc(reruns.ListRerunSteps, RerunSteps, READ),
+    # Our clients give every broadcast a stamp, so a retry cannot store it twice.
+    _queue_rpc(broadcasts.SendBroadcast, responses.Done, REPEATABLE, permission="send"),
+    _queue_rpc(broadcasts.ReadBroadcasts, BroadcastPage, READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
     _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
     _key_rpc(keys.ListKeys, KeyPage, READ),

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from mqlite.engine.effects import WorkDue
-from mqlite.engine.state import fifo, follow_ups, removal, superseded
+from mqlite.engine.state import broadcasts, fifo, follow_ups, removal, superseded
 from mqlite.engine.state.jobs import (
     cancel_calls,
     held_jobs,
@@ -152,6 +152,9 @@ def _run_follow_ups(rows: Sequence[Row]) -> OperationSteps[None]:
             for entry in (yield from fetch(shares.Entry, shares.SELECT_CURRENT, json.dumps(seqs)))
         )
     yield from admission.assign_slots(keys, changed_seqs=seqs)
+
+    if names_by_kind[follow_ups.EXPIRE_BROADCASTS]:
+        yield from broadcasts.remove_expired()
 
 
 def _check_waits(job_ids: set[str]) -> OperationSteps[None]:

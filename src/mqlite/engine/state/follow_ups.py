@@ -22,7 +22,16 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import GET_TIME, ExecuteMany, OperationSteps, Statement
 
 FollowUpKind = Literal[
-    "group", "limit", "link", "followers", "superseded", "waits", "held", "canceled", "shares"
+    "group",
+    "limit",
+    "link",
+    "followers",
+    "superseded",
+    "waits",
+    "held",
+    "canceled",
+    "shares",
+    "broadcasts",
 ]
 """The stored values of the constants below."""
 PROMOTE_GROUP_HEAD: Final = "group"
@@ -46,6 +55,8 @@ version drops the follow-up, the periodic check releases them."""
 REVIEW_CANCEL_CALLS: Final = "canceled"
 """For a job that was canceled or has stopped: review the cancel calls that may wait for it. Earlier
 versions drop this kind too."""
+EXPIRE_BROADCASTS: Final = "broadcasts"
+"""Remove the old broadcasts. If an earlier version drops the follow-up, a later sender does that."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
 """Identifies the timer that starts the maintenance task for follow-ups. The same task also handles

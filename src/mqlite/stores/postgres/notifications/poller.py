@@ -11,7 +11,8 @@ There are two kinds of poll. Each is a single statement, which keeps the load on
   checks all of them.
 
 Without notifications, the readers of jobs' events need quick polls too. While no job emits, such a
-poll reads one index entry, however many readers there are.
+poll reads one index entry, however many readers there are. A reader of broadcasts is simply woken at
+each poll, because its own query is as cheap as a check would be.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from typing import Any, Final
 
 from psycopg.errors import UndefinedTable
 
-from mqlite.engine.effects import WakeWaiters
+from mqlite.engine.effects import NEW_BROADCAST, WakeWaiters
 from mqlite.engine.maintenance import due_times
 from mqlite.engine.state import fifo
 from mqlite.engine.statements import Sql
@@ -121,6 +122,7 @@ class Poller:
         is_full_poll = monotonic() - self._last_full_poll_at >= full_poll_interval_s
         if not is_full_poll:
             self._poll_events(connection)
+            self._waiters.wake_channel(NEW_BROADCAST.channel)
         if not (channels or is_full_poll):
             return []
         sql = qualify_tables(self._schema, _FULL_POLL if is_full_poll else _QUICK_POLL)

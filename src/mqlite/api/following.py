@@ -1,0 +1,292 @@
+"""The iterators that `follow` returns.
+
+`_Follower` decides what to do without any I/O: it yields requests, and times to sleep. The sync and
+the async iterator carry them out. `broadcast_feed.py` lets the loops share their requests.
+
+The iterators are classes and not generators, because an exception would end a generator. After a
+timeout or Ctrl-C, the caller's next call would then look like the end of the broadcasts.
+"""
+
+from __future__ import annotations
+
+import _thread
+import threading
+from collections.abc import AsyncGenerator, Generator, Sequence
+from typing import Any, Final, NoReturn, TypeVar
+
+import msgspec
+
+from mqlite.api.broadcast_feed import Feed, JoinOutcome, Seat
+from mqlite.clock import Clock
+from mqlite.durations import MAX_MS, to_ms
+from mqlite.engine.names import check_name, check_range
+from mqlite.errors import Closed, MqliteError, Unavailable
+from mqlite.requests import checks
+from mqlite.requests.base import AsyncRequestRunner, RequestRunner
+from mqlite.requests.broadcasts import ReadBroadcasts
+from mqlite.runtime.backoff import HALF_TO_FULL, backoff
+from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger, run_in_new_thread
+from mqlite.runtime.lazy_imports import asyncio
+from mqlite.runtime.safe_logging import get_logger
+from mqlite.types.broadcasts import (
+    MAX_FOLLOWED_CHANNELS,
+    Broadcast,
+    BroadcastPage,
+    StoredBroadcast,
+    parse_position,
+)
+from mqlite.types.limits import MAX_WAIT_MS
+from mqlite.types.times import Duration
+
+_SHORT_WAIT_MS: Final = 1000
+"""How long the reader's request waits if loops have heartbeats. A heartbeat needs a read that ends
+after it has fallen due, so it can be late by this much."""
+_FIRST_PAUSE_MS: Final = 100
+_LONGEST_PAUSE_MS: Final = 2000
+"""The pauses between the tries in an outage."""
+_logger: Final = InterruptSafeLogger(get_logger("mqlite"))
+
+T = TypeVar("T")
+_Steps = Generator[ReadBroadcasts | int, Any, T]
+"""Yields requests, and milliseconds to sleep unless the seat is woken."""
+
+
+class _Follower:
+    """One loop's position, and the rules by which it advances. Raises InvalidArgument."""
+
+    def __init__(
+        self, mq: Any, channels: Sequence[str], after: str | None, heartbeat: Duration | None
+    ) -> None:
+        self._channels = frozenset(checks.validate_text(each, "channel") for each in channels)
+        check_range("the number of channels", len(self._channels), 1, MAX_FOLLOWED_CHANNELS)
+        for channel in self._channels:
+            check_name(channel, "channel")
+        self._position = "" if after is None else checks.validate_text(after, "after").strip()
+        """Where the next read begins. The values in `_unread` come before it."""
+        if self._position:
+            parse_position(self._position)
+        self._heartbeat_ms = MAX_MS if heartbeat is None else to_ms(heartbeat, "heartbeat")
+        self._mq = mq
+        self._feed: Feed | None = None
+        """Keeps the feed alive between the caller's calls."""
+        self._unread: list[StoredBroadcast | Broadcast] = []
+        """The values, or the reset, that the caller has yet to get, newest first."""
+        self._must_read_alone = True
+        """Whether the feed cannot serve this loop, which is new or far behind."""
+        self._has_reached_database = False
+        self._is_closed = False
+
+    @property
+    def _clock(self) -> Clock:
+        clock: Clock = self._mq.clock  # The handle of an `App` changes its clock when it opens.
+        return clock
+
+    def _new_seat(
+        self,
+        wake_up: threading.Event | asyncio.Event,
+        event_loop: asyncio.AbstractEventLoop | None = None,
+    ) -> Seat:
+        self._feed = Feed.of(self._mq, event_loop)
+        if _SHORT_WAIT_MS <= self._heartbeat_ms < MAX_MS:
+            self._feed.has_heartbeats = True
+        return Seat(self._feed, self._channels, wake_up)
+
+    def _close(self, error: Any, value: Any) -> NoReturn:
+        """Ends the loop, and raises the error as a generator's `throw` does."""
+        self._is_closed, self._feed, self._unread = True, None, []
+        raise error if value is None else value
+
+    def _take(self) -> Broadcast:
+        """Returns the next unread item. Ctrl-C cannot lose it, because no call follows its removal."""
+        item = self._unread[-1]
+        if isinstance(item, StoredBroadcast):
+            value = msgspec.json.decode(item.value)  # Each loop gets a copy that it may change.
+            item = Broadcast(
+                kind="value", position=item.position, channel=item.channel, value=value
+            )
+        del self._unread[-1]
+        return item
+
+    def _wait(self, seat: Seat) -> _Steps[Broadcast | None]:
+        """Fills `_unread` and returns None, or returns a heartbeat."""
+        heartbeat_at_ms = self._clock.elapsed() + self._heartbeat_ms
+        is_newest = False
+        while not self._unread:
+            outcome = self._join(seat, heartbeat_at_ms, is_newest=is_newest)
+            if outcome == "unknown":
+                before = self._position
+                yield from self._read_alone(seat)
+                is_newest = self._position == before
+                is_due = self._clock.elapsed() >= heartbeat_at_ms
+                is_silent = is_due and not (self._unread or self._must_read_alone)
+            else:
+                is_newest, is_silent = False, outcome == "silent"
+                yield from self._use_feed(seat, outcome, heartbeat_at_ms)
+            if is_silent:
+                return Broadcast(kind="heartbeat", position=self._position)
+        return None
+
+    def _join(self, seat: Seat, heartbeat_at_ms: int, *, is_newest: bool) -> JoinOutcome:
+        """Returns "unknown" if the loop must make a request of its own."""
+        now_ms = self._clock.elapsed()
+        # The feed's reads are too rare for a short heartbeat. They might also have begun before
+        # the caller's latest broadcast, which a test with `heartbeat=0` expects to get.
+        can_feed_confirm = self._heartbeat_ms >= _SHORT_WAIT_MS and not seat.feed.is_request_long
+        if self._must_read_alone or (now_ms >= heartbeat_at_ms and not can_feed_confirm):
+            return "unknown"
+        return seat.feed.join(
+            seat,
+            self._position,
+            is_newest=is_newest,
+            heartbeat_at_ms=heartbeat_at_ms,
+            now_ms=now_ms,
+        )
+
+    def _read_alone(self, seat: Seat) -> _Steps[None]:
+        seat.feed.pass_on_reading()
+        page = yield from self._read(seat, self._position, [*self._channels], wait_ms=0)
+        self._advance(page)
+        self._must_read_alone = page.has_more
+
+    def _use_feed(self, seat: Seat, outcome: JoinOutcome, heartbeat_at_ms: int) -> _Steps[None]:
+        """Reads for the feed or sleeps, if the loop has a seat. Then takes what it has gained."""
+        feed = seat.feed
+        until_heartbeat_ms = heartbeat_at_ms - self._clock.elapsed()
+        if outcome == "reader":
+            longest_ms = MAX_WAIT_MS if feed.is_request_long else _SHORT_WAIT_MS
+            wait_ms = min(max(until_heartbeat_ms, 0), longest_ms)
+            page = yield from self._read(seat, feed.position, [], wait_ms)
+            feed.deliver(page, self._clock.elapsed())
+        elif outcome == "sleeper":
+            yield MAX_WAIT_MS if seat.is_due else min(until_heartbeat_ms, MAX_WAIT_MS)
+        feed.leave(seat)
+        if seat.page is not None:
+            self._advance(seat.page)
+        elif not feed.has(self._position):
+            # The loop seemed to be ahead of the feed, but a restore may have removed its position.
+            self._must_read_alone = True
+
+    def _advance(self, page: BroadcastPage) -> None:
+        unread: list[StoredBroadcast | Broadcast]
+        if page.reset:
+            unread = [Broadcast(kind="reset", position=page.position)]
+        else:
+            unread = [event for event in reversed(page.events) if event.channel in self._channels]
+        self._position, self._unread = page.position, unread  # Ctrl-C cannot separate the two.
+
+    def _read(
+        self, seat: Seat, after: str, channels: list[str], wait_ms: int
+    ) -> _Steps[BroadcastPage]:
+        """Makes a request, and repeats it until an outage ends."""
+        failure_count = 0
+        while True:
+            try:
+                page: BroadcastPage = yield ReadBroadcasts(
+                    after=after, channels=channels, wait_time_ms=0 if failure_count else wait_ms
+                )
+            except MqliteError as error:
+                if not self._is_outage(error):
+                    raise
+                was_failing, seat.feed.is_failing = seat.feed.is_failing, True
+                if not was_failing:
+                    _logger.warning("cannot read broadcasts; retrying: %s", error)
+            else:
+                self._has_reached_database, seat.feed.is_failing = True, False
+                return page
+            failure_count += 1
+            seat.wake_up.clear()
+            yield int(backoff(failure_count, _FIRST_PAUSE_MS, _LONGEST_PAUSE_MS, HALF_TO_FULL))
+
+    def _is_outage(self, error: MqliteError) -> bool:
+        if isinstance(error, Unavailable):
+            return not isinstance(error, Closed)
+        # An error without a class of its own is an internal error or a proxy's page. At the first
+        # request, it more likely means that the address is wrong.
+        return type(error) is MqliteError and self._has_reached_database
+
+
+class BroadcastIterator(_Follower, Generator[Broadcast, None, None]):
+    """A loop over broadcasts, for one thread at a time."""
+
+    _mq: RequestRunner
+
+    def send(self, _value: None, /) -> Broadcast:
+        if self._is_closed:
+            raise StopIteration
+        heartbeat = None if self._unread else self._wait_in_seat()
+        return heartbeat or self._take()
+
+    def throw(self, error: Any, value: Any = None, _traceback: Any = None, /) -> NoReturn:
+        self._close(error, value)
+
+    def _wait_in_seat(self) -> Broadcast | None:
+        wake_up = InterruptibleEvent()
+        seat = self._new_seat(wake_up)
+        give_up = seat.give_up
+        try:
+            heartbeat = self._run(self._wait(seat), wake_up)
+            give_up()
+        except BaseException:
+            # Give up the seat in another thread, where a second KeyboardInterrupt cannot stop it.
+            _thread.start_new_thread(run_in_new_thread, (give_up,))
+            raise
+        return heartbeat
+
+    def _run(self, steps: _Steps[T], wake_up: threading.Event) -> T:
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, int):
+                    self._clock.wait(self._clock.now() + step, wake_up)
+                    step = next(steps)
+                    continue
+                try:
+                    page = self._mq.do(step)
+                except MqliteError as error:
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(page)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result
+
+
+class AsyncBroadcastIterator(_Follower, AsyncGenerator[Broadcast, None]):
+    """A loop over broadcasts, for one task at a time."""
+
+    _mq: AsyncRequestRunner
+
+    async def asend(self, _value: None, /) -> Broadcast:
+        if self._is_closed:
+            raise StopAsyncIteration
+        heartbeat = None if self._unread else await self._wait_in_seat()
+        return heartbeat or self._take()
+
+    async def athrow(self, error: Any, value: Any = None, _traceback: Any = None, /) -> NoReturn:
+        self._close(error, value)
+
+    async def _wait_in_seat(self) -> Broadcast | None:
+        wake_up = asyncio.Event()
+        seat = self._new_seat(wake_up, asyncio.get_running_loop())
+        try:
+            return await self._run(self._wait(seat), wake_up)
+        finally:
+            seat.give_up()
+
+    async def _run(self, steps: _Steps[T], wake_up: asyncio.Event) -> T:
+        try:
+            step = next(steps)
+            while True:
+                if isinstance(step, int):
+                    await self._clock.wait_async(self._clock.now() + step, wake_up)
+                    step = next(steps)
+                    continue
+                try:
+                    page = await self._mq.do(step)
+                except MqliteError as error:
+                    step = steps.throw(error)
+                else:
+                    step = steps.send(page)
+        except StopIteration as stop:
+            result: T = stop.value
+            return result

@@ -1,0 +1,210 @@
+"""Stores, reads and expires broadcasts.
+
+All channels share one table, the *log*, so an unused channel leaves nothing behind. A sender locks
+the log and takes the next id. The ids therefore follow the order of the commits, without gaps.
+
+A reader's *position* names the last row that it has seen, by its id and its random stamp. The
+position is valid while that row exists, which proves that the reader has missed nothing:
+
+- Expiry deletes the oldest rows first. It keeps the newest expired row, emptied, so that the ids
+  continue and the position of an idle reader stays valid.
+- After a restore, an id is used again, but with another stamp.
+
+The position of an empty log has the id 0. It is valid until the first row expires.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import takewhile
+from typing import Final, NamedTuple
+
+import msgspec
+
+from mqlite.engine.effects import NEW_BROADCAST
+from mqlite.engine.names import check_name, check_range
+from mqlite.engine.state import follow_ups
+from mqlite.engine.statements import LockKeySpec, Sql, in_list
+from mqlite.engine.steps import (
+    GET_TIME,
+    MARK_SAFE_TO_RETRY,
+    ExecuteMany,
+    FinalStatement,
+    Operation,
+    OperationSteps,
+    Statement,
+    TransactionPlan,
+    bind,
+    operation,
+)
+from mqlite.errors import DedupConflict, MqliteError
+from mqlite.types.broadcasts import (
+    BROADCAST_PAGE_BYTES,
+    MAX_BROADCASTS_PER_PAGE,
+    MAX_FOLLOWED_CHANNELS,
+    BroadcastPage,
+    StoredBroadcast,
+    format_position,
+    parse_position,
+)
+from mqlite.types.integers import MAX_INT64
+
+_MINUTE_MS: Final = 60_000
+_RETAIN_MS: Final = 5 * _MINUTE_MS
+_MAX_EXPIRED_ROWS: Final = 1000
+"""How many rows one transaction expires at most."""
+_EXPIRE_EVERY_ROWS: Final = _MAX_EXPIRED_ROWS // 2
+"""Senders that expire this often delete old rows faster than they add new ones."""
+_LOG_NAME: Final = "broadcasts"
+"""Names the log's lock and its follow-ups."""
+
+_NEWEST_ID: Final = "(SELECT max(id) FROM mqlite_broadcasts)"
+SELECT_NEWEST: Final = Sql.no_lock(
+    "SELECT id, stamp, sent_at FROM mqlite_broadcasts ORDER BY id DESC LIMIT 1"
+)
+SELECT_BY_STAMP: Final = Sql.no_lock("SELECT channel, data FROM mqlite_broadcasts WHERE stamp = ?")
+APPEND: Final = Sql.with_advisory_lock(
+    """
+    INSERT INTO mqlite_broadcasts (id, stamp, sent_at, channel, data)
+    VALUES (coalesce((SELECT max(id) FROM mqlite_broadcasts WHERE CAST(:lock AS TEXT) <> ''), 0) + 1,
+            :stamp, :now, :channel, :data)
+        ON CONFLICT (stamp) DO NOTHING
+    """,
+    writes=True,
+    key=LockKeySpec(parameter_indexes=(0,), kind="engine"),
+)
+"""The condition on `:lock` is always true. It only gives the statement the name of its lock."""
+_SELECT_PAGE: Final = f"""
+    SELECT id, stamp, channel, {_NEWEST_ID},
+           (SELECT b.data FROM mqlite_broadcasts AS b WHERE b.id = page.id AND b.id > :after)
+      FROM (SELECT id, stamp, channel,
+                   sum(length(data)) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS total_bytes
+              FROM mqlite_broadcasts WHERE id >= :after {{}}
+             ORDER BY id LIMIT {MAX_BROADCASTS_PER_PAGE}) AS page
+     WHERE total_bytes <= {BROADCAST_PAGE_BYTES} ORDER BY id
+"""
+"""Begins with the position's own row. One statement thus checks the position and reads what follows
+it, so expiry cannot come in between."""
+SELECT_PAGE: Final = Sql.no_lock(_SELECT_PAGE.format(""))
+SELECT_PAGE_OF_CHANNELS: Final = Sql.no_lock(
+    _SELECT_PAGE.format(f"""
+               AND ({in_list("channel", ":channels")} OR channel = '' OR id = :after OR id = {_NEWEST_ID})""")
+)
+"""Includes the newest row, so that the position advances past the other channels."""
+SELECT_OLDEST: Final = Sql.no_lock(
+    f"SELECT id, sent_at, channel FROM mqlite_broadcasts ORDER BY id LIMIT {_MAX_EXPIRED_ROWS}"
+)
+DELETE_BEFORE: Final = Sql.write("DELETE FROM mqlite_broadcasts WHERE id < ?")
+EMPTY_ROW: Final = Sql.write("UPDATE mqlite_broadcasts SET channel = '', data = ? WHERE id = ?")
+
+
+class _PageRow(NamedTuple):
+    id: int
+    stamp: int
+    channel: str
+    newest_id: int
+    data: bytes | None
+    """None for the position's own row."""
+
+    @property
+    def position(self) -> str:
+        return format_position(self.id, self.stamp)
+
+
+def send(channel: str, data: bytes, stamp: int) -> TransactionPlan[None]:
+    """Appends a value, unless a try with the same stamp has done so. Raises InvalidArgument,
+    DedupConflict."""
+    check_name(channel, "channel")
+    check_range("stamp", stamp, 1, MAX_INT64)
+    steps = partial(_append, channel, data, stamp)
+    append = Operation("broadcast", steps, estimated_bytes=len(channel) + len(data))
+    should_expire = yield from append.run()
+    # Senders expire rows too, because there may be no process that runs maintenance. The value is
+    # already stored, so a failure must not reach the caller. A later sender tries again.
+    if should_expire:
+        with suppress(MqliteError):
+            yield expire()
+
+
+def _append(channel: str, data: bytes, stamp: int) -> OperationSteps[bool]:
+    """Returns whether it is this sender's turn to expire old rows."""
+    yield MARK_SAFE_TO_RETRY
+    now: int = yield GET_TIME
+    newest_rows, earlier_tries = yield (
+        Statement(SELECT_NEWEST),
+        Statement(SELECT_BY_STAMP, (stamp,)),
+    )
+    if earlier_tries and earlier_tries != [(channel, data)]:
+        raise DedupConflict("another broadcast has this stamp; use a random number, or none")
+    [(newest_id, _, newest_sent_at)] = newest_rows or [(0, 0, 0)]
+    if starts_minute := newest_sent_at // _MINUTE_MS != now // _MINUTE_MS:
+        # A periodic sweep would cost statements in programs that never broadcast.
+        due_at = now + _MINUTE_MS + _RETAIN_MS
+        yield from follow_ups.record(follow_ups.EXPIRE_BROADCASTS, [_LOG_NAME], due_at_ms=due_at)
+    # `ExecuteMany` needs no response, so the lock, the row and the commit share one round trip. A
+    # sender that freezes can then never hold the lock.
+    row = APPEND.bind(lock=_LOG_NAME, stamp=stamp, now=now, channel=channel, data=data)
+    yield ExecuteMany(APPEND, [row])
+    yield NEW_BROADCAST
+    return bool(starts_minute or newest_id % _EXPIRE_EVERY_ROWS == 0)
+
+
+@operation()
+def expire() -> OperationSteps[None]:
+    yield MARK_SAFE_TO_RETRY
+    yield from remove_expired()
+
+
+def remove_expired() -> OperationSteps[None]:
+    """Removes the oldest expired values, and records a follow-up if more of them may remain."""
+    now: int = yield GET_TIME
+    rows = yield Statement(SELECT_OLDEST)
+    # A row from the far future counts as expired. Otherwise a clock that was once wrong would keep
+    # all later rows for as long.
+    expired = [*takewhile(lambda row: not row[2] or abs(now - row[1]) >= _RETAIN_MS, rows)]
+    if any(channel for _, _, channel in expired):
+        last_id, _, _ = expired[-1]
+        yield ExecuteMany(DELETE_BEFORE, [(last_id,)])
+        yield ExecuteMany(EMPTY_ROW, [(b"", last_id)])
+    if len(expired) == _MAX_EXPIRED_ROWS:
+        yield from follow_ups.record(follow_ups.EXPIRE_BROADCASTS, [_LOG_NAME])
+
+
+@operation(read_only=True)
+def read(after: str, channels: Sequence[str]) -> OperationSteps[BroadcastPage]:
+    """Returns the next values of these channels, or of all if none is given. Returns a reset if
+    `after` is empty or no longer valid. Raises InvalidArgument."""
+    check_range("the number of channels", len(channels), 0, MAX_FOLLOWED_CHANNELS)
+    for channel in channels:
+        check_name(channel, "channel")
+    if after and (page := (yield from _read_page(*parse_position(after), channels))):
+        return page
+    [(id_, stamp, _)] = (yield FinalStatement(Statement(SELECT_NEWEST))) or [(0, 0, 0)]
+    return BroadcastPage(position=format_position(id_, stamp), reset=True)
+
+
+def _read_page(
+    id_: int, stamp: int, channels: Sequence[str]
+) -> OperationSteps[BroadcastPage | None]:
+    """Returns None if the position is not valid."""
+    if channels:
+        query = bind(SELECT_PAGE_OF_CHANNELS, after=id_, channels=json.dumps(channels))
+    else:
+        query = bind(SELECT_PAGE, after=id_)
+    rows = [_PageRow(*row) for row in (yield FinalStatement(query))]
+    if not rows:
+        return None if id_ else BroadcastPage(position=format_position(0, 0))
+    first, last = rows[0], rows[-1]
+    # If any row has expired, the log begins with an emptied one.
+    is_valid = (first.id, first.stamp) == (id_, stamp) if id_ else first.channel != ""
+    if not is_valid:
+        return None
+    events = [
+        StoredBroadcast(row.position, row.channel, msgspec.Raw(row.data))
+        for row in rows
+        if row.data and (not channels or row.channel in channels)
+    ]
+    return BroadcastPage(position=last.position, events=events, has_more=last.id < last.newest_id)

@@ -1,0 +1,62 @@
+"""The values that `broadcast` passes to every loop that follows their channel."""
+
+from __future__ import annotations
+
+from typing import Any, Final, Literal
+
+import msgspec
+
+from mqlite.errors import InvalidArgument
+from mqlite.runtime.lazy_regex import lazy_regex
+
+MAX_BROADCAST_BYTES: Final = 64 * 1024
+MAX_FOLLOWED_CHANNELS: Final = 100
+MAX_BROADCASTS_PER_PAGE: Final = 1000
+BROADCAST_PAGE_BYTES: Final = 1024 * 1024
+"""The values of one page have at most this size."""
+_POSITION: Final = lazy_regex(r"([0-9]{1,18})-([0-9a-f]{1,16})")
+
+
+class Broadcast(msgspec.Struct, kw_only=True):
+    """An item of `follow`. Only a "value" has a `channel` and a `value`."""
+
+    kind: Literal["value", "reset", "heartbeat"]
+    """After a "reset", load your state again: the loop has just begun, or may have missed values."""
+    position: str
+    """Pass it as `after` to continue with the next item."""
+    channel: str = ""
+    value: Any = None
+
+
+class StoredBroadcast(msgspec.Struct):
+    """One value of a channel."""
+
+    position: str
+    channel: str
+    value: msgspec.Raw
+
+
+class BroadcastPage(msgspec.Struct, kw_only=True):
+    """The values that follow a position, and the position at which the next read continues."""
+
+    position: str
+    events: list[StoredBroadcast] = []
+    has_more: bool = False
+    """Whether later broadcasts, of any channel, are already stored."""
+    reset: bool = False
+    """Whether the request's position was empty, has expired, or belongs to another database."""
+
+
+def format_position(id_: int, stamp: int) -> str:
+    """Returns the position of a row of the log; see `engine/state/broadcasts.py`."""
+    return f"{id_}-{stamp:x}"
+
+
+def parse_position(position: str) -> tuple[int, int]:
+    """Returns the id and the stamp of a position. Raises InvalidArgument."""
+    if not (match := _POSITION.fullmatch(position)):
+        raise InvalidArgument(
+            f"after must be the position of an item of follow, such as '12-9f3a'; got"
+            f" {position[:40]!r}"
+        )
+    return int(match[1]), int(match[2], 16)
