@@ -1,0 +1,1 @@
+"""A price list whose changes reach every web process and browser. See docs/broadcasts.md."""

@@ -1,0 +1,83 @@
+"""Serves the prices from a cache, and streams their changes to browsers.
+
+uvicorn prices.web:api --workers 3 --timeout-graceful-shutdown 1
+"""
+
+import asyncio
+import json
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+from typing import Annotated, Any
+
+from fastapi import FastAPI, Header, HTTPException, Request
+from fastapi.responses import FileResponse, Response, StreamingResponse
+from pydantic import Field
+from sqlalchemy.exc import OperationalError
+
+import mqlite
+from prices.cache import Cache
+from prices.database import app, load, load_all, save
+
+Number = Annotated[int, Field(ge=0, lt=2**53)]
+cache = Cache()
+
+
+@asynccontextmanager
+async def lifespan(api: FastAPI) -> AsyncIterator[None]:
+    async with app.amq:
+        following = asyncio.create_task(cache.follow(app.amq))
+        yield
+        following.cancel()
+        with suppress(asyncio.CancelledError):
+            await following
+
+
+api = FastAPI(lifespan=lifespan)
+
+
+@api.exception_handler(OperationalError)
+def unavailable(request: Request, error: Exception) -> Response:
+    return Response("the database is unavailable", 503)
+
+
+@api.put("/prices/{id}", status_code=204)
+def change(id: Number, name: str, cents: Number) -> None:
+    save(id, name, cents)
+
+
+@api.get("/prices/{id}")
+async def read(id: Number) -> dict[str, Any]:
+    price, is_cached = await cache.get(id)
+    if price is None:
+        raise HTTPException(404)
+    return price | {"cached": is_cached, "process": os.getpid()}
+
+
+@api.get("/")
+def view() -> FileResponse:
+    return FileResponse(Path(__file__).with_name("view.html"))
+
+
+@api.get("/events")
+async def events(last_event_id: Annotated[str | None, Header()] = None) -> StreamingResponse:
+    try:
+        items = app.amq.follow("prices", after=last_event_id, heartbeat="15s")
+    except mqlite.InvalidArgument:  # Start over. After an error status, the browser would give up.
+        items = app.amq.follow("prices", heartbeat="15s")
+
+    async def stream() -> AsyncIterator[str]:
+        yield f"retry: 500\nevent: process\ndata: {os.getpid()}\n\n"
+        async for item in items:
+            data = json.dumps(await asyncio.to_thread(load_for, item))
+            yield f"id: {item.position}\nevent: {item.kind}\ndata: {data}\n\n"
+
+    return StreamingResponse(stream(), media_type="text/event-stream")
+
+
+def load_for(item: mqlite.Broadcast) -> object:
+    """Reads the database, because the cache's own loop may not have got this item yet."""
+    if item.kind == "reset":
+        return load_all()
+    return load(item.value["id"]) if item.kind == "value" else None
