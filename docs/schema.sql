@@ -413,6 +413,16 @@ CREATE TABLE mqlite_erasing_leases (
     lock_token TEXT NOT NULL
 ) STRICT;
 
+-- One row for each broadcast of the last minutes.
+CREATE TABLE mqlite_broadcasts (
+    id      INTEGER PRIMARY KEY,
+    stamp   INTEGER NOT NULL,
+    sent_at INTEGER NOT NULL,
+    channel TEXT NOT NULL,
+    data    BLOB NOT NULL
+) STRICT;
+CREATE UNIQUE INDEX mqlite_broadcasts_stamp ON mqlite_broadcasts (stamp);
+
 -- One row for each queue that has `block_on_dead_letter`.
 CREATE TABLE mqlite_blocking_queues (
     queue_id INTEGER PRIMARY KEY

@@ -145,6 +145,7 @@ ENDPOINTS = [
         f"/mqlite.v1.AdminService/{name}"
         for name in ["PreviewRerun", "GetRerunCalls", "ListRerunSteps"]
     ),
+    *(f"/mqlite.v1.QueueService/{name}" for name in ["SendBroadcast", "ReadBroadcasts"]),
     *(f"/mqlite.v1.AuthService/{name}" for name in ["CreateKey", "ListKeys", "RevokeKey"]),
 ]
 

@@ -25,6 +25,7 @@ NEEDED: Final = {
         "CancelJob",
         "Gather",
         "SignalJob",
+        "SendBroadcast",
     ),
     "listen": (
         "Receive",
@@ -53,6 +54,7 @@ NEEDED: Final = {
         *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
         *("CheckSubscription", "HasSuccessors", "ListPausedProperties", "SaveEvents"),
         "GetTimeline",
+        "ReadBroadcasts",
     ),
     "send or listen": (
         "GetJob",

@@ -353,6 +353,15 @@ def values(sender, name):
     sender.delete_values([name, "list"])
 
 
+def broadcasts(mq, name):
+    position = next(mq.follow(name)).position
+    mq.broadcast(name, 1)
+    items = mq.follow(name, after=position)
+    next(items)
+    mq.broadcast(name, 2)
+    next(items)
+
+
 def cron(mq, name):
     for target in "own", "news":
         mq.create_schedule(name, queue=target, cron="0 0 1 1 *")
@@ -447,4 +456,5 @@ OTHERS = (
     *(settlements, delays, browsing, limits, running_job, workflows, rerunning, chains, job_lists),
     *(pauses, bulk_actions, erasure, values, cron, administration, regrouping, replaying),
     *(searches, job_states, pausing_an_old_task, rest_deliveries, quotas, continuing, monitoring),
+    broadcasts,
 )

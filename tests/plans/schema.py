@@ -45,6 +45,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_cancel_steps": "job of a chain that has an `on_cancel` job",
     "mqlite_canceled_runs": "canceled run that an `on_cancel` job may wait for",
     "mqlite_erasing_leases": "message whose handler has called an erasure",
+    "mqlite_broadcasts": "broadcast of the last minutes",
     "mqlite_blocking_queues": "queue that has `block_on_dead_letter`",
     "mqlite_topic_histories": "topic that has `retain`; its messages are in mqlite_finished",
     "mqlite_replays": "running or recent replay, with its position",

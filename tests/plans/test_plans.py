@@ -47,6 +47,7 @@ DIGESTS = {
     "0034_event_steps.sql": "98a1de7a11ec8346dff49b3eec7030f6682b4dbf8609594e74cc876a5b2ac078",
     "0035_quotas.sql": "de3e8ab13661693ed28b20102169fd400cb904398cb9619d45b6d11573ec62ef",
     "0036_erasing_leases.sql": "35842b65dfeb6a66ed38f0db044ec8d86232654f178d42ca5e94506620e32768",
+    "0037_broadcasts.sql": "939bddf5cd4557c090cfdca62ef38b0df72380a91eda1b41bf99da707632eb24",
 }
 
 

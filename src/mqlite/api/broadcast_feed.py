@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from mqlite.engine.broadcast_positions import parse_position
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.types.broadcasts import (
@@ -24,7 +25,6 @@ from mqlite.types.broadcasts import (
     MAX_BROADCASTS_PER_PAGE,
     BroadcastPage,
     StoredBroadcast,
-    parse_position,
 )
 
 _KEPT_BYTES: Final = BROADCAST_PAGE_BYTES

@@ -19,6 +19,7 @@ import msgspec
 from mqlite.api.broadcast_feed import Feed, JoinOutcome, Seat
 from mqlite.clock import Clock
 from mqlite.durations import MAX_MS, to_ms
+from mqlite.engine.broadcast_positions import parse_position
 from mqlite.engine.names import check_name, check_range
 from mqlite.errors import Closed, MqliteError, Unavailable
 from mqlite.requests import checks
@@ -33,7 +34,6 @@ from mqlite.types.broadcasts import (
     Broadcast,
     BroadcastPage,
     StoredBroadcast,
-    parse_position,
 )
 from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.types.times import Duration
@@ -198,10 +198,14 @@ class _Follower:
             yield int(backoff(failure_count, _FIRST_PAUSE_MS, _LONGEST_PAUSE_MS, HALF_TO_FULL))
 
     def _is_outage(self, error: MqliteError) -> bool:
+        """Whether to retry. A doubtful error ends the loop only if no request has succeeded yet,
+        because it then points to a mistake in the set-up, such as a wrong address or token."""
+        if isinstance(error, Closed):
+            return False
         if isinstance(error, Unavailable):
-            return not isinstance(error, Closed)
-        # An error without a class of its own is an internal error or a proxy's page. At the first
-        # request, it more likely means that the address is wrong.
+            is_doubtful = error.reason in ("storage", "database_gone") and not error.retry_after
+            return self._has_reached_database or not is_doubtful
+        # An error without a class of its own is an internal error, or a proxy's page.
         return type(error) is MqliteError and self._has_reached_database
 
 

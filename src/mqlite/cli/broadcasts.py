@@ -13,7 +13,7 @@ from mqlite.cli.output import format_value
 from mqlite.cli.parsing.parameter_types import DURATION, Integer
 from mqlite.cli.parsing.parameters import option, positional
 from mqlite.requests.broadcasts import ReadBroadcasts
-from mqlite.requests.checks import parse_json_or_text
+from mqlite.requests.checks import parse_json_or_text, to_positive_ms
 from mqlite.runtime.quoting import safe_json
 from mqlite.types.broadcasts import Broadcast
 from mqlite.types.integers import MAX_INT64
@@ -48,6 +48,8 @@ def follow(
     heartbeat: str | None,
     max_values: int | None,
 ) -> None:
+    if heartbeat is not None:
+        to_positive_ms(heartbeat, "--heartbeat")  # With 0, it would print heartbeats without pause.
     value_numbers = count(1)
     with session.connect() as mq:
         items = mq.follow(*channels, after=after, heartbeat=heartbeat)

@@ -6,15 +6,11 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from mqlite.errors import InvalidArgument
-from mqlite.runtime.lazy_regex import lazy_regex
-
 MAX_BROADCAST_BYTES: Final = 64 * 1024
 MAX_FOLLOWED_CHANNELS: Final = 100
 MAX_BROADCASTS_PER_PAGE: Final = 1000
 BROADCAST_PAGE_BYTES: Final = 1024 * 1024
 """The values of one page have at most this size."""
-_POSITION: Final = lazy_regex(r"([0-9]{1,18})-([0-9a-f]{1,16})")
 
 
 class Broadcast(msgspec.Struct, kw_only=True):
@@ -45,18 +41,3 @@ class BroadcastPage(msgspec.Struct, kw_only=True):
     """Whether later broadcasts, of any channel, are already stored."""
     reset: bool = False
     """Whether the request's position was empty, has expired, or belongs to another database."""
-
-
-def format_position(id_: int, stamp: int) -> str:
-    """Returns the position of a row of the log; see `engine/state/broadcasts.py`."""
-    return f"{id_}-{stamp:x}"
-
-
-def parse_position(position: str) -> tuple[int, int]:
-    """Returns the id and the stamp of a position. Raises InvalidArgument."""
-    if not (match := _POSITION.fullmatch(position)):
-        raise InvalidArgument(
-            f"after must be the position of an item of follow, such as '12-9f3a'; got"
-            f" {position[:40]!r}"
-        )
-    return int(match[1]), int(match[2], 16)

@@ -130,6 +130,7 @@ def administer(mq):
     for action in mq.pause_schedule, mq.resume_schedule, mq.run_schedule, mq.delete_schedule:
         action("daily")
     mq.set_value("value", b"x")
+    mq.broadcast("channel", 1)
     mq.append_item("list", b"x", id="1")
     mq.delete_values(["value", "list"])
     mq.revoke_key(mq.create_key("0" * 32, name="k", permissions=["send"]).key.id)

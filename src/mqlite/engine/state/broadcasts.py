@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from mqlite.engine.broadcast_positions import format_position, parse_position
 from mqlite.engine.effects import NEW_BROADCAST
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import follow_ups
@@ -47,8 +48,6 @@ from mqlite.types.broadcasts import (
     MAX_FOLLOWED_CHANNELS,
     BroadcastPage,
     StoredBroadcast,
-    format_position,
-    parse_position,
 )
 from mqlite.types.integers import MAX_INT64
 
@@ -81,7 +80,7 @@ _SELECT_PAGE: Final = f"""
     SELECT id, stamp, channel, {_NEWEST_ID},
            (SELECT b.data FROM mqlite_broadcasts AS b WHERE b.id = page.id AND b.id > :after)
       FROM (SELECT id, stamp, channel,
-                   sum(length(data)) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS total_bytes
+                   sum(length(data)) OVER (ORDER BY id) AS total_bytes
               FROM mqlite_broadcasts WHERE id >= :after {{}}
              ORDER BY id LIMIT {MAX_BROADCASTS_PER_PAGE}) AS page
      WHERE total_bytes <= {BROADCAST_PAGE_BYTES} ORDER BY id
