@@ -66,6 +66,10 @@ class Expected:
     dead_letter: bool = False
     was_deferred: bool = False
     """Then its attempt goes on, also after a release."""
+    use: Use | None = None
+    """What its latest attempt counts toward a rate."""
+    reported_cost: int = 0
+    """What its unfinished attempt counts instead of its estimate."""
     result: Any = None
     message: Any = None
     has_steps: bool = False
@@ -86,6 +90,7 @@ class Use:
     limit: Limit
     at: int
     longest_ms: int
+    cost: int
 
 
 def _latest(first_call: int, given: OutJob) -> int:
@@ -454,11 +459,12 @@ class JobModel:
     def _end_attempt(self, job: Expected) -> None:
         if job.state == "running" or job.was_deferred:
             self._use_rate(job, "attempts")
-        job.was_deferred = False
+        job.was_deferred, job.reported_cost = False, 0
 
     def _use_rate(self, job: Expected, count: str) -> None:
         if (limit := job.given.limit) and limit.count == count:
-            self.used.append(Use(limit, self.clock.now(), limit.per_ms))
+            job.use = Use(limit, self.clock.now(), limit.per_ms, job.reported_cost or limit.cost)
+            self.used.append(job.use)
 
     def _under(self, limit: Limit, *states: str) -> list[Expected]:
         return [

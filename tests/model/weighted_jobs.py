@@ -3,6 +3,7 @@
 from msgspec.structs import asdict, replace
 
 import mqlite
+from mqlite.requests.controls import ReportCost
 from mqlite.requests.receiving import Receive
 
 from .controlled_jobs import ControlledJobModel
@@ -28,13 +29,15 @@ class WeightedJobModel(SharedJobModel):
     def __init__(self, database, seed):
         self.limit = LIMITS[seed % len(LIMITS)]
         self.limits = (self.limit,)
+        self.admitted_before_report = set()
         super().__init__(database, seed)
         self.queues, self.served = ([*QUEUES][:size] for size in LAYOUTS[seed % len(LAYOUTS)])
         self.is_strict = seed % 3 == 0
 
     def actions(self):
         arrivals = 0 if self._ready()[12:] else 10
-        return super().actions() | {self.flood: arrivals, self.set_weights: 4, self.work: 10}
+        own = {self.flood: arrivals, self.set_weights: 4, self.work: 10, self.report_cost: 12}
+        return super().actions() | own
 
     def flood(self, queue):
         self._add(self.random.choice(self.queues), *(self._some_limit() for _ in range(3)))
@@ -73,6 +76,22 @@ class WeightedJobModel(SharedJobModel):
         print("  ", changes)
         self.mq.set_limit("k", **changes)
         self.overrides.setdefault("k", {}).update(changes)
+
+    def report_cost(self, queue):
+        """The costs are those of the estimates, so that the charges of two runs are often equal."""
+        if not (self.limit.quota and (running := self._under(self.limit, "running"))):
+            return
+        job, cost = self.random.choice(running), self.random.choice((1, 5, 20, 40, 2 * QUOTA))
+        print("  ", job.given.id, cost)
+        queued = self.mq.list_jobs(state="queued", limit=1000)
+        self.admitted_before_report |= {each.id for each in queued}
+        request = ReportCost.for_message(job.queue, job.message, cost)
+        for _ in range(self.random.randint(1, 2)):
+            self.mq.do(request)
+        if self.limit.count == "attempts":
+            job.reported_cost = cost
+        elif job.use.at > self.clock.now() - self._overridden(self.limit).per_ms:
+            job.use.cost = cost
 
     def receive(self, queue, *, worker=False):
         if queue not in self.served:
@@ -128,11 +147,15 @@ class WeightedJobModel(SharedJobModel):
         return any(job.queue not in self.paused for job in jobs) and all(map(self._fits, jobs))
 
     def _may_start(self, job):
-        is_bound = job.given.limit and (self._is_capped(job) or not self._fits(job))
+        """A job that has a slot keeps it, even if a report then uses up the quota."""
+        may_exceed = job.given.id in self.admitted_before_report
+        is_bound = job.given.limit and (self._is_capped(job) or not (may_exceed or self._fits(job)))
         return not is_bound and super()._may_start(job)
 
     def _may_release(self, job):
         """A released job keeps its slot even if a reset has lowered the limit meanwhile."""
+        if job.reported_cost:  # The slot keeps its charge too, unless another job takes it.
+            return False
         return self.limit.count == "starts" or bool(self.overrides.get("k"))
 
     def _is_capped(self, job):
@@ -143,8 +166,8 @@ class WeightedJobModel(SharedJobModel):
     def _used_cost(self):
         since = self.clock.now() - self._overridden(self.limit).per_ms
         running = self._under(self.limit, "running") if self.limit.count == "attempts" else []
-        ended = sum(use.limit.cost for use in self.used if use.at > since)
-        return ended + sum(job.given.limit.cost for job in running)
+        ended = sum(use.cost for use in self.used if use.at > since)
+        return ended + sum(job.reported_cost or job.given.limit.cost for job in running)
 
     def _fits(self, job):
         limit = self._overridden(job.given.limit)
@@ -152,6 +175,7 @@ class WeightedJobModel(SharedJobModel):
 
     def _compare_limits(self, found, held):
         self._forget_uses()
+        self.admitted_before_report &= {id_ for id_, job in found.items() if job.state == "queued"}
         jobs = self._under(self.limit, "ready")
         queued = sum(j.given.limit.cost for j in jobs if found[j.given.id].state == "queued")
         for info in self.mq.list_limits():
