@@ -124,7 +124,7 @@ ENDPOINTS = [
             "UpdateJob",
         ]
     ),
-    *(f"/mqlite.v1.QueueService/{name}" for name in ["ListLimits", "PauseOwnLimit"]),
+    *(f"/mqlite.v1.QueueService/{name}" for name in ["ListLimits", "PauseOwnLimit", "ReportCost"]),
     "/mqlite.v1.AdminService/CheckName",
     "/mqlite.v1.AdminService/UpdateQueue",
     "/mqlite.v1.AdminService/DeclareSubscription",

@@ -50,6 +50,7 @@ NEEDED: Final = {
         "GetResultLimit",
         "WaitForMessages",
         "ReportProgress",
+        "ReportCost",
         *("SaveCheckpoint", "Park", "ListSteps", "ListChildren", "ReadHistory", "SaveStepErrors"),
         *("RequestStack", "GetStack", "SaveSnapshot", "HasWork", "ListLimits", "PauseOwnLimit"),
         *("CheckSubscription", "HasSuccessors", "ListPausedProperties", "SaveEvents"),

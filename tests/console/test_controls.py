@@ -1,6 +1,7 @@
 """Pausing a task, overriding a limit and updating jobs in the console."""
 
 import mqlite
+from mqlite.requests.controls import ReportCost
 
 
 def test_a_task_is_paused_and_a_limit_overridden(tab, mq):
@@ -36,6 +37,18 @@ def test_a_task_is_paused_and_a_limit_overridden(tab, mq):
     tab.answer("Resume")
     tab.see("Resumed")
     assert (mq.get_job(job).state, mq.list_limits()[0].override) == ("queued", None)
+
+
+def test_a_job_shows_its_estimate_and_its_report(tab, mq):
+    mq.create_queue("q")
+    mq.enqueue("q", id="a", limit=mqlite.limit("llm", quota=1000, cost=260))
+    [message] = mq.receive("q")
+    mq.do(ReportCost.for_message("q", message, 61))
+    message.complete()
+    tab.go("#/jobs/a")
+    tab.see("Estimated cost260")
+    tab.see("Reported cost61")
+    tab.check_looks()
 
 
 def test_a_quota_is_shown_overridden_and_kept_in_a_schedule(tab, mq):

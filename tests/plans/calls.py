@@ -187,6 +187,8 @@ def quotas(mq, name):
     mq.get_job(jobs[0])
     mq.set_limit("tokens", quota=10**7)
     mq.reset_limit("tokens")
+    mq.do(controls.ReportCost.for_message("own", message := take(mq), 3))
+    message.complete()
     finish(mq)
 
 

@@ -17,6 +17,7 @@ from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import OpenDatabase
 from mqlite.embedded.operator_log import current_operator
 from mqlite.engine.activity import (
+    cost_reports,
     job_inspection,
     job_reruns,
     limit_overrides,
@@ -159,6 +160,9 @@ _OPERATION_BUILDERS: Final[_OperationBuilders] = {
     ),
     controls.ResetLimit: lambda r: limit_overrides.reset_limit(r.key),
     controls.ListLimits: lambda r: limit_overrides.list_limits(r.after_key, r.only_overridden),
+    controls.ReportCost: lambda r: cost_reports.report_cost(
+        r.queue, r.seq_number, r.lock_token, r.cost, r.received_at_ms
+    ),
     controls.PauseOwnLimit: lambda r: limit_overrides.pause_own_limit(
         r.queue, r.seq_number, r.lock_token, r.pause_ms
     ),

@@ -20,6 +20,7 @@ from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedProperty, Pa
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, MAX_QUOTA, Job
 from mqlite.types.limits import MAX_PRIORITY
+from mqlite.types.messages import MessageData
 from mqlite.types.times import Duration, When
 
 if TYPE_CHECKING:
@@ -80,6 +81,27 @@ class PauseOwnLimit(Request[None]):
     seq_number: Int64 = 0
     lock_token: str = ""
     pause_ms: Int64 = 0
+
+
+class ReportCost(Request[None]):
+    """Replaces what the run of a leased job counts against its quota. `received_at_ms` is the
+    message's `locked_until_ms` minus its `lease_ms`, both as they were received."""
+
+    queue: str = ""
+    seq_number: Int64 = 0
+    lock_token: str = ""
+    cost: Int64 = 0
+    received_at_ms: Int64 = 0
+
+    @classmethod
+    def for_message(cls, queue: str, message: MessageData, cost: int) -> ReportCost:
+        return cls(
+            queue=queue,
+            seq_number=message.seq_number,
+            lock_token=message.lock_token,
+            cost=cost,
+            received_at_ms=message.locked_until_ms - message.lease_ms,
+        )
 
 
 class ListLimits(Request[list[LimitInfo]]):

@@ -405,6 +405,7 @@ def limit(
         raise InvalidArgument('share_concurrency needs a share, such as share="{tenant}"')
     # At least one bound must be set. A cost without one gets its own error.
     min_concurrency = 0 if rate or quota or share_concurrency or cost is not None else 1
+    hint = "; to compute it from a task's arguments, pass a function as the task's limit"
     built = Limit(
         checks.validate_text(key, "key"),
         checks.validate_integer(
@@ -415,7 +416,7 @@ def limit(
         checks.validate_text(checks.id_to_text(share), "share"),
         count,
         quota,
-        min(quota, 1) if cost is None else _round_cost(cost),
+        min(quota, 1) if cost is None else round_cost(cost, hint),
         checks.validate_integer(share_concurrency, "share_concurrency", 0, MAX_CONCURRENCY_OR_RATE),
     )
     if built.cost > quota:
@@ -423,13 +424,12 @@ def limit(
     return built
 
 
-def _round_cost(cost: Any) -> int:
+def round_cost(cost: Any, hint: str = "") -> int:
     with suppress(TypeError, ValueError, ArithmeticError):
         if cost >= 0 and not isinstance(cost, bool):
             return min(max(int(math.ceil(cost)), 1), MAX_INT64)  # noqa: RUF046 - NumPy returns its own type
     raise InvalidArgument(
-        f"cost must be a number that is not negative, got {quote_value(cost)}; to compute it from a"
-        " task's arguments, pass a function as the task's limit"
+        f"cost must be a number that is not negative, got {quote_value(cost)}{hint}"
     )
 
 

@@ -28,7 +28,7 @@ from mqlite.runtime.lazy_imports import asyncio
 from mqlite.tasks import usage_hints
 from mqlite.tasks.exception_groups import deciding_exception
 from mqlite.tasks.retries import attempt_number_of
-from mqlite.tasks.steps import step_calls, waits
+from mqlite.tasks.steps import cost_reporting, step_calls, waits
 from mqlite.tasks.steps.event_writer import EventWriter
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.resumable import JobRun
@@ -36,7 +36,7 @@ from mqlite.tasks.steps.run_failures import prepare_retry, stop_run
 from mqlite.tasks.steps.step_runner import StepCall
 from mqlite.tasks.steps.step_warnings import warn_once
 from mqlite.tasks.unawaited_calls import must_be_awaited
-from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, Job, OutJob, PreparedJob
+from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, MAX_QUOTA, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
 
 P = ParamSpec("P")
@@ -119,6 +119,22 @@ class TaskContext:
         """`pause_limit` for async tasks."""
         await self._execute_async(self._pause_limit(duration))
 
+    def report_cost(self, cost: float) -> None:
+        """Replace what this run counts against its limit's `quota`, and admit the jobs that then
+        fit. The last report of a run counts. Without a quota, the call has no effect.
+
+        Raises InvalidArgument for a bad `cost`, and LockLost once the task is `canceled`. Other
+        failures are only logged, so that the task does not repeat a call that it has paid for.
+        """
+        if request := self._cost_report(cost):
+            cost_reporting.send(self.message, request)
+
+    @must_be_awaited
+    async def areport_cost(self, cost: float) -> None:
+        """`report_cost` for async tasks."""
+        if request := self._cost_report(cost):
+            await cost_reporting.send_async(self.message, request)
+
     def inputs(self) -> list[Any]:
         """Return the results of the jobs that precede this one in its chain, in order.
 
@@ -152,6 +168,7 @@ class TaskContext:
         if self.message is None:
             self._warn_if_context_is_missing("step", name)
             return step_calls.require_sync_result(name, fn(*args, **kwargs))
+        self._warn_if_limited(name, fn)
         call = partial(fn, *args, **kwargs)
         return cast(T, StepCall(self._job_run, name, call, fn, self._transaction).run())
 
@@ -171,6 +188,7 @@ class TaskContext:
             self._warn_if_context_is_missing("step", name)
             result = fn(*args, **kwargs)
             return await result if isawaitable(result) else result
+        self._warn_if_limited(name, fn)
         call = partial(fn, *args, **kwargs)
         async with self._job_run.finish_steps_before_parking():
             return await StepCall(self._job_run, name, call, fn, self._transaction).run_async()
@@ -390,6 +408,12 @@ class TaskContext:
         if messages := messages_hidden_from_thread():
             warn_once(messages, "no context", kind, name)
 
+    def _warn_if_limited(self, name: str, fn: Any) -> None:
+        """Warns if a step's function is a task with a limit, which applies only to its jobs."""
+        task = fn.func if isinstance(fn, partial) else fn
+        if getattr(task, "_has_limit", None) is True:  # A mock has every attribute.
+            warn_once([self.message], "limited step", name, task.name, about=task.name)
+
     def _wait(self, name: str, requests: RequestGenerator[T]) -> T:
         if self.message is None:
             # Waiting outside of a job is an error, which the generator raises when it is run.
@@ -455,6 +479,12 @@ class TaskContext:
             yield controls.PauseOwnLimit(
                 queue=self.message.queue, seq_number=seq, lock_token=token, pause_ms=pause_ms
             )
+
+    def _cost_report(self, cost: float) -> controls.ReportCost | None:
+        rounded = min(jobs.round_cost(cost), MAX_QUOTA)
+        if self.message is None:
+            return None
+        return controls.ReportCost.for_message(self.message.queue, self.message, rounded)
 
     def _inputs(self) -> RequestGenerator[list[Any]]:
         if not self.id:

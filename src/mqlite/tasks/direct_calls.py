@@ -12,6 +12,7 @@ from types import CoroutineType
 from typing import Any, TypeVar, cast
 
 from mqlite.requests.base import RequestGenerator
+from mqlite.requests.controls import ReportCost
 from mqlite.tasks.context import _NO_JOB_CONTEXT, TaskContext, _current_task_context, current_task
 from mqlite.tasks.steps.resumable import JobRun
 from mqlite.tasks.unawaited_calls import must_be_awaited
@@ -51,8 +52,8 @@ def _as_current_task(context: TaskContext) -> Generator[None]:
 
 
 class _DirectCallContext(TaskContext):
-    """The context of a directly called task. It describes the caller's job, but steps, checkpoints
-    and waits behave as they do outside of a job."""
+    """The context of a directly called task. It describes the caller's job, but steps, checkpoints,
+    waits and cost reports behave as they do outside of a job."""
 
     def __init__(self, caller: TaskContext) -> None:
         # Share all of the caller's attributes; only the methods differ.
@@ -60,11 +61,13 @@ class _DirectCallContext(TaskContext):
 
     def step(self, name: str, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         self._warn_of_unstored_step(name)
+        self._warn_if_limited(name, fn)
         return _NO_JOB_CONTEXT.step(name, fn, *args, **kwargs)
 
     @must_be_awaited
     async def astep(self, name: str, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._warn_of_unstored_step(name)
+        self._warn_if_limited(name, fn)
         return await _NO_JOB_CONTEXT.astep(name, fn, *args, **kwargs)
 
     def checkpoint(self, name: str, value: Any, *, on: Any = None) -> None:
@@ -77,6 +80,10 @@ class _DirectCallContext(TaskContext):
         self, name: str, default: Any, value_type: Any
     ) -> RequestGenerator[Any]:
         return _NO_JOB_CONTEXT._restore_checkpoint(name, default, value_type)
+
+    def _cost_report(self, cost: float) -> ReportCost | None:
+        """The called task was charged nothing, and must not replace its caller's charge."""
+        return _NO_JOB_CONTEXT._cost_report(cost)
 
     def _job_run_for_wait(self, method_name: str) -> JobRun:
         """Raises InvalidArgument, as every wait does outside of a job."""

@@ -112,6 +112,7 @@ class TaskRules:
         self.keep_logs = checks.validate_bool(options.get("keep_logs", False), "keep_logs")
         self.strict_steps = checks.validate_bool(options.get("strict_steps", False), "strict_steps")
         self.keys = TaskKeys(name, function, options)
+        self.declares_limit = options.get("limit") not in (None, False)
         self._declares_keys = any(
             options.get(name) not in (None, False) for name in ("unique", "debounce", "limit")
         )

@@ -40,3 +40,5 @@ class Timeline(msgspec.Struct, kw_only=True):
     cleanups: list[Job] = []
     """The `on_cancel` jobs that were enqueued for the job, or for a related job."""
     pending_cleanups: list[PendingCleanup] = []
+    reported_cost: int = 0
+    """The job's latest `report_cost`, or 0."""

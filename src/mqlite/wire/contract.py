@@ -353,6 +353,7 @@ RPCS: Final = (
     # A limit's key can contain a job's arguments, so a monitor may not list it.
     _queue_rpc(controls.ListLimits, single_field_response_type("limits", list[LimitInfo]), READ),
     _settlement_rpc(controls.PauseOwnLimit),
+    _settlement_rpc(controls.ReportCost),
     _admin_rpc(CheckName, single_field_response_type("hint", str), READ),
     _admin_rpc(queues.UpdateQueue, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.DeclareSubscription, responses.QueueSaved, REPEATABLE),

@@ -100,6 +100,7 @@ def use_jobs(mq):
             seq_number=message.seq_number, lock_token=message.lock_token, attempt=AttemptReport()
         )
     )
+    mq.do(controls.ReportCost.for_message(message.queue, message, 5))
     mq.do(controls.PauseOwnLimit(**lease, pause_ms=1))
     mq.do(resumable.Park(**lease, kind="wait", name="go"))
     mq.signal_job(job, "go")

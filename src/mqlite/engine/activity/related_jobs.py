@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 from mqlite.engine import markers
-from mqlite.engine.activity import timeline, workers
+from mqlite.engine.activity import cost_reports, timeline, workers
 from mqlite.engine.jobs import job_tracking
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import failure_history
@@ -66,6 +66,7 @@ def read_timeline(job_id: str, related_ids: Sequence[str]) -> OperationSteps[Tim
         related=(yield from _read_related([*ids, *(job.id for job in cleanups)])),
         cleanups=cleanups,
         pending_cleanups=(yield from _read_pending_cleanups(ids)),
+        reported_cost=(yield from cost_reports.read_reported_cost(job_id)),
     )
 
 

@@ -9,6 +9,7 @@ from mqlite.api.messages import AsyncMessage
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
 from mqlite.receiver.state import Claim
 from mqlite.requests.base import Request, RequestRunner
+from mqlite.requests.controls import ReportCost
 from mqlite.requests.jobs import ReportProgress
 from mqlite.runtime.backoff import backoff
 from mqlite.runtime.lazy_imports import asyncio
@@ -35,7 +36,8 @@ class _Outage:
 
     def pause_or_raise(self, request: Request[Any], error: Exception) -> float:
         """Returns how many seconds to wait before the next try. Raises LockLost."""
-        if isinstance(error, Closed):
+        # A cost is not worth waiting for at all, because its estimate can stay.
+        if isinstance(error, Closed) or isinstance(request, ReportCost):
             raise error
         # Progress is not worth waiting for a database that refuses it, as when its disk is full.
         if isinstance(request, ReportProgress) and getattr(error, "reason", "") not in _NO_RESPONSE:

@@ -35,6 +35,8 @@ WarningCause = Literal[
     "not inherited",
     "no context",
     "direct call",
+    "limited step",
+    "older broker",
 ]
 """Selects a warning's text. A job stores its warnings by cause, so do not rename one."""
 
@@ -133,6 +135,11 @@ _TEXT_BY_CAUSE: Final[dict[WarningCause, str]] = {
         "step %r is not stored, because its task was called directly; make that call a step, or"
         " use gather"
     ),
+    "limited step": (
+        "step %r calls the task %s directly, so that task's limit does not apply; to obey the limit,"
+        " run the call as a child job with gather"
+    ),
+    "older broker": "report_cost has no effect until the broker is upgraded",
 }
 _STRICT_REMEDY_BY_CAUSE: Final[dict[RerunCause, str]] = {
     "cleared error": (
@@ -168,9 +175,10 @@ def warn_of_job(message: Any, cause: WarningCause, *names: str) -> str:
     return text
 
 
-def warn_once(messages: list[Any], cause: WarningCause, *names: str) -> None:
-    """Warns about the task of one of these messages, unless each has had a warning of this cause."""
+def warn_once(messages: list[Any], cause: WarningCause, *names: str, about: str = "") -> None:
+    """Warns about the task of one of these messages, unless each has had a warning of this cause.
+    Warnings that differ in `about` count separately."""
     tasks = sorted({message.subject for message in messages})
-    keys = [f"{cause}: {task}" for task in tasks]
+    keys = [f"{cause} {about}: {task}" for task in tasks]
     text = f"task {' or '.join(tasks)}: {_TEXT_BY_CAUSE[cause] % names}"
     warn_once_in_worker(messages[0].claim, keys, text)

@@ -34,6 +34,7 @@ NoteKind = Literal[
     "deleted_errors",
     "result_mismatch",
     "limit_pauses",
+    "cost",
     "own_id",
     OperatorNoteKind,
     LinkKind,

@@ -122,7 +122,7 @@ function property([name, value], paused) {
   );
 }
 
-const details = ({ job, workflow, message, attempts }) =>
+const details = ({ job, workflow, message, attempts, reported_cost }) =>
   facts({
     Queue: h("a", { href: href("queues", job.queue) }, job.queue),
     Message: message && h("a", { href: href("queues", job.queue, job.seq_number) }, job.seq_number),
@@ -142,7 +142,8 @@ const details = ({ job, workflow, message, attempts }) =>
     "Updated by": job.updated_by,
     "Limit key": job.limit_key,
     "Limited by": BOUNDS[job.limited_by] ?? job.limited_by,
-    Cost: job.cost && count(job.cost),
+    [reported_cost ? "Estimated cost" : "Cost"]: job.cost && count(job.cost),
+    "Reported cost": reported_cost ? count(reported_cost) : undefined,
     "Last note": job.state === "running" ? undefined : job.note,
     After: job.after && [
       job.after.slice(0, MAX_NAMED).map((id) => h("div.named", linkAmong(workflow, id))),
