@@ -1,7 +1,8 @@
 """How much of its API's quota examples/translator uses: `python -m bench.quotas`.
 
-Two workers translate four tenants' pages of 20 to 300 tokens. The mock API takes the figures. The
-exit code is 1 below 90% of the quota, from 1% of refused calls, or if a tenant exceeds its cap.
+Two workers translate four tenants' pages of 10 to 150 words. Each call reserves `max_tokens`, of which
+its response uses about a quarter, and reports its cost. The mock API takes the figures. The exit
+code is 1 below 85% of the quota, from 1% of refused calls, or if a tenant exceeds its cap.
 """
 
 from __future__ import annotations
@@ -22,13 +23,14 @@ from examples.translator import mock_api
 
 PERIODS = 6
 SECONDS = PERIODS * mock_api.PERIOD_S
-TOKENS_BY_TENANT = {"a": (20, 100), "b": (20, 300), "c": (50, 150), "d": (200, 300)}
+WORDS_BY_TENANT = {"a": (10, 50), "b": (10, 150), "c": (25, 75), "d": (100, 150)}
 
 
 class ApiCall(NamedTuple):
     start: float
     end: float
     tenant: str
+    words: int
     tokens: int
     status: int
 
@@ -38,10 +40,10 @@ first_call = threading.Event()
 
 
 class RecordingHandler(mock_api.Handler):
-    def process(self, text: str) -> int:
+    def process(self, text: str, tokens: int) -> int:
         start, words = time.monotonic(), text.split()
-        status = super().process(text)
-        calls.append(ApiCall(start, time.monotonic(), words[0], len(words), status))
+        status = super().process(text, tokens)
+        calls.append(ApiCall(start, time.monotonic(), words[0], len(words), tokens, status))
         first_call.set()
         return status
 
@@ -54,7 +56,7 @@ def upload_documents() -> None:
 
     jobs.UPLOADS.mkdir()
     sizes = random.Random(0)
-    for tenant, bounds in TOKENS_BY_TENANT.items():
+    for tenant, bounds in WORDS_BY_TENANT.items():
         pages = [f"{tenant} " * sizes.randint(*bounds) for _ in range(100 * PERIODS)]
         (jobs.UPLOADS / tenant).write_text(json.dumps(pages))
         jobs.start(tenant, tenant)
@@ -77,6 +79,13 @@ def run_workers() -> None:
         time.sleep(SECONDS)
 
 
+def share_of_max_tokens(measured: list[ApiCall]) -> float:
+    from examples.translator.jobs import max_tokens
+
+    allowed = sum(max_tokens("word " * call.words) for call in measured)
+    return sum(call.tokens - call.words for call in measured) / allowed
+
+
 def main() -> None:
     with tempfile.TemporaryDirectory() as folder, chdir(folder):
         upload_documents()
@@ -93,10 +102,11 @@ def main() -> None:
         for call in calls
     )
     print(f"Use of the API's quota: {used:.1%}")
+    print(f"Use of max_tokens by the responses: {share_of_max_tokens(measured):.1%}")
     print(f"Responses of 429: {refused} of {len(measured)}")
     print(f"Most concurrent calls of one tenant: {peak}")
     print(f"Tokens by tenant: {dict(sorted(tokens.items()))}")
-    sys.exit(used < 0.9 or refused >= len(measured) / 100 or peak > 3)
+    sys.exit(used < 0.85 or refused >= len(measured) / 100 or peak > 3)
 
 
 if __name__ == "__main__":

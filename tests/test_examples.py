@@ -16,6 +16,7 @@ import sys
 import threading
 import urllib.error
 import urllib.request
+import urllib.response
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from functools import partial
@@ -512,7 +513,7 @@ def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, mon
     def urlopen(url, data, timeout):
         if is_down or data == b"refused":
             raise urllib.error.HTTPError(url, 429, "", {"Retry-After": "20"}, None)
-        return io.BytesIO(data.upper())
+        return urllib.response.addinfourl(io.BytesIO(data.upper()), {"Used-Tokens": "2"}, url)
 
     def upload(tenant, *texts):
         (tmp_path / "uploads" / tenant).write_text(json.dumps(texts))
@@ -535,6 +536,10 @@ def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, mon
         work_for(60)
         is_down = False
         assert innocent.result() == ["A", "B"]
+
+        testing.later(app, "1m")
+        upload("reporting", "one two three")
+        assert app.mq.list_limits()[0].quota_used == 2
 
         refused = upload("refused", "refused")
         work_for(4)

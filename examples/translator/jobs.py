@@ -14,6 +14,10 @@ UPLOADS = Path("uploads")
 app = mqlite.App("translator.db", concurrency=16, inherit_properties=["tenant"])
 
 
+def max_tokens(text: str) -> int:
+    return 4 * len(text.split())
+
+
 def api_limit(tenant: str, document_id: str, number: int, text: str) -> mqlite.Limit:
     return mqlite.limit(
         "api",
@@ -21,7 +25,7 @@ def api_limit(tenant: str, document_id: str, number: int, text: str) -> mqlite.L
         quota=9_500,
         per="10s",
         count="starts",
-        cost=len(text.split()),
+        cost=len(text.split()) + max_tokens(text),
         share=tenant,
         share_concurrency=3,
     )
@@ -41,11 +45,14 @@ def page(tenant: str, document_id: str, number: int, text: str) -> str:
 
 
 def translate(number: int, text: str) -> str:
+    task = mqlite.current_task()
+    url = f"{API_URL}/?max_tokens={max_tokens(text)}"
     lines: list[str] = []
-    with urlopen(API_URL, text.encode(), timeout=30) as response:
+    with urlopen(url, text.encode(), timeout=30) as response:
         for line in response:
             lines.append(line.decode())
-            mqlite.current_task().emit({"page": number, "text": lines[-1]})
+            task.emit({"page": number, "text": lines[-1]})
+        task.report_cost(int(response.headers["Used-Tokens"]))
     return "".join(lines)
 
 

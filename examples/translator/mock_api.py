@@ -1,10 +1,12 @@
 """Stands in for a translation API. It is slow, rejects empty pages, and limits calls and tokens."""
 
+import random
 import sys
 import threading
 import time
 from collections import deque
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from urllib.parse import parse_qs, urlsplit
 
 PERIOD_S = 10
 MAX_CALLS = 200
@@ -13,6 +15,12 @@ MAX_TOKENS_PER_CALL = 2_000
 
 recent: deque[tuple[float, int]] = deque()
 lock = threading.Lock()
+
+
+def count_tokens(text: str, max_tokens: int) -> int:
+    """Counts a token for each word of the text, and on average as many for the response."""
+    words = len(text.split())
+    return words + min(round(words * random.uniform(0.5, 1.5)), max_tokens)
 
 
 def admit(tokens: int) -> bool:
@@ -30,17 +38,21 @@ def admit(tokens: int) -> bool:
 class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
-        status = self.process(text)
+        [max_tokens] = parse_qs(urlsplit(self.path).query)["max_tokens"]
+        tokens = count_tokens(text, int(max_tokens))
+        status = self.process(text, tokens)
         self.send_response(status)
+        if status == 200:
+            self.send_header("Used-Tokens", str(tokens))
         if status == 429:
             self.send_header("Retry-After", "1")
         self.end_headers()
         self.wfile.write(text.upper().encode())
 
-    def process(self, text: str) -> int:
+    def process(self, text: str, tokens: int) -> int:
         if not text:
             return 422
-        if not admit(len(text.split())):
+        if not admit(tokens):
             return 429
         time.sleep(0.5)
         return 200

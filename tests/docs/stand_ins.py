@@ -50,6 +50,11 @@ class Http:
         return SimpleNamespace(status_code=status, headers={"Retry-After": "30"}, text="a body")
 
 
+def llm(prompt: str, max_tokens: int) -> SimpleNamespace:
+    usage = SimpleNamespace(total_tokens=(len(prompt) + max_tokens) // 4)
+    return SimpleNamespace(text="an answer", usage=usage)
+
+
 async def ask_model(prompt: str) -> str:
     return "an answer"
 
@@ -81,6 +86,7 @@ def application() -> Iterator[dict[str, Any]]:
             "broken": broken,
             "calls": calls.__getitem__,
             "http": Http(),
+            "llm": llm,
         }
     finally:
         engine.dispose()

@@ -22,6 +22,7 @@ GUIDES = {
     "docs/steps.md": Guide,
     "docs/task-reference.md": Guide,
     "docs/tasks.md": Guide,
+    "docs/tenants.md": Guide,
     "docs/transactions.md": Guide,
     "docs/unique-jobs.md": Guide,
     "docs/workers.md": WorkerGuide,
