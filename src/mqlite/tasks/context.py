@@ -410,7 +410,7 @@ class TaskContext:
 
     def _warn_if_limited(self, name: str, fn: Any) -> None:
         """Warns if a step's function is a task with a limit, which applies only to its jobs."""
-        task = fn.func if isinstance(fn, partial) else fn
+        task: Any = fn.func if isinstance(fn, partial) else fn
         if getattr(task, "_has_limit", None) is True:  # A mock has every attribute.
             warn_once([self.message], "limited step", name, task.name, about=task.name)
 
