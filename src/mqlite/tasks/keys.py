@@ -26,6 +26,7 @@ from mqlite.receiver.signatures import (
 )
 from mqlite.requests import jobs, task_facts
 from mqlite.requests.jobs import hint_for_several_limits
+from mqlite.requests.name_checks import log_hint
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.quoting import quote_value
 from mqlite.runtime.single_warnings import SingleWarnings
@@ -37,6 +38,9 @@ from mqlite.types.limits import MAX_NAME_BYTES
 
 _PLACEHOLDER: Final = lazy_regex(r"(?:\$|%\(|\{|<)\s*(\w+)")
 """Matches the start of a placeholder such as `$name`, `%(name)s`, `{name}` or `<name>`."""
+_FIELD: Final = lazy_regex(r"\{(\w+)(?:(?:[.\[!]|:%)[^{}]*)?\}")
+"""Matches a template's field, such as `{user}`, `{user.id}` or `{day:%F}`. It is stricter than
+`_PLACEHOLDER`, so that a computed key such as `{user:7}` does not match."""
 _MIN_REVEALED_CHARS: Final = 6
 """A shorter value could be part of a digest by chance."""
 
@@ -196,7 +200,22 @@ class TaskKeys:
             )
         if returned_limit is None:
             return None
-        return _with_storable_keys(returned_limit, returned_limit.key, returned_limit.share)
+        key, share = returned_limit.key, returned_limit.share
+        if "{" in key or (share and "{" in share):
+            self._log_unfilled_field("key", key)
+            self._log_unfilled_field("share", share or "")
+        return _with_storable_keys(returned_limit, key, share)
+
+    def _log_unfilled_field(self, part: str, text: str) -> None:
+        """Logs once that a limit function has returned a template as its key or share. The log
+        omits the text, which may contain arguments."""
+        for name in _FIELD.findall(text):
+            if name in self._signature.parameters and self._warnings.is_first(("unfilled", part)):
+                log_hint(
+                    f"the limit function of {self._task_name} returned a {part} with '{{{name}}}',"
+                    f" which is not filled in there, so all values of {name} get the same {part};"
+                    f" use the value itself, as in {part}=f'{{{name}}}'"
+                )
 
     def _fill_template(
         self, template: str, option: str, args: Sequence[Any], kwargs: Mapping[str, Any]
