@@ -1,6 +1,7 @@
 """Tasks whose gather has failed, or would never end."""
 
 import threading
+from contextlib import suppress
 
 import pytest
 
@@ -64,3 +65,63 @@ def test_a_worker_runs_a_revived_child_that_it_has_stopped(tmp_path):
         app.stop()
         worker.join()
         app.close()
+
+
+@pytest.mark.parametrize("how", ["job", "bulk", "grandparent"])
+def test_a_retry_lists_the_canceled_children_of_the_gather_that_failed(app, how):
+    faults = ["a bad deploy"]
+
+    @app.task(name="page", limit=1)
+    def page(number: int):
+        if faults and number == 1:
+            app.mq.cancel_matching(task=page, state=["limited", "queued"])
+            raise mqlite.Reject("rejected")
+        return number
+
+    @app.task(name="document", retries=0)
+    def document():
+        return current_task().gather("pages", [page.using(id=f"p{n}").job(n) for n in range(4)])
+
+    @app.task(name="folder", retries=0)
+    def folder():
+        return current_task().gather("documents", [document.job()])[0]
+
+    job = (folder if how == "grandparent" else document).enqueue()
+    testing.work(app)
+    faults.clear()
+    if how == "bulk":
+        reports = []
+        app.mq.retry_matching(task=document, restore=True, progress=reports.append)
+        retried = reports[-1]
+    else:
+        retried = job.retry()
+    assert [*retried.still_canceled] == ["p2", "p3"]
+    for child_id in retried.still_canceled:
+        assert app.mq.get_job(child_id).state == "canceled"
+        app.mq.retry_job(child_id)
+    assert job.result() == [0, 1, 2, 3]
+
+
+def test_a_retry_lists_no_canceled_child_that_the_parent_can_do_without(app):
+    faults = ["a bad deploy"]
+    fine = app.task(name="fine")(lambda: 1)
+    broken = app.task(name="broken", retries=0)(lambda: 1 // (not faults))
+
+    @app.task(name="parent", retries=0)
+    def parent():
+        with suppress(mqlite.JobFailed):
+            current_task().gather("optional", [fine.using(id="optional", delay="1h").job()])
+        chains = [
+            mqlite.chain(broken.job(), fine.using(id="next").job()),
+            mqlite.chain(fine.job(), on_failure=fine.job()),
+        ]
+        current_task().gather("needed", chains)
+
+    job = parent.enqueue()
+    testing.work(app)
+    app.mq.cancel_job("optional")
+    testing.work(app)
+    faults.clear()
+    retried = job.retry()
+    assert (retried.restored, retried.still_canceled) == (["next"], [])
+    job.result()

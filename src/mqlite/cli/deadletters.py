@@ -111,7 +111,7 @@ def print_still_canceled_note(ids: Sequence[str], advice: str = _HOW_TO_RESTORE)
     canceled, and running the failed job again does not always restore them."""
     if ids:
         names = join_first(map(format_value, ids))
-        streams.print_note(f"these dependent jobs stay canceled: {names}; {advice}")
+        streams.print_note(f"these dependent or child jobs stay canceled: {names}; {advice}")
 
 
 @session_command(

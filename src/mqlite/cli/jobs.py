@@ -459,7 +459,10 @@ def retry(session: CommandSession, job_id: str) -> None:
     _print_outcome(session, "jobs-retry", job)
     if job.reruns and job.warning:
         streams.print_note(job.warning)
-    print_still_canceled_note(job.still_canceled, "'mqlite jobs show' lists their workflow")
+    print_still_canceled_note(
+        job.still_canceled,
+        "'mqlite jobs show' lists their workflow, and 'mqlite jobs retry <id>' retries a child job",
+    )
 
 
 @session_command(

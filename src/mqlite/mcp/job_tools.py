@@ -101,7 +101,8 @@ JOB_TOOLS: Final = (
         jobs.RetryJob,
         "Retry a failed job, and restore the dependent jobs that its failure has canceled. Use it"
         " after the cause is fixed. The response lists the ids that are restored, and those that "
-        "are still_canceled, usually because of another failed job. It also continues a canceled "
+        "are still_canceled, usually because of another failed job. Canceled child jobs are listed"
+        " there too; retry each, or their parent fails again. It also continues a canceled "
         "job that has keep_workflow. Needs a manage credential.",
         required=JOB_ID_ARGUMENT,
     ),

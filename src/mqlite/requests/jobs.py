@@ -545,7 +545,8 @@ def cancel_job(job: JobRef, reason: str = "") -> RequestGenerator[Job]:
 def retry_job(job: JobRef) -> RequestGenerator[Job]:
     """Retry a failed job with a fresh set of attempts, and restore the dependents that its failure
     canceled. Returns the job, whose `restored` and `still_canceled` list the ids of those
-    dependents.
+    dependents. `still_canceled` also lists the canceled children of a `gather` that failed. They
+    make the job fail again, unless you retry them too.
 
     The method `redrive` also retries a failed job, but leaves its dependents canceled. To restore
     such a dependent afterwards, pass the dependent to `retry_job`.

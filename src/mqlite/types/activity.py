@@ -366,7 +366,8 @@ class BulkProgress(msgspec.Struct, kw_only=True, frozen=True):
     (in a dry run, would be changed). `cursor` continues the action, and is empty at the end.
 
     A retry also lists the ids of the dependent jobs that it has `restored`, and of those that are
-    `still_canceled`, at most 1,000 of each.
+    `still_canceled`, at most 1,000 of each. If it restores dependents, `still_canceled` also has
+    the canceled child jobs of each `gather` that failed.
 
     `spared` has the ids of up to 1,000 matching jobs that were left alone, because an unselected job
     needs them. Likewise, `orphaned` lists the children that a retry has left out because their

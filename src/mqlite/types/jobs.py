@@ -239,8 +239,8 @@ class Job(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The ids of up to 1,000 dependent jobs that a retry has restored. Only `retry_job` returns
     them."""
     still_canceled: list[str] = []
-    """The ids of up to 1,000 dependent jobs that stay canceled after a retry. Only `retry_job`
-    returns them."""
+    """The ids of up to 1,000 jobs that stay canceled after a retry: dependent jobs, and the child
+    jobs of a `gather` that failed. Only `retry_job` returns them."""
     properties: dict[str, str] = {}
     """The properties that it was enqueued with, without trace headers. They are shown wherever
     `arguments` is."""

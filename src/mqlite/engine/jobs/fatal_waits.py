@@ -16,7 +16,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from mqlite.engine import lookups
 from mqlite.engine.jobs import checkpoints
@@ -29,6 +29,7 @@ from mqlite.engine.steps import (
     Statement,
     bind,
 )
+from mqlite.types.jobs import HANDLER_NOT_NEEDED_ERROR
 
 _IS_FATAL_WAIT_OF_JOBS: Final = f"{in_list('job_id')} AND fatal = 1"
 DELETE_FATAL_TIMEOUTS: Final = Sql.write(
@@ -39,13 +40,16 @@ RESTART_FATAL_GATHERS: Final = Sql.write(f"""
      WHERE {_IS_FATAL_WAIT_OF_JOBS} AND kind = 'gather' RETURNING job_id, id, children
 """)
 SELECT_UNSUCCESSFUL_CHILDREN: Final = Sql.no_lock(f"""
-    SELECT child.queue_id, child.job_id, child.seq
+    SELECT child.queue_id, child.job_id, child.seq, child.phase
       FROM mqlite_dependencies AS link
      {lookups.join("mqlite_jobs AS child", "child.job_id = link.after_id")}
      WHERE link.job_id = ? AND link.place >= ? AND link.place < ?
-       AND {no_text_index("child.phase")} NOT IN ('completed', 'canceled')
+       AND {no_text_index("child.phase")} <> 'completed'
+       AND NOT ({no_text_index("child.phase")} = 'canceled' AND child.error = '{HANDLER_NOT_NEEDED_ERROR}')
+     ORDER BY link.place
 """)
-"""Selects the failed and the unfinished children of one gather.
+"""Selects the failed, canceled and unfinished children of one gather. A failure handler that was
+not needed does not count, because it does not fail the gather.
 
 The column `place` numbers the parent's links, and each gather of that parent has its own range of
 numbers. Parameters: the parent's id, and the start and end of the gather's range.
@@ -79,9 +83,17 @@ SELECT_CHILDREN_OF_OPEN_GATHERS: Final = Sql.no_lock(f"""
 retry or waits for one. A gather is open until its task has handled the outcome."""
 
 
+class UnsuccessfulChildren(NamedTuple):
+    """The children that have not completed, of the gathers that a retry has restarted."""
+
+    to_retry: dict[int, dict[str, int]]
+    """The failed and the unfinished ones, as `{queue id: {job id: sequence number}}`."""
+    canceled_ids: list[str]
+
+
 def find_failed_descendants(seqs: Collection[int]) -> OperationSteps[dict[int, dict[str, int]]]:
     """Returns the jobs whose failure these waiting jobs have yet to meet, through any number of
-    waiting children. The result has the form of `reset_fatal_waits`."""
+    waiting children. The result has the form of `UnsuccessfulChildren.to_retry`."""
     failed: dict[int, dict[str, int]] = defaultdict(dict)
     seen = {*seqs}
     while seqs:
@@ -104,27 +116,29 @@ def start_next_attempts(seqs: Collection[int]) -> OperationSteps[dict[str, int]]
     return {job_id: seq for job_id, seq, _ in rows}
 
 
-def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[dict[int, dict[str, int]]]:
-    """Resets the fatal waits of these jobs. Returns the children that may need a retry too,
-    as `{queue id: {job id: sequence number}}`."""
+def reset_fatal_waits(job_ids: Collection[str]) -> OperationSteps[UnsuccessfulChildren]:
+    """Resets the fatal waits of these jobs. Returns the children that may need a retry too."""
     job_ids_json = json.dumps([*job_ids])
     yield from _undo_fatal_timeouts(job_ids_json)
     return (yield from _restart_fatal_gathers(job_ids_json))
 
 
-def _restart_fatal_gathers(job_ids_json: str) -> OperationSteps[dict[int, dict[str, int]]]:
-    """Makes these jobs wait for their children again, and returns the failed and unfinished ones."""
+def _restart_fatal_gathers(job_ids_json: str) -> OperationSteps[UnsuccessfulChildren]:
+    """Makes these jobs wait for their children again."""
     gathers = yield Statement(RESTART_FATAL_GATHERS, (job_ids_json,))
-    failed_children: dict[int, dict[str, int]] = defaultdict(dict)
+    unsuccessful = UnsuccessfulChildren(defaultdict(dict), [])
     for parent_id, gather_id, child_count in gathers:
         first_place = waits.first_child_place(gather_id)
         end_place = first_place + child_count
         children = yield Statement(
             SELECT_UNSUCCESSFUL_CHILDREN, (parent_id, first_place, end_place)
         )
-        for queue_id, child_id, seq in children:
-            failed_children[queue_id][child_id] = seq
-    return failed_children
+        for queue_id, child_id, seq, phase in children:
+            if phase == "canceled":
+                unsuccessful.canceled_ids.append(child_id)
+            else:
+                unsuccessful.to_retry[queue_id][child_id] = seq
+    return unsuccessful
 
 
 def _undo_fatal_timeouts(job_ids_json: str) -> OperationSteps[None]:

@@ -164,16 +164,24 @@ def restore_dependents_and_waits(seq_by_job_id: dict[str, int]) -> OperationStep
     is about to run again, or is itself a canceled dependent.
 
     If a job failed because its child jobs failed, those children are retried too. The same applies
-    to failed grandchildren, and so on.
+    to failed grandchildren, and so on. Canceled children stay canceled, and the outcome lists them,
+    because they will make their parent fail again.
     """
     outcome = yield from restore_dependents(seq_by_job_id)
     generation = seq_by_job_id
-    while failed_children := (yield from reset_fatal_waits(generation.keys())):
-        generation = yield from _redrive_children(failed_children)
+    while True:
+        children = yield from reset_fatal_waits(generation.keys())
+        outcome.still_canceled.extend(children.canceled_ids)
+        if not children.to_retry:
+            break
+        generation = yield from _redrive_children(children.to_retry)
         children_outcome = yield from restore_dependents(generation)
         outcome.restored.extend(children_outcome.restored)
         outcome.still_canceled.extend(children_outcome.still_canceled)
-    return outcome
+    # A canceled child may be the dependent of a failed one, and has then been restored with it.
+    restored = {*outcome.restored}
+    canceled = dict.fromkeys(id_ for id_ in outcome.still_canceled if id_ not in restored)
+    return RestoreOutcome(outcome.restored, [*canceled])
 
 
 def _redrive_children(
