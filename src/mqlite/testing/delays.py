@@ -7,12 +7,14 @@ from typing import Final
 
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
+from mqlite.engine.effects import LIMIT_SLOT_DUE
+from mqlite.engine.maintenance.due_times import list_due_work
 from mqlite.requests.resumable import ListSteps
 from mqlite.types.jobs import MAX_JOBS_PER_PAGE, Job, JobState
 
 _RATE_LIMIT_STEP_MS: Final = 1000
-"""How far to advance the clock when a job is delayed but has no known due time. A job that waits
-for a rate limit is an example."""
+"""The clock advances in multiples of this when a job is delayed but has no due time of its own. A
+job that waits for a rate limit is an example."""
 _WAITING_STATES: Final[tuple[JobState, ...]] = ("scheduled", "limited", "blocked")
 """The states in which a job cannot run yet.
 
@@ -29,14 +31,30 @@ def skip_next_delay(mq: Embedded, job_id: str, deadline: int) -> bool:
     if mq.get_job(job_id).finished or not isinstance(clock, ManualClock):
         return False
     now = clock.now()
-    due_times = [
-        job.due_at_ms or now + _RATE_LIMIT_STEP_MS for job in _find_delayed_jobs(mq, job_id)
-    ]
+    due_times = {job.due_at_ms for job in _find_delayed_jobs(mq, job_id)}
+    if 0 in due_times:
+        due_times.remove(0)
+        due_times.add(_find_next_step(mq, now, deadline))
     if not due_times or min(due_times) > deadline:
         return False
     clock.set(max(min(due_times), now))
     mq.maintain()  # makes the jobs that are now due ready to run
     return True
+
+
+def _find_next_step(mq: Embedded, now: int, deadline: int) -> int:
+    """Returns the time at which to check a limited job again.
+
+    If a limit will free a slot, this leaves out the steps in which nothing is due. Unrelated work
+    counts too, so that a periodic task, for example, still runs on time while the job waits.
+    """
+    due_work = mq.core.store.run(list_due_work())
+    steps = 1
+    if any(work.kind == LIMIT_SLOT_DUE for work in due_work):
+        wait_ms = min(work.at for work in due_work) - now
+        steps_until_due = -(-wait_ms // _RATE_LIMIT_STEP_MS)  # rounded up
+        steps = max(1, min(steps_until_due, (deadline - now) // _RATE_LIMIT_STEP_MS))
+    return now + steps * _RATE_LIMIT_STEP_MS
 
 
 def _find_delayed_jobs(mq: Embedded, job_id: str) -> Generator[Job]:

@@ -19,6 +19,8 @@ from mqlite.engine.effects import (
     TTL_EXPIRY_DUE,
     WorkDue,
 )
+from mqlite.engine.statements import Sql
+from mqlite.engine.steps import GET_TIME, OperationSteps, Statement, operation
 
 _QUEUED_RUN_RECHECK_MS: Final = 1000
 """A run of a cron schedule is *queued* while it waits for the previous run to finish. That wait has
@@ -63,6 +65,15 @@ NEXT_DUE_COLUMNS: Final = (
 """The column list of the polling query. The first column says whether a cron run is queued. Each
 further column is the earliest deadline of one source. The query is cheap, because each column reads
 only one index entry."""
+SELECT_NEXT_DUE: Final = Sql.no_lock(f"SELECT {NEXT_DUE_COLUMNS}")
+
+
+@operation(read_only=True)
+def list_due_work() -> OperationSteps[list[WorkDue]]:
+    """Returns the earliest deadlines, for a caller that moves the clock itself."""
+    now: int = yield GET_TIME
+    [row] = yield Statement(SELECT_NEXT_DUE)
+    return [*due_work_from_row(row, now)]
 
 
 def due_work_from_row(row: Sequence[int | None], now: int) -> Iterator[WorkDue]:
