@@ -80,6 +80,24 @@ def test_a_quota_is_shown_overridden_and_kept_in_a_schedule(tab, mq):
     assert (saved.limit_quota, saved.limit_cost, saved.limit_share_concurrency) == (100, 61, 2)
 
 
+def test_the_dialog_shows_a_limit_and_reports_a_changed_period(tab, mq):
+    mq.create_queue("q")
+    mq.enqueue("q", limit=mqlite.limit("<i>llm", rate=500, quota=1000, per="1m"))
+    mq.set_limit("<i>llm", rate=400)
+    tab.go("#/limits")
+    tab.click("Override <i>llm")
+    tab.see("Currently 400 per 1 min, a quota of 1,000 per 1 min.")
+    tab.fill("Rate", "1")
+    tab.fill("Per", "1s")
+    tab.answer("Override")
+    tab.see("a rate of 1 and a quota of 1000 per 1s")
+    tab.see("mqlite limits set '<i>llm' --rate 60 --per 1m")
+    tab.check_looks()
+    tab.answer("OK")
+    tab.click("Override <i>llm")
+    tab.see("Currently 1 per 1 s, a quota of 1,000 per 1 s.")
+
+
 def test_jobs_are_updated(tab, mq):
     mq.create_queue("q")
     mq.enqueue("q", json={"kwargs": {"a": 1}}, id="j")

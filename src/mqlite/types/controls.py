@@ -65,6 +65,15 @@ class LimitOverride(msgspec.Struct, kw_only=True):
     share_concurrency: int = 0
 
 
+class LimitSaved(msgspec.Struct, omit_defaults=True):
+    """What `set_limit` reports to its caller. Either text may be empty."""
+
+    warning: str
+    """Clients issue this as a Python warning, which fails a program under `-W error`."""
+    hint: str = ""
+    """Clients only log this. Those before version 0.9 ignore it."""
+
+
 class ShareInfo(msgspec.Struct, kw_only=True):
     """The jobs of one share of a limit key. The jobs without a share have an empty name."""
 

@@ -134,7 +134,7 @@ def _format_pause(paused: PausedTask | PausedProperty) -> str:
 @option(
     "--per",
     type=DURATION,
-    help="the period of --rate and --quota (default: the current one, or 1m)",
+    help="the period of both the rate and the quota (default: the current one, or 1m)",
 )
 @option(
     "--share-concurrency",

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from mqlite.engine import lookups, markers
+from mqlite.engine.activity import period_hints
 from mqlite.engine.catalog import require_queue
 from mqlite.engine.effects import LIMIT_SLOT_DUE, WorkDue
 from mqlite.engine.jobs import checkpoints
@@ -29,7 +30,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import InvalidArgument
-from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitOverride, ShareInfo
+from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitOverride, LimitSaved, ShareInfo
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, MAX_QUOTA
 
 _FOREVER: Final = 2**62
@@ -37,6 +38,7 @@ _MAX_DURATION_MS: Final = 100 * 365 * 24 * 3600 * 1000
 _MAX_PAUSE_BY_JOB_MS: Final = 3600 * 1000
 _PAUSES_BEFORE_WARNING: Final = 5
 _MAX_LISTED_SHARES: Final = 5
+_MAX_RECENT_JOBS: Final = 2_000
 _COLUMNS: Final = "concurrency, rate, per_ms, paused_until, changed_at, changed_by"
 _QUOTA, _CAP = (
     f"coalesce((SELECT w.{column} FROM mqlite_quota_overrides AS w WHERE w.limit_key = mqlite_limit_overrides.limit_key), 0)"
@@ -77,16 +79,23 @@ SET_PERIOD: Final = Sql.write(
     f"UPDATE mqlite_slots SET free_at = free_at - per_ms + :per_ms, per_ms = :per_ms"
     f" WHERE {in_list('id', ':ids')}"
 )
-SELECT_OWN_NUMBERS: Final = Sql.no_lock(
-    f"""
+_SELECT_NUMBERS: Final = f"""
     SELECT concurrency, rate, per_ms, coalesce(c.quota, 0), coalesce(c.share_concurrency, 0)
-      FROM mqlite_jobs AS own {lookups.join("mqlite_job_costs AS c", "c.seq = own.seq", left=True)}
+      FROM mqlite_jobs AS own {lookups.join("mqlite_job_costs AS c", "c.seq = own.seq", left=True)}"""
+SELECT_OWN_NUMBERS: Final = Sql.no_lock(
+    f"""{_SELECT_NUMBERS}
      WHERE own.seq = coalesce(
         (SELECT j.seq FROM mqlite_jobs AS j WHERE j.limit_key = :key AND j.phase = 'limited'
           ORDER BY j.priority DESC, j.seq LIMIT 1),
         (SELECT s.seq FROM mqlite_slots AS s WHERE s.limit_key = :key AND s.free_at IS NULL LIMIT 1))
 """
 )
+SELECT_RECENT_NUMBERS: Final = Sql.no_lock(f"""{_SELECT_NUMBERS}
+     WHERE own.seq = (SELECT max(seq) FROM (
+        SELECT seq, limit_key FROM mqlite_jobs WHERE seq > 0 ORDER BY seq DESC LIMIT {_MAX_RECENT_JOBS}
+        ) AS recent WHERE limit_key = :key)
+""")
+"""Finds the numbers of an idle key. No index has the keys of scheduled, held or finished jobs."""
 _COUNT_HOLDERS: Final = """(
     SELECT count(*) FROM mqlite_slots AS s WHERE s.limit_key = :key AND s.free_at IS NULL
        AND (SELECT m.state FROM mqlite_messages AS m WHERE m.seq = s.seq) = '{}')"""
@@ -150,8 +159,8 @@ def set_limit(
     operator: str,
     quota: int = 0,
     share_concurrency: int = 0,
-) -> OperationSteps[str]:
-    """Changes the given parts of a key's override. Returns a warning, or ""."""
+) -> OperationSteps[LimitSaved]:
+    """Changes the given parts of a key's override."""
     check_range("concurrency", concurrency, 0, MAX_CONCURRENCY_OR_RATE)
     check_range("rate", rate, 0, MAX_CONCURRENCY_OR_RATE)
     check_range("per_ms", per_ms, 0, _MAX_DURATION_MS)
@@ -177,8 +186,18 @@ def set_limit(
     elif pause_ms:
         until = max(until, now + pause_ms)
     new = Override(*(number or kept for number, kept in zip(given, old, strict=True)))
+    hint = yield from _describe_changed_period(key, old, given)
     yield from _replace_override(key, old, new._replace(paused_until=until), operator)
-    return (yield from older_workers.describe_ignored_quotas()) if given.is_weighted else ""
+    warning = (yield from older_workers.describe_ignored_quotas()) if given.is_weighted else ""
+    return LimitSaved(warning, hint)
+
+
+def _describe_changed_period(key: str, old: Override, given: Override) -> OperationSteps[str]:
+    if given.per_ms in (0, old.per_ms) or (given.rate and given.quota):
+        return ""
+    rows = (yield bind(SELECT_OWN_NUMBERS, key=key)) or (yield bind(SELECT_RECENT_NUMBERS, key=key))
+    _, rate, per_ms, quota, _ = rows[0] if rows else (0, 0, 0, 0, 0)
+    return period_hints.describe(key, Override(rate=rate, per_ms=per_ms, quota=quota), old, given)
 
 
 @operation()

@@ -6,7 +6,7 @@ import { act, dialog } from "./dialog.js";
 import { h } from "./dom.js";
 import { form, readJson } from "./form.js";
 import { count, duration, readDuration, time } from "./format.js";
-import { notify, withWarning } from "./parts.js";
+import { notice, notify, withWarning } from "./parts.js";
 
 /** An older broker has no controls, so it has none to list. */
 function noneIfUnknown(problem) {
@@ -79,16 +79,23 @@ function optional(values, field, lowest) {
   throw Object.assign(new Error(isDuration ? "This must be a duration such as 30s or 1h." : `This must be a whole number, at least ${lowest}.`), { field });
 }
 
-export const overrideLimit = (key = "", typed = key) =>
+/** Describes the numbers that apply to a listed key: those of its override, and otherwise its jobs' own. */
+function currentNumbers({ override, ...own }) {
+  const numbers = Object.fromEntries(["concurrency", "rate", "quota", "per_ms", "share_concurrency"].map((name) => [name, override?.[name] || own[name]]));
+  const text = numbersOf(numbers);
+  return text && `Currently ${text}. `;
+}
+
+export const overrideLimit = (limit = {}, key = limit.key ?? "", typed = key) =>
   dialog("Override a limit", ({ part, close }) =>
     form(part("limit"), {
       fields: [
-        { name: "key", label: "Key", value: key, hint: "An empty field below stays as it is." },
+        { name: "key", label: "Key", value: key, hint: `${currentNumbers(limit)}An empty field below stays as it is.` },
         { name: "concurrency", label: "Concurrency", half: true },
         { name: "share_concurrency", label: "Cap for each share", half: true },
         { name: "rate", label: "Rate", half: true },
         { name: "quota", label: "Quota", half: true },
-        { name: "per_ms", label: "Per" },
+        { name: "per_ms", label: "Per", hint: "This period applies to both the rate and the quota." },
         { name: "paused", label: "Pause", kind: "choice", half: true, options: [["", "Unchanged"], ["yes", "Pause"], ["no", "Resume"]] },
         { name: "pause_ms", label: "Pause only for", half: true },
       ],
@@ -99,7 +106,13 @@ export const overrideLimit = (key = "", typed = key) =>
       },
       submit: "Override",
       cancel: () => close(),
-      done: (response) => (close(), typed !== key && checkName({ kind: "limit", name: typed }), withWarning(response, "Override saved")),
+      done(response) {
+        close();
+        if (typed !== key) checkName({ kind: "limit", name: typed });
+        // The numbers and the command need more time to read than a notification stays.
+        if (response.hint) dialog("Check this limit", (self) => h("form", notice("warn", response.hint), h("footer", h("button", { type: "button", onclick: () => self.close() }, "OK"))));
+        return withWarning(response, "Override saved");
+      },
     }),
   );
 

@@ -54,6 +54,6 @@ const COLUMNS = [
   {
     name: "actions",
     label: "Actions",
-    cell: ({ key, override }) => h("div.actions", changeButton("Override", key, () => overrideLimit(key)), override && changeButton("Reset", key, () => resetLimit(key))),
+    cell: (limit) => h("div.actions", changeButton("Override", limit.key, () => overrideLimit(limit)), limit.override && changeButton("Reset", limit.key, () => resetLimit(limit.key))),
   },
 ];
