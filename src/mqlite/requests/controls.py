@@ -16,7 +16,7 @@ from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.jobs import GetJob, JobRef, TaskRef, resolve_job_id, resolve_task_name
 from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.user_warnings import warn_at_user_code
-from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, PausedProperty, PausedTask
+from mqlite.types.controls import LIMITS_PER_PAGE, LimitInfo, LimitSaved, PausedProperty, PausedTask
 from mqlite.types.integers import Int64
 from mqlite.types.jobs import MAX_CONCURRENCY_OR_RATE, MAX_QUOTA, Job
 from mqlite.types.limits import MAX_PRIORITY
@@ -57,8 +57,8 @@ class ListPausedProperties(Request[list[PausedProperty]]):
     pass
 
 
-class SetLimit(Request[str]):
-    """Returns a warning, or "". A field with its default leaves that part of the override as it is."""
+class SetLimit(Request[LimitSaved]):
+    """A field with its default leaves that part of the override as it is."""
 
     key: str = ""
     concurrency: Int64 = 0
@@ -227,6 +227,9 @@ def set_limit(
     Whatever is not given stays as it is; the period of a new rate or quota is one minute by default.
     `paused` is True, False or a duration, which never shortens an earlier pause. A task stands for
     its name, which is the key of a `limit=2`.
+
+    `per` applies to both the rate and the quota. If it changes the period of the one that is not
+    given, the call logs the resulting numbers.
     """
     request = SetLimit(key=resolve_task_name(key, "key"), per_ms=checks.to_positive_ms(per, "per"))
     if concurrency is not None:
@@ -245,10 +248,10 @@ def set_limit(
         request.paused = paused
     else:
         request.pause_ms = max(to_ms(paused, "paused"), 1)  # A `Retry-After` may be 0.
-    warning = yield request
-    log_hint((yield from get_hint("limit", request.key)))
-    if warning:
-        warn_at_user_code(warning)
+    saved = yield request
+    log_hint((yield from get_hint("limit", request.key)), saved.hint)
+    if saved.warning:
+        warn_at_user_code(saved.warning)
 
 
 def reset_limit(key: TaskRef) -> RequestGenerator[None]:

@@ -47,7 +47,7 @@ from mqlite.types.activity import (
     WorkerInfo,
 )
 from mqlite.types.broadcasts import BroadcastPage
-from mqlite.types.controls import LimitInfo, PausedProperty, PausedTask
+from mqlite.types.controls import LimitInfo, LimitSaved, PausedProperty, PausedTask
 from mqlite.types.job_events import EventPage
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.jobs import Job, JobPage
@@ -347,7 +347,7 @@ RPCS: Final = (
         READ,
         permission="listen or observe",
     ),
-    _admin_rpc(controls.SetLimit, single_field_response_type("warning", str), REPEATABLE),
+    _admin_rpc(controls.SetLimit, LimitSaved, REPEATABLE),
     _admin_rpc(controls.ResetLimit, responses.Done, REPEATABLE),
     _admin_rpc(controls.UpdateJob, Job, UNSAFE),
     # A limit's key can contain a job's arguments, so a monitor may not list it.
