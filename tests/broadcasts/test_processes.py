@@ -121,30 +121,22 @@ def test_a_loop_and_a_sender_continue_through_a_database_restart():
         assert waiting.result() == ["before", "after"]
 
 
-def test_a_broadcast_whose_commit_was_lost_is_stored_once():
-    url = postgres.fresh_schema()
-    with mqlite.open(url) as mq, Relay(url) as relay, mqlite.open(relay.url) as sender:
-        items = begin(mq, heartbeat=0)
-        relay.lose_commit_of("INSERT INTO")
-        sender.broadcast("a", 1)
-        assert relay.has_lost_commit
-        assert [next(items).kind for _ in range(2)] == ["value", "heartbeat"]
-
-
-def test_a_sender_that_never_gets_its_response_blocks_no_other():
+def test_a_sender_whose_response_is_lost_blocks_no_other_and_stores_its_value_once():
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq, Relay(url) as relay:
-        items, sender = begin(mq), mqlite.open(relay.url)
+        items, sender = begin(mq, heartbeat=0), mqlite.open(relay.url)
         sender.broadcast("a", 0)
         relay.go_silent_at(lambda request: b"frozen" in request, "response")
         frozen = start(sender.broadcast, "a", "frozen")
         assert relay.went_silent.wait(PATIENCE_S)
-        assert [next(items).value for _ in range(2)] == [0, "frozen"]
+        assert next(items).value == 0
+        eventually(lambda: next(items).value == "frozen")
         mq.broadcast("a", 2)
         assert (next(items).value, frozen.done()) == (2, False)
         relay.disconnect_clients()
         frozen.result()
         sender.close()
+        assert next(items).kind == "heartbeat"
 
 
 def test_a_loop_continues_through_a_brokers_restart(tmp_path):

@@ -35,12 +35,13 @@ def test_0_8_works_next_to_broadcasts_and_a_later_sender_removes_them(url, tmp_p
     with mqlite.open(url, clock=clock) as mq:
         mq.create_queue("q")
         mq.broadcast("a", "old")
-        with start("0.8.0", tmp_path, {}, "-c", PREVIOUS, url) as process:
-            assert process.wait(PATIENCE_S) == 0
-        assert rows(url, "SELECT kind FROM mqlite_follow_ups") == []
-        clock.advance(3_600_000)
+    with start("0.8.0", tmp_path, {}, "-c", PREVIOUS, url) as process:
+        assert process.wait(PATIENCE_S) == 0
+    assert rows(url, "SELECT kind FROM mqlite_follow_ups") == []
+    clock.advance(3_600_000)
+    with mqlite.open(url, clock=clock) as mq:
         mq.broadcast("a", "new")
-        assert rows(url, "SELECT channel FROM mqlite_broadcasts ORDER BY id") == [("",), ("a",)]
+    assert rows(url, "SELECT channel FROM mqlite_broadcasts ORDER BY id") == [("",), ("a",)]
 
 
 def test_a_broker_of_0_8_serves_the_database_and_refuses_broadcasts_by_name(tmp_path):

@@ -60,20 +60,20 @@ _EXPIRE_EVERY_ROWS: Final = _MAX_EXPIRED_ROWS // 2
 _LOG_NAME: Final = "broadcasts"
 """Names the log's lock and its follow-ups."""
 
-_NEWEST_ID: Final = "(SELECT max(id) FROM mqlite_broadcasts)"
+_NEWEST_ID: Final = "(SELECT max(id) FROM mqlite_broadcasts WHERE id > 0)"
 SELECT_NEWEST: Final = Sql.no_lock(
-    "SELECT id, stamp, sent_at FROM mqlite_broadcasts ORDER BY id DESC LIMIT 1"
+    "SELECT id, stamp, sent_at FROM mqlite_broadcasts WHERE id > 0 ORDER BY id DESC LIMIT 1"
 )
 SELECT_BY_STAMP: Final = Sql.no_lock("SELECT channel, data FROM mqlite_broadcasts WHERE stamp = ?")
 APPEND: Final = Sql.with_advisory_lock(
-    """
+    f"""
     INSERT INTO mqlite_broadcasts (id, stamp, sent_at, channel, data)
-    VALUES (coalesce((SELECT max(id) FROM mqlite_broadcasts WHERE CAST(:lock AS TEXT) <> ''), 0) + 1,
-            :stamp, :now, :channel, :data)
+    SELECT coalesce({_NEWEST_ID}, 0) + 1, :stamp, :now, :channel, :data
+     WHERE CAST(:lock AS TEXT) <> ''
         ON CONFLICT (stamp) DO NOTHING
     """,
     writes=True,
-    key=LockKeySpec(parameter_indexes=(0,), kind="engine"),
+    key=LockKeySpec(parameter_indexes=(4,), kind="engine"),
 )
 """The condition on `:lock` is always true. It only gives the statement the name of its lock."""
 _SELECT_PAGE: Final = f"""
@@ -93,9 +93,10 @@ SELECT_PAGE_OF_CHANNELS: Final = Sql.no_lock(
                AND ({in_list("channel", ":channels")} OR channel = '' OR id = :after OR id = {_NEWEST_ID})""")
 )
 """Includes the newest row, so that the position advances past the other channels."""
-SELECT_OLDEST: Final = Sql.no_lock(
-    f"SELECT id, sent_at, channel FROM mqlite_broadcasts ORDER BY id LIMIT {_MAX_EXPIRED_ROWS}"
-)
+SELECT_OLDEST: Final = Sql.no_lock(f"""
+    SELECT id, sent_at, channel FROM mqlite_broadcasts
+     WHERE id > 0 ORDER BY id LIMIT {_MAX_EXPIRED_ROWS}
+""")
 DELETE_BEFORE: Final = Sql.write("DELETE FROM mqlite_broadcasts WHERE id < ?")
 EMPTY_ROW: Final = Sql.write("UPDATE mqlite_broadcasts SET channel = '', data = ? WHERE id = ?")
 
