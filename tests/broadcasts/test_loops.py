@@ -14,6 +14,7 @@ import pytest
 
 import mqlite
 from mqlite import testing
+from mqlite.api import following
 from mqlite.engine.effects import NEW_BROADCAST
 from mqlite.requests.broadcasts import ReadBroadcasts
 from support import insight
@@ -72,8 +73,9 @@ def mq(tmp_path):
 
 
 @pytest.fixture
-def run(mq):
+def run(mq, monkeypatch):
     """Runs a coroutine function with a `Handle`, and then cancels the loops that it has started."""
+    monkeypatch.setattr(following, "_READ_INTERVAL_S", 0)  # `until_idle` cannot see that pause.
     return lambda story: asyncio.run(asyncio.wait_for(story(Handle(mq)), PATIENCE_S))
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import threading
+from time import monotonic
 from typing import Final, Literal
 from weakref import WeakValueDictionary
 
@@ -80,6 +81,8 @@ class Feed:
         """Whether the reader's request may wait for too long to confirm a heartbeat."""
         self.is_failing = False
         """Whether the last request of any loop has failed. An outage is logged only once."""
+        self.last_values_at = float("-inf")
+        """When a page last brought values and reached the end of the log, in `monotonic` time."""
         self._lock = new_lock()
         self._recent: list[StoredBroadcast] = []
         """Consecutive rows of the log. The first one only provides its position."""
@@ -147,6 +150,8 @@ class Feed:
                 self._append(page.events)
             if not page.has_more:
                 self._confirmed_at_ms = now_ms
+            if page.events and not page.has_more:
+                self.last_values_at = monotonic()
 
     def leave(self, seat: Seat) -> None:
         """Removes the seat. If it has slept through other channels' values, it gets their end as

@@ -12,6 +12,7 @@ from __future__ import annotations
 import _thread
 import threading
 from collections.abc import AsyncGenerator, Generator, Sequence
+from time import monotonic
 from typing import Any, Final, NoReturn, TypeVar
 
 import msgspec
@@ -23,7 +24,7 @@ from mqlite.engine.broadcast_positions import parse_position
 from mqlite.engine.names import check_name, check_range
 from mqlite.errors import Closed, MqliteError, Unavailable
 from mqlite.requests import checks
-from mqlite.requests.base import AsyncRequestRunner, RequestRunner
+from mqlite.requests.base import AsyncRequestRunner, PollPause, RequestRunner
 from mqlite.requests.broadcasts import ReadBroadcasts
 from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.runtime.interrupts import InterruptibleEvent, InterruptSafeLogger, run_in_new_thread
@@ -41,14 +42,17 @@ from mqlite.types.times import Duration
 _SHORT_WAIT_MS: Final = 1000
 """How long the reader's request waits if loops have heartbeats. A heartbeat needs a read that ends
 after it has fallen due, so it can be late by this much."""
+_READ_INTERVAL_S: Final = 0.005
+"""How long the reader lets further values collect after it has got some. At high rates, a read for
+each value would take most of the processor. This is real time, so that no test has to advance it."""
 _FIRST_PAUSE_MS: Final = 100
 _LONGEST_PAUSE_MS: Final = 2000
 """The pauses between the tries in an outage."""
 _logger: Final = InterruptSafeLogger(get_logger("mqlite"))
 
 T = TypeVar("T")
-_Steps = Generator[ReadBroadcasts | int, Any, T]
-"""Yields requests, and milliseconds to sleep unless the seat is woken."""
+_Steps = Generator[ReadBroadcasts | PollPause | int, Any, T]
+"""Yields requests, short pauses, and milliseconds to sleep unless the seat is woken."""
 
 
 class _Follower:
@@ -155,6 +159,8 @@ class _Follower:
         if outcome == "reader":
             longest_ms = MAX_WAIT_MS if feed.is_request_long else _SHORT_WAIT_MS
             wait_ms = min(max(until_heartbeat_ms, 0), longest_ms)
+            if (pause_s := feed.last_values_at + _READ_INTERVAL_S - monotonic()) > 0:
+                yield PollPause(pause_s)
             page = yield from self._read(seat, feed.position, [], wait_ms)
             feed.deliver(page, self._clock.elapsed())
         elif outcome == "sleeper":
@@ -240,12 +246,14 @@ class BroadcastIterator(_Follower, Generator[Broadcast, None, None]):
         try:
             step = next(steps)
             while True:
-                if isinstance(step, int):
-                    self._clock.wait(self._clock.now() + step, wake_up)
-                    step = next(steps)
-                    continue
+                page = None
                 try:
-                    page = self._mq.do(step)
+                    if isinstance(step, int):
+                        self._clock.wait(self._clock.now() + step, wake_up)
+                    elif isinstance(step, PollPause):
+                        step.wait()
+                    else:
+                        page = self._mq.do(step)
                 except MqliteError as error:
                     step = steps.throw(error)
                 else:
@@ -281,12 +289,14 @@ class AsyncBroadcastIterator(_Follower, AsyncGenerator[Broadcast, None]):
         try:
             step = next(steps)
             while True:
-                if isinstance(step, int):
-                    await self._clock.wait_async(self._clock.now() + step, wake_up)
-                    step = next(steps)
-                    continue
+                page = None
                 try:
-                    page = await self._mq.do(step)
+                    if isinstance(step, int):
+                        await self._clock.wait_async(self._clock.now() + step, wake_up)
+                    elif isinstance(step, PollPause):
+                        await step.wait_async()
+                    else:
+                        page = await self._mq.do(step)
                 except MqliteError as error:
                     step = steps.throw(error)
                 else:

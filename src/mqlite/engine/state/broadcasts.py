@@ -87,7 +87,11 @@ _SELECT_PAGE: Final = f"""
 """
 """Begins with the position's own row. One statement thus checks the position and reads what follows
 it, so expiry cannot come in between."""
-SELECT_PAGE: Final = Sql.no_lock(_SELECT_PAGE.format(""))
+SELECT_PAGE: Final = Sql.no_lock(
+    _SELECT_PAGE.format(f"""
+               AND id < (SELECT min(id) FROM mqlite_broadcasts WHERE id >= :after) + {MAX_BROADCASTS_PER_PAGE}""")
+)
+"""The upper bound repeats the LIMIT. Without it, PostgreSQL may read the whole log each time."""
 SELECT_PAGE_OF_CHANNELS: Final = Sql.no_lock(
     _SELECT_PAGE.format(f"""
                AND ({in_list("channel", ":channels")} OR channel = '' OR id = :after OR id = {_NEWEST_ID})""")
