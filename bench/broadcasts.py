@@ -170,9 +170,9 @@ def compare_idle_loops() -> None:
         psycopg.connect(cluster.url, autocommit=True) as admin,
     ):
         admin.execute("CREATE EXTENSION pg_stat_statements")
-        with mqlite.open(cluster.url) as mq:
-            mq.maintain()
         for heartbeat, loop_count in (None, 1), (None, 1000), ("15s", 1), ("15s", 1000):
+            with mqlite.open(cluster.url) as mq:
+                mq.maintain()  # Otherwise a periodic cleanup would fall into one of the runs.
             ready = _processes.Event()
             arguments = cluster.url, loop_count, heartbeat, ready
             (process := _processes.Process(target=hold_idle_loops, args=arguments)).start()

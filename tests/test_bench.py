@@ -69,6 +69,13 @@ def test_a_wrong_delivery_fails_its_measurement(tmp_path):
     assert output.strip() == "reordered: message 0 came after 1"
 
 
+@pytest.mark.slow
+def test_the_benchmark_of_broadcasts_runs_on_a_file():
+    options = ["--only", "file", "--rounds", "1", "--seconds", "0.1"]
+    command = [sys.executable, "-m", "bench.broadcasts", *options]
+    assert "| file |" in subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True)
+
+
 @pytest.mark.parametrize(
     ("received", "fault"),
     [
