@@ -96,7 +96,7 @@ CASES = [
 ]
 TAKE_NO_EXISTING_NAME = {
     *("create-queue", "subscribe", "create-subscription", "topics create", "key create"),
-    *("serve", "worker", "demo", "migrate", "vacuum", "version", "help"),
+    *("serve", "worker", "demo", "migrate", "vacuum", "version", "help", "broadcast"),
 }
 
 

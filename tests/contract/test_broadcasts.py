@@ -202,9 +202,11 @@ def test_a_bad_loop_is_refused_before_its_first_item(mq):
     for after in ("7", "7-", "-1-a", "1-g", "9" * 19 + "-a", "٣-a", 7):
         with pytest.raises(mqlite.InvalidArgument, match="after"):
             follow(mq, "a", after=after)
-    for channels in ((), ("",), (["a"],), [str(number) for number in range(101)]):
+    for channels in ((), (["a"],), [str(number) for number in range(101)]):
         with pytest.raises(mqlite.InvalidArgument, match="channel"):
             follow(mq, *channels)
+    with pytest.raises(mqlite.InvalidArgument, match="channel"):
+        follow(mq, "a", "")()
     with pytest.raises(mqlite.InvalidArgument, match="heartbeat"):
         follow(mq, "a", heartbeat="often")
     with pytest.raises(mqlite.InvalidArgument, match="after"):

@@ -48,6 +48,7 @@ def test_the_fix_keeps_both_bounds(mq, hints, earlier, change, fix):
     mq.set_limit("k", **change)
     [hint] = hints()
     assert hint.endswith(fix)
+    assert ("on average" in hint) == (change["per"] != "1s")
 
 
 @pytest.mark.parametrize(

@@ -28,6 +28,8 @@ MONITOR = "mqk_monitor"
 EXAMPLES = {
     "send": ["q hello", "events hello --ttl 1h"],
     "schedule": ["q hello --at 1h"],
+    "broadcast": ["news 1"],
+    "follow": ["news --after {position} --max 1"],
     "cancel": ["q {scheduled}"],
     "publish": ["events hello --key k", "events hello --no-wait"],
     "jobs enqueue": ["q hello --after {job}", "q hello --unique u --limit-key k --rate 1"],
@@ -131,7 +133,10 @@ def filled(mq) -> dict[str, object]:
     mq.send_batch("q", ["deferred", "locked"])
     deferred, locked = mq.receive("q", max_messages=2)
     deferred.defer()
+    position = next(mq.follow("news")).position
+    mq.broadcast("news")
     return {
+        "position": position,
         "done": done.id,
         "job": mq.enqueue("q", after=done).id,
         "deferred": deferred.seq_number,

@@ -3,6 +3,7 @@
 import sqlite3
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from unittest.mock import Mock
@@ -67,6 +68,19 @@ def test_a_direct_call_changes_no_charge(app):
     call()
     app.task(name="caller", limit=LIMIT)(lambda: call()).enqueue().result()
     assert used(app.mq) == 60
+
+
+@pytest.mark.parametrize("has_context", [False, True])
+def test_a_report_from_a_thread_counts_or_is_logged(app, caplog, has_context):
+    @app.task(limit=LIMIT)
+    def call():
+        task = current_task()
+        with ThreadPoolExecutor() as pool:
+            pool.submit(lambda: (task if has_context else current_task()).report_cost(5)).result()
+
+    call.enqueue().result()
+    logged = caplog.text.count("report_cost has no effect, because its thread lacks")
+    assert (used(app.mq), logged) == ((5, 0) if has_context else (60, 1))
 
 
 def test_a_stored_step_does_not_report_for_the_next_run(app):

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from mqlite.engine.broadcast_positions import parse_position
+from mqlite.positions import parse_position
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_lock
 from mqlite.types.broadcasts import (

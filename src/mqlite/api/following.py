@@ -20,9 +20,8 @@ import msgspec
 from mqlite.api.broadcast_feed import Feed, JoinOutcome, Seat
 from mqlite.clock import Clock
 from mqlite.durations import MAX_MS, to_ms
-from mqlite.engine.broadcast_positions import parse_position
-from mqlite.engine.names import check_name, check_range
 from mqlite.errors import Closed, MqliteError, Unavailable
+from mqlite.positions import parse_position
 from mqlite.requests import checks
 from mqlite.requests.base import AsyncRequestRunner, PollPause, RequestRunner
 from mqlite.requests.broadcasts import ReadBroadcasts
@@ -62,9 +61,9 @@ class _Follower:
         self, mq: Any, channels: Sequence[str], after: str | None, heartbeat: Duration | None
     ) -> None:
         self._channels = frozenset(checks.validate_text(each, "channel") for each in channels)
-        check_range("the number of channels", len(self._channels), 1, MAX_FOLLOWED_CHANNELS)
-        for channel in self._channels:
-            check_name(channel, "channel")
+        checks.validate_integer(
+            len(self._channels), "the number of channels", 1, MAX_FOLLOWED_CHANNELS
+        )
         self._position = "" if after is None else checks.validate_text(after, "after").strip()
         """Where the next read begins. The values in `_unread` come before it."""
         if self._position:

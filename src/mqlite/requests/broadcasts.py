@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from typing import Final
 
 import msgspec
 
@@ -12,6 +13,8 @@ from mqlite.requests.base import Request, WatchRequest
 from mqlite.types.broadcasts import MAX_BROADCAST_BYTES, BroadcastPage
 from mqlite.types.integers import MAX_INT64, Int64
 
+_NULL: Final = msgspec.Raw(b"null")
+
 
 class SendBroadcast(Request[None]):
     """Passes a JSON value to every follower of a channel. `stamp` is an optional random number: a
@@ -19,7 +22,9 @@ class SendBroadcast(Request[None]):
 
     channel: str = ""
     stamp: Int64 = 0
-    value: msgspec.Raw = msgspec.Raw(b"null")
+    value: msgspec.Raw = msgspec.field(
+        default_factory=lambda: _NULL
+    )  # OpenAPI has no raw defaults.
 
 
 class ReadBroadcasts(WatchRequest[BroadcastPage]):
@@ -49,7 +54,7 @@ def new_stamp() -> int:
 
 def encode_value(value: object) -> msgspec.Raw:
     """Returns JSON that every follower can decode. Raises InvalidArgument, MessageTooLarge."""
-    encoded = checks.encode_result(value, "the value", max_bytes=MAX_INT64) or msgspec.Raw(b"null")
+    encoded = checks.encode_result(value, "the value", max_bytes=MAX_INT64) or _NULL
     if len(encoded) > MAX_BROADCAST_BYTES:
         raise MessageTooLarge(
             f"the value has {len(encoded)} bytes of JSON, and the limit of a broadcast is"

@@ -483,6 +483,8 @@ class TaskContext:
     def _cost_report(self, cost: float) -> controls.ReportCost | None:
         rounded = min(jobs.round_cost(cost), MAX_QUOTA)
         if self.message is None:
+            if messages := messages_hidden_from_thread():
+                warn_once(messages, "report without context")
             return None
         return controls.ReportCost.for_message(self.message.queue, self.message, rounded)
 

@@ -32,10 +32,12 @@ def describe(key: str, own: Override, old: Override, given: Override) -> str:
         fix[omitted] = number * period_ms // intended_ms
     highest = {"rate": MAX_CONCURRENCY_OR_RATE, "quota": MAX_QUOTA}
     flags = " ".join(f"--{name} {min(value, highest[name])}" for name, value in fix.items())
+    # A longer period also lets the jobs use all of its allowance in one burst.
+    average = "" if period_ms == intended_ms else " on average, though not in bursts"
     return (
         f"limit {key!r} has one period for its rate and its quota, so it now allows a rate of"
         f" {given.rate or number} and a quota of {given.quota or number} per"
         f" {format_duration(given.per_ms)}; to keep the {omitted} at {number} per"
-        f" {format_duration(intended_ms)}, use: mqlite limits set {shlex.quote(key)} {flags}"
-        f" --per {format_duration(period_ms)}"
+        f" {format_duration(intended_ms)}{average}, use: mqlite limits set {shlex.quote(key)}"
+        f" {flags} --per {format_duration(period_ms)}"
     )

@@ -24,7 +24,6 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mqlite.engine.broadcast_positions import format_position, parse_position
 from mqlite.engine.effects import NEW_BROADCAST
 from mqlite.engine.names import check_name, check_range
 from mqlite.engine.state import follow_ups
@@ -42,6 +41,7 @@ from mqlite.engine.steps import (
     operation,
 )
 from mqlite.errors import DedupConflict, MqliteError
+from mqlite.positions import format_position, parse_position
 from mqlite.types.broadcasts import (
     BROADCAST_PAGE_BYTES,
     MAX_BROADCASTS_PER_PAGE,

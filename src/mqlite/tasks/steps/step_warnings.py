@@ -37,6 +37,7 @@ WarningCause = Literal[
     "direct call",
     "limited step",
     "older broker",
+    "report without context",
 ]
 """Selects a warning's text. A job stores its warnings by cause, so do not rename one."""
 
@@ -138,6 +139,10 @@ _TEXT_BY_CAUSE: Final[dict[WarningCause, str]] = {
     "limited step": (
         "step %r calls the task %s directly, so that task's limit does not apply; to obey the limit,"
         " run the call as a child job with gather"
+    ),
+    "report without context": (
+        "report_cost has no effect, because its thread lacks the job's context; call current_task()"
+        " in the task, and pass that context to the thread"
     ),
     "older broker": "report_cost has no effect until the broker is upgraded",
 }

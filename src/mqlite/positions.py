@@ -1,4 +1,4 @@
-"""Writes and reads the positions of broadcasts, which `state/broadcasts.py` explains."""
+"""Writes and reads the positions of broadcasts, which `engine/state/broadcasts.py` explains."""
 
 from __future__ import annotations
 
