@@ -28,6 +28,8 @@ cache = Cache()
 async def lifespan(api: FastAPI) -> AsyncIterator[None]:
     async with app.amq:
         following = asyncio.create_task(cache.follow(app.amq))
+        # If the loop fails, the cache is bypassed, and the event loop logs the error.
+        following.add_done_callback(lambda task: task.cancelled() or task.result())
         yield
         following.cancel()
         with suppress(asyncio.CancelledError):

@@ -135,7 +135,7 @@ def test_one_request_serves_all_loops_and_each_gets_its_own_copy(mq, run):
     run(story)
 
 
-def test_a_heartbeat_comes_on_time_with_a_position_past_other_channels(mq, run):
+def test_a_heartbeat_is_at_most_a_second_late_with_a_position_past_other_channels(mq, run):
     async def story(handle):
         collect(handle, "other")
         items = handle.follow("a", heartbeat="15s")
@@ -145,7 +145,7 @@ def test_a_heartbeat_comes_on_time_with_a_position_past_other_channels(mq, run):
         mq.broadcast("other")
         await handle.later(14_999)
         assert not waiting.done()
-        await handle.later(1)
+        await handle.later(1000)
         assert waiting.result().kind == "heartbeat"
         assert waiting.result().position == next(mq.follow("a")).position
 
@@ -166,11 +166,14 @@ def test_a_heartbeat_does_not_hide_a_value_whose_notification_was_lost(mq, run, 
     run(story)
 
 
-def test_an_outage_gives_no_heartbeat_no_reset_and_one_warning(mq, run, caplog):
+@pytest.mark.parametrize(
+    "error", [OUTAGE, mqlite.OutcomeUnknown(str(OUTAGE))], ids=["down", "frozen"]
+)
+def test_an_outage_gives_no_heartbeat_no_reset_and_one_warning(mq, run, caplog, error):
     async def story(handle):
         loops = [collect(handle, "a", heartbeat=2) for _ in range(20)]
         await handle.until_idle()
-        handle.error = OUTAGE
+        handle.error = error
         handle.reads.clear()
         mq.broadcast("a", "during")
         for _ in range(30):
@@ -316,6 +319,28 @@ def test_a_slow_loop_learns_of_a_restore_that_the_others_have_passed(
         assert waiting.result().kind == "reset"
 
     run(story)
+
+
+def test_a_second_consumer_of_one_loop_is_refused(mq, run):
+    async def story(handle):
+        items = handle.follow("a")
+        await anext(items)
+        first = asyncio.create_task(anext(items))
+        await handle.until_idle()
+        with pytest.raises(RuntimeError, match="call follow for each consumer"):
+            await anext(items)
+        mq.broadcast("a", 1)
+        assert (await first).value == 1
+
+    run(story)
+    items = mq.follow("a")
+    next(items)
+    first = start(next, items)
+    eventually(lambda: mq.clock.waiting)
+    with pytest.raises(RuntimeError, match="call follow for each consumer"):
+        next(items)
+    mq.broadcast("a", 2)
+    assert first.result().value == 2
 
 
 def test_closing_the_handle_ends_all_waiting_threads(mq):

@@ -121,6 +121,17 @@ def test_a_loop_and_a_sender_continue_through_a_database_restart():
         assert waiting.result() == ["before", "after"]
 
 
+def test_a_loop_continues_after_a_frozen_server_has_thawed(caplog):
+    with mqlite.open(postgres.fresh_schema()) as mq:
+        items = begin(mq, heartbeat="1s")
+        waiting = start(next, (each.value for each in items if each.kind != "heartbeat"))
+        eventually(lambda: is_waiting(mq))
+        with postgres.frozen():
+            eventually(lambda: waiting.done() or "cannot read broadcasts" in caplog.text)
+        mq.broadcast("a", "thawed")
+        assert waiting.result() == "thawed"
+
+
 def test_a_sender_whose_response_is_lost_blocks_no_other_and_stores_its_value_once():
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq, Relay(url) as relay:

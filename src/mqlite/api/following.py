@@ -20,7 +20,7 @@ import msgspec
 from mqlite.api.broadcast_feed import Feed, JoinOutcome, Seat
 from mqlite.clock import Clock
 from mqlite.durations import MAX_MS, to_ms
-from mqlite.errors import Closed, MqliteError, Unavailable
+from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.positions import parse_position
 from mqlite.requests import checks
 from mqlite.requests.base import AsyncRequestRunner, PollPause, RequestRunner
@@ -47,6 +47,7 @@ each value would take most of the processor. This is real time, so that no test 
 _FIRST_PAUSE_MS: Final = 100
 _LONGEST_PAUSE_MS: Final = 2000
 """The pauses between the tries in an outage."""
+_ALREADY_RUNNING: Final = "this loop is already waiting for an item; call follow for each consumer"
 _logger: Final = InterruptSafeLogger(get_logger("mqlite"))
 
 T = TypeVar("T")
@@ -78,6 +79,8 @@ class _Follower:
         """Whether the feed cannot serve this loop, which is new or far behind."""
         self._has_reached_database = False
         self._is_closed = False
+        self._is_running = False
+        """Whether a call for an item is in progress. A concurrent one would get the same values."""
 
     @property
     def _clock(self) -> Clock:
@@ -210,6 +213,8 @@ class _Follower:
         if isinstance(error, Unavailable):
             is_doubtful = error.reason in ("storage", "database_gone") and not error.retry_after
             return self._has_reached_database or not is_doubtful
+        if isinstance(error, OutcomeUnknown):  # A store raises it for a lost read too.
+            return True
         # An error without a class of its own is an internal error, or a proxy's page.
         return type(error) is MqliteError and self._has_reached_database
 
@@ -222,8 +227,14 @@ class BroadcastIterator(_Follower, Generator[Broadcast, None, None]):
     def send(self, _value: None, /) -> Broadcast:
         if self._is_closed:
             raise StopIteration
-        heartbeat = None if self._unread else self._wait_in_seat()
-        return heartbeat or self._take()
+        if self._is_running:
+            raise RuntimeError(_ALREADY_RUNNING)
+        try:
+            self._is_running = True
+            heartbeat = None if self._unread else self._wait_in_seat()
+            return heartbeat or self._take()
+        finally:
+            self._is_running = False
 
     def throw(self, error: Any, value: Any = None, _traceback: Any = None, /) -> NoReturn:
         self._close(error, value)
@@ -270,8 +281,14 @@ class AsyncBroadcastIterator(_Follower, AsyncGenerator[Broadcast, None]):
     async def asend(self, _value: None, /) -> Broadcast:
         if self._is_closed:
             raise StopAsyncIteration
-        heartbeat = None if self._unread else await self._wait_in_seat()
-        return heartbeat or self._take()
+        if self._is_running:
+            raise RuntimeError(_ALREADY_RUNNING)
+        try:
+            self._is_running = True
+            heartbeat = None if self._unread else await self._wait_in_seat()
+            return heartbeat or self._take()
+        finally:
+            self._is_running = False
 
     async def athrow(self, error: Any, value: Any = None, _traceback: Any = None, /) -> NoReturn:
         self._close(error, value)

@@ -21,7 +21,8 @@ from mqlite.types.integers import MAX_INT64
 
 @session_command(
     "broadcast",
-    help="Pass a value to every process that follows a channel. The value is JSON, or else text.",
+    help="Pass a value to every process that follows a channel. The value is JSON, or text that"
+    " does not begin like JSON.",
 )
 @positional("channel", "<channel>")
 @positional("value", "[<value>]", required=False)
