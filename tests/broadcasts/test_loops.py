@@ -363,6 +363,16 @@ def test_a_follower_writes_nothing(mq):
     assert [each for each in statements if not each.lstrip().startswith("SELECT")] == []
 
 
+def test_a_program_without_broadcasts_never_reads_their_table(mq):
+    insight.record_statements(mq.core.store, statements := [])
+    mq.create_queue("q")
+    mq.enqueue("q")
+    mq.receive("q")[0].complete()
+    testing.later(mq, "2d")
+    assert len(statements) > 20
+    assert [each for each in statements if "broadcasts" in each] == []
+
+
 def test_an_apps_handles_follow_in_a_test():
     app = mqlite.App()
 

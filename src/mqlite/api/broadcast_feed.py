@@ -76,7 +76,7 @@ class Feed:
 
     def __init__(self) -> None:
         self.has_heartbeats = False
-        """Whether a loop with a heartbeat has used the feed. The reader then makes short requests."""
+        """Whether a loop with a heartbeat has used the feed. Requests are then kept short."""
         self.is_request_long = False
         """Whether the reader's request may wait for too long to confirm a heartbeat."""
         self.is_failing = False
@@ -135,7 +135,7 @@ class Feed:
             return self._find_later(position) is not None
 
     def deliver(self, page: BroadcastPage, now_ms: int) -> None:
-        """Takes the reader's page, which follows `position`, and wakes the seats that it concerns."""
+        """Takes the page that follows `position`, and wakes the seats that it concerns."""
         with self._lock:
             channels = {None, *(event.channel for event in page.events)}
             concerned = (seat for each in channels for seat in self._seats_by_channel.get(each, ()))

@@ -43,7 +43,8 @@ _SHORT_WAIT_MS: Final = 1000
 after it has fallen due, so it can be late by this much."""
 _READ_INTERVAL_S: Final = 0.005
 """How long the reader lets further values collect after it has got some. At high rates, a read for
-each value would take most of the processor. This is real time, so that no test has to advance it."""
+each value would take most of the processor. This pause is in real time, so that a test need not
+advance its clock."""
 _FIRST_PAUSE_MS: Final = 100
 _LONGEST_PAUSE_MS: Final = 2000
 """The pauses between the tries in an outage."""
@@ -103,7 +104,7 @@ class _Follower:
         raise error if value is None else value
 
     def _take(self) -> Broadcast:
-        """Returns the next unread item. Ctrl-C cannot lose it, because no call follows its removal."""
+        """Returns the next unread item. No call follows its removal, so Ctrl-C cannot lose it."""
         item = self._unread[-1]
         if isinstance(item, StoredBroadcast):
             value = msgspec.json.decode(item.value)  # Each loop gets a copy that it may change.

@@ -17,7 +17,7 @@ class Broadcast(msgspec.Struct, kw_only=True):
     """An item of `follow`. Only a "value" has a `channel` and a `value`."""
 
     kind: Literal["value", "reset", "heartbeat"]
-    """After a "reset", load your state again: the loop has just begun, or may have missed values."""
+    """After a "reset", load your state: the loop has just begun, or may have missed values."""
     position: str
     """Pass it as `after` to continue with the next item."""
     channel: str = ""

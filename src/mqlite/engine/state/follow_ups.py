@@ -56,7 +56,8 @@ REVIEW_CANCEL_CALLS: Final = "canceled"
 """For a job that was canceled or has stopped: review the cancel calls that may wait for it. Earlier
 versions drop this kind too."""
 EXPIRE_BROADCASTS: Final = "broadcasts"
-"""Remove the old broadcasts. If an earlier version drops the follow-up, a later sender does that."""
+"""Remove the old broadcasts. If an earlier version drops the follow-up, a later sender removes
+them."""
 
 FOLLOW_UP_DUE: Final = LIMIT_SLOT_DUE
 """Identifies the timer that starts the maintenance task for follow-ups. The same task also handles

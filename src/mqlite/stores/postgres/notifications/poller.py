@@ -11,8 +11,8 @@ There are two kinds of poll. Each is a single statement, which keeps the load on
   checks all of them.
 
 Without notifications, the readers of jobs' events need quick polls too. While no job emits, such a
-poll reads one index entry, however many readers there are. A reader of broadcasts is simply woken at
-each poll, because its own query is as cheap as a check would be.
+poll reads one index entry, however many readers there are. A reader of broadcasts is woken at each
+poll, because its own query is as cheap as a check would be.
 """
 
 from __future__ import annotations
