@@ -145,6 +145,7 @@ OPERATIONS: Final[dict[str, Operation]] = {
     "enqueue": lambda scene: scene.mq.enqueue("counted", b"x", properties={"tenant": "a"}),
     "send a batch": lambda scene: scene.mq.send_batch("q", [b"x"] * 3),
     "publish": lambda scene: scene.mq.publish("topic", b"x"),
+    "broadcast": lambda scene: scene.mq.broadcast("channel", 1),
     "publish unwaited": lambda scene: scene.mq.publish("topic", b"x", wait=False),
     "receive": lambda scene: scene.mq.receive("q"),
     "receive a batch": lambda scene: scene.mq.receive("q", max_messages=5),

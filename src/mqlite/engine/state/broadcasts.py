@@ -38,6 +38,7 @@ from mqlite.engine.steps import (
     Statement,
     TransactionPlan,
     bind,
+    fetch,
     operation,
 )
 from mqlite.errors import DedupConflict, MqliteError
@@ -105,6 +106,17 @@ DELETE_BEFORE: Final = Sql.write("DELETE FROM mqlite_broadcasts WHERE id < ?")
 EMPTY_ROW: Final = Sql.write("UPDATE mqlite_broadcasts SET channel = '', data = ? WHERE id = ?")
 
 
+class _OldRow(NamedTuple):
+    id: int
+    sent_at: int
+    channel: str
+
+    def is_expired(self, now: int) -> bool:
+        # A row from the far future counts as expired. Otherwise a clock that was once wrong would
+        # keep all later rows for as long.
+        return not self.channel or abs(now - self.sent_at) >= _RETAIN_MS
+
+
 class _PageRow(NamedTuple):
     id: int
     stamp: int
@@ -165,12 +177,10 @@ def expire() -> OperationSteps[None]:
 def remove_expired() -> OperationSteps[None]:
     """Removes the oldest expired values, and records a follow-up if more of them may remain."""
     now: int = yield GET_TIME
-    rows = yield Statement(SELECT_OLDEST)
-    # A row from the far future counts as expired. Otherwise a clock that was once wrong would keep
-    # all later rows for as long.
-    expired = [*takewhile(lambda row: not row[2] or abs(now - row[1]) >= _RETAIN_MS, rows)]
-    if any(channel for _, _, channel in expired):
-        last_id, _, _ = expired[-1]
+    rows = yield from fetch(_OldRow, SELECT_OLDEST)
+    expired = [*takewhile(lambda row: row.is_expired(now), rows)]
+    if any(row.channel for row in expired):
+        last_id = expired[-1].id
         yield ExecuteMany(DELETE_BEFORE, [(last_id,)])
         yield ExecuteMany(EMPTY_ROW, [(b"", last_id)])
     if len(expired) == _MAX_EXPIRED_ROWS:
