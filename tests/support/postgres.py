@@ -39,6 +39,10 @@ DO $$ DECLARE found record; BEGIN
 END $$
 """
 
+PLAN_SETTINGS = r"SELECT (set_config\([$0-9, ]+\)(, )?){3}$|plan_cache_mode"
+"""Matches the settings of `generic_plans.py` in `pg_stat_statements`. They read no table, and share
+the round trip of the statement that they apply to."""
+
 
 def server() -> str:
     """The URL of a server that lives as long as this process. MQLITE_TEST_SERVER, a URL that ends

@@ -13,6 +13,7 @@ import pytest
 import mqlite
 from support import cluster, external
 from support.patience import PATIENCE_S, eventually
+from support.postgres import PLAN_SETTINGS
 
 APPLICATION = """
 import mqlite
@@ -22,7 +23,7 @@ app = mqlite.App()
 def add(x: int) -> int:
     return x + 1
 """
-CALLS = "SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query NOT LIKE '%pg_stat_%'"
+CALLS = f"SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query !~ 'pg_stat_|{PLAN_SETTINGS}'"
 SESSIONS = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'worker'"
 DONE = "SELECT count(*) AS not_in_pg_stat_ FROM mqlite_jobs WHERE phase = 'completed'"
 MOST_IDLE = 4
