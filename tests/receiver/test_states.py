@@ -7,6 +7,7 @@ import pytest
 
 import mqlite
 from mqlite.api.messages import BaseMessage
+from mqlite.embedded.worker_wakeups import StoreWakeups
 from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.options import PoolSettings, validate_receiver_options
 from mqlite.receiver.outcomes import COMPLETE, RELEASE, Abandon
@@ -217,7 +218,47 @@ def test_a_single_job_is_followed_by_no_empty_claim(monkeypatch):
         assert (len(claims), mq.stats("q").total) == (3, 0)
 
 
-@pytest.mark.parametrize("queues", ["a", "abcd"])
+@pytest.mark.parametrize(
+    ("queues", "checks_for_a_message"), [("abc", 0), ("abcd", 0), ("abcde", 1)]
+)
+def test_a_few_notified_queues_are_claimed_without_a_check(
+    monkeypatch, queues, checks_for_a_message
+):
+    with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
+        executor, pool = Executor(mq.clock), PoolSettings()
+        lanes = [QueueLane(validate_receiver_options(queue, {}), pool) for queue in queues]
+        group = LaneGroup(lanes, pool, executor)
+        for queue in queues:
+            mq.subscribe("topic", queue)
+        executor.run = run = Dispatcher(mq, [group])
+        run.set_paused(group, False)
+        calls = Counter()
+
+        def count(cls, name):
+            method = getattr(cls, name)
+            monkeypatch.setattr(cls, name, lambda *a: calls.update([name]) or method(*a))
+
+        def run_until_idle():
+            calls.clear()
+            while run.loop.run_due():
+                executor.begin_what_fits()
+                for batch in executor.running:
+                    executor.end(batch, COMPLETE)
+            return calls["claimable_by_queue"], calls["_claim"]
+
+        count(mqlite.Embedded, "_claim")
+        count(StoreWakeups, "claimable_by_queue")
+        run_until_idle()
+        mq.publish("topic", "event")
+        assert run_until_idle() == (checks_for_a_message, len(queues))
+        mq.clock.advance(100)
+        run_until_idle()
+        # Nothing suggests that a polled queue has a message, so one check still replaces the claims.
+        mq.clock.advance(60_000)
+        assert run_until_idle() == (1, 0)
+
+
+@pytest.mark.parametrize("queues", ["a", "abcd", "abcde"])
 def test_a_worker_without_a_free_slot_passes_its_wake_ups_on(queues):
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         pool = PoolSettings()

@@ -31,9 +31,11 @@ if TYPE_CHECKING:
 
 _POLL_MS: Final = 50
 """The polling interval if the store is not notified of other processes' commits."""
-_MAX_UNFILTERED_QUEUES: Final = 2
-"""Before more queues than this are marked ready, one query finds out which of them have messages.
-That saves a receive request for each empty queue."""
+_MAX_UNFILTERED_POLLED: Final = 2
+"""Before a poll marks more queues than this as ready, one query finds out which of them have
+messages. That saves a receive request for each empty queue."""
+_MAX_UNFILTERED_NOTIFIED: Final = 4
+"""The same for notified queues. They usually have a message, so the query would only delay it."""
 
 
 class StoreHints(QueueHints):
@@ -62,7 +64,7 @@ class StoreHints(QueueHints):
         if self._stopped_claiming:
             self._watcher.stop_watching_queues()
         elif notified_queues := self._watcher.take_woken_queues():
-            self._mark_ready(notified_queues)
+            self._mark_ready(notified_queues, _MAX_UNFILTERED_NOTIFIED)
         if self._has_received_jobs:  # a plain message cannot be canceled while its handler runs
             # Ignore database errors here. The receive requests will fail too, and log the error.
             with suppress(MqliteError):
@@ -82,10 +84,10 @@ class StoreHints(QueueHints):
             self._mark_canceled(held_claims)
         self._must_read_cancellations = False
 
-    def _mark_ready(self, queues: Collection[str], *, always_filter: bool = False) -> None:
-        """Lets the dispatcher receive from these queues. If there are many, or with
-        `always_filter`, one query first filters out the empty ones."""
-        if always_filter or len(queues) > _MAX_UNFILTERED_QUEUES:
+    def _mark_ready(self, queues: Collection[str], max_unfiltered: int) -> None:
+        """Lets the dispatcher receive from these queues. If there are more than `max_unfiltered`,
+        one query first filters out the empty ones."""
+        if len(queues) > max_unfiltered:
             with suppress(MqliteError):  # the receive requests will report the error
                 queues = self._queues_worth_receiving(queues)
         self._inflight.mark_queues_ready(queues)
@@ -110,7 +112,7 @@ class StoreHints(QueueHints):
         """Checks whether the missing queues have been created, and schedules the next check."""
         if self._missing_queues and not self._stopped_claiming:
             self._missing_queues_timer.schedule_within_seconds(RECHECK_MS / 1000)
-            self._mark_ready([*self._missing_queues], always_filter=True)
+            self._mark_ready([*self._missing_queues], max_unfiltered=0)
 
     def _check_all_queues(self, now: int) -> int:
         """Checks all queues periodically, in case notifications are lost or never sent. Returns
@@ -118,7 +120,7 @@ class StoreHints(QueueHints):
         self._must_read_cancellations = True
         self._notification_timer.wake()  # that timer reads the cancellations
         if not self._stopped_claiming:
-            self._mark_ready(self._lanes)
+            self._mark_ready(self._lanes, _MAX_UNFILTERED_POLLED)
         return now + max(self._wait_ms, _POLL_MS)
 
     def _watch_cancellations(self) -> None:
