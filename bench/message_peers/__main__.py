@@ -86,7 +86,7 @@ def main() -> None:
         if (kind, name) in failed:
             return "**failed**"
         if values := found[row, name]:
-            return median_and_range(values, ".1f" if kind == "latency" else ",.0f")
+            return median_and_range(values, ".1f" if kind in ("latency", "first") else ",.0f")
         return "" if name in servers else "skipped"
 
     print("| messages a second |", " | ".join(names), "|\n" + "|---" * (1 + len(names)) + "|")

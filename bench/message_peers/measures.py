@@ -21,6 +21,7 @@ from bench.message_peers.servers import Server
 
 LANES, SUBSCRIBERS, RATE, STALLED_S = 64, 10, 100, 10
 CUSTOMERS = 1600
+FIRST = 20
 
 
 class Trial(NamedTuple):
@@ -103,8 +104,24 @@ class Trial(NamedTuple):
         return await self.events(4, BATCH)
 
     async def latency(self):
-        """From before a send in another process to the handler."""
-        route, delays, count = await self._create(pushed=True), [], self.count
+        count = self.count
+        delays = await self._delays(await self._create(pushed=True), count, with_burst=True)
+        cuts = [
+            statistics.quantiles(part, n=100, method="inclusive")
+            for part in (delays[:count], delays[-count:])
+        ]
+        return [each[percent - 1] for each in cuts for percent in (50, 99)]
+
+    async def first(self):
+        """The sender and the worker have just connected. `--scale` would turn this into `latency`."""
+        async with AsyncExitStack() as stack:
+            new = self._replace(client=await _connect(self.server, stack))
+            delays = await new._delays(await new._create(pushed=True), FIRST, with_burst=False)
+        return [statistics.median(delays)]
+
+    async def _delays(self, route, count, *, with_burst):
+        """The ms from before each send in another process to the handler."""
+        delays = []
 
         async def consume(route, queue, record):
             async def handle(message):
@@ -114,14 +131,10 @@ class Trial(NamedTuple):
             await self.client.singly(route, queue, handle)
 
         sender = asyncio.wrap_future(
-            _other_process().submit(_send_paced, self.server, route, count)
+            _other_process().submit(_send_paced, self.server, route, count, with_burst)
         )
-        await self._drain(route, consume, 5 * count, sender=sender)
-        cuts = [
-            statistics.quantiles(part, n=100, method="inclusive")
-            for part in (delays[:count], delays[-count:])
-        ]
-        return [each[percent - 1] for each in cuts for percent in (50, 99)]
+        await self._drain(route, consume, 5 * count if with_burst else count, sender=sender)
+        return delays
 
     async def _create(self, **shape):
         await self.client.create(route := Route(self.name, **shape))
@@ -194,8 +207,9 @@ def _publish(server: Server, route: Route, count: int, publishers: int, size: in
     return _with_client(server, publish_all)
 
 
-def _send_paced(server: Server, route: Route, count: int) -> None:
-    """Sends `count` messages at random times, three times as many at full speed, and `count` more."""
+def _send_paced(server: Server, route: Route, count: int, with_burst: bool) -> None:
+    """Sends `count` messages at random times. `with_burst` adds three times as many at full speed,
+    and then `count` more at random times."""
 
     async def paced(client, first):
         gaps, due = random.Random(first), time.monotonic()
@@ -208,6 +222,8 @@ def _send_paced(server: Server, route: Route, count: int) -> None:
         await client.unacknowledged(route)  # Some clients connect on their first call.
         await asyncio.sleep(0.1)
         await paced(client, 0)
+        if not with_burst:
+            return
         for number in range(count, 4 * count):
             await client.send(route, event(number))
         async with asyncio.timeout(STALLED_S):
@@ -218,14 +234,18 @@ def _send_paced(server: Server, route: Route, count: int) -> None:
     _with_client(server, send)
 
 
+async def _connect(server: Server, stack: AsyncExitStack):
+    client = import_module(f"bench.message_peers.clients.{server.client}").Client()
+    await client.connect(server.url, stack)
+    return client
+
+
 def _with_client(server: Server, work: Callable[[object], Awaitable]):
     import uvloop
 
     async def main():
         async with AsyncExitStack() as stack:
-            client = import_module(f"bench.message_peers.clients.{server.client}").Client()
-            await client.connect(server.url, stack)
-            return await work(client)
+            return await work(await _connect(server, stack))
 
     return uvloop.run(main())
 
@@ -263,4 +283,5 @@ MEASURES = {
         f"latency in ms at {RATE} a second{when}, {figure}"
         for when in ("", " after a burst") for figure in ("median", "99th percentile")
     ]),
+    "first": Measure(FIRST, [f"latency in ms of a new worker's first {FIRST} messages, median"]),
 }  # fmt: skip
