@@ -7,7 +7,7 @@ which read the database.
 from __future__ import annotations
 
 from functools import cached_property
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -73,6 +73,9 @@ SELECT_TOPIC: Final = Sql.no_lock(f"""
      WHERE mqlite_topics.name = ? ORDER BY s.name
 """)
 """Selects a topic, with a row for each subscription and its queue."""
+SELECT_TOPIC_SUMMARY: Final = Sql.no_lock(
+    f"SELECT id, uuid, name, {TOPIC_RETAIN_SQL} FROM mqlite_topics WHERE name = ?"
+)
 SELECT_LATE_SUBSCRIPTION: Final = Sql.no_lock(
     "SELECT 1 FROM mqlite_replays WHERE topic_id = ? AND state = 'waiting' AND subscribes = 1 LIMIT 1"
 )
@@ -166,6 +169,16 @@ class Topic(msgspec.Struct, frozen=True, dict=True):
         )
 
 
+class TopicSummary(NamedTuple):
+    """A topic without its subscriptions. Each change of a subscription removes the topic from the
+    cache, so a series of changes that looked up the `Topic` would read all of them each time."""
+
+    id: int
+    uuid: str
+    name: str
+    retain_ms: int
+
+
 def queue_from_row(row: Row) -> Queue:
     id_, name, kind, paused, topic_paused, *settings = row
     for index in _BOOLEAN_SETTING_INDEXES:
@@ -230,6 +243,19 @@ def find_topic_of_queue(queue: Queue) -> OperationSteps[str | None]:
     return (yield from fetch_first(str, SELECT_TOPIC_OF_QUEUE, queue.id))
 
 
+@operation(read_only=True, logged_as="look_up")
+def find_topic_summary(name: str) -> OperationSteps[TopicSummary | None]:
+    return (yield from fetch_first(TopicSummary, SELECT_TOPIC_SUMMARY, name))
+
+
+def require_topic_summary(name: str) -> OperationSteps[TopicSummary]:
+    """Like `require_topic`, but reads no subscriptions."""
+    check_nonempty_text(name, "topic")
+    if topic := (yield from find_topic_summary(name).create_steps()):
+        return topic
+    raise topic_not_found_error(name, (yield from resolve_queue(name)))
+
+
 # The lookups below use the cache: the store answers `ResolveName` and `GetQueueById` from it.
 
 
@@ -278,7 +304,11 @@ def require_backing_queue(topic: str, name: str) -> OperationSteps[Queue]:
             # read.
             if queue is not None:
                 return queue
-    raise missing_name_error("subscription", name, f"topic {quote_name(topic)} has")
+    raise subscription_not_found_error(topic, name)
+
+
+def subscription_not_found_error(topic: str, name: str) -> NotFound:
+    return missing_name_error("subscription", name, f"topic {quote_name(topic)} has")
 
 
 def require_queue(name: str, field: str = "queue") -> OperationSteps[Queue]:

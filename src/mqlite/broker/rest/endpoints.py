@@ -27,7 +27,7 @@ from mqlite.broker.routes import NO_CONTENT, HttpResponse, HttpRoute, ServerCall
 from mqlite.embedded import operator_log
 from mqlite.engine import catalog
 from mqlite.engine.admin import key_guards
-from mqlite.engine.catalog import Topic
+from mqlite.engine.catalog import Topic, TopicSummary
 from mqlite.engine.ids import RowKind, decode_row_uuid
 from mqlite.engine.steps import Operation
 from mqlite.errors import InvalidArgument, MessageTooLarge, MqliteError, NotFound
@@ -100,11 +100,11 @@ class RestRequest(msgspec.Struct):
     query_string: str
     raw_path: str
     """The percent-encoded path, without the query."""
-    topic: Topic | None = None
+    topic: Topic | TopicSummary | None = None
     """The topic that the path names, if any. It is looked up before the handler runs."""
 
     @property
-    def known_topic(self) -> Topic:
+    def known_topic(self) -> Topic | TopicSummary:
         """The topic in the path. Only for endpoints whose path has one."""
         assert self.topic is not None
         return self.topic
@@ -199,6 +199,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
     is_settlement: bool = False
     for_named_queues: bool = False
     """Whether a key for named queues may use it, on the path's subscriber or else its topic."""
+    changes_subscribers: bool = False
+    """Whether it adds or deletes subscribers, so that loading the topic into the cache is wasted."""
 
     # Only the OpenAPI document uses these.
     response_type: Any = None
@@ -265,7 +267,8 @@ class RestEndpoint(msgspec.Struct, frozen=True, dict=True):
             if call.key_queues is not None:
                 await request.check_key_queues()
             if "topic" in path_parameters:
-                request.topic = await require_topic(call, path_parameters["topic"])
+                require = _require_topic_summary if self.changes_subscribers else require_topic
+                request.topic = await require(call, path_parameters["topic"])
             if self.request_type is None:
                 reply = await self.handler(request)
             else:
@@ -298,8 +301,18 @@ async def require_topic(call: ServerCall, name: str, *, cached: bool = True) -> 
     topic = store.name_cache.get_by_name(name) if cached else None
     topic = topic or await store.run_async(catalog.look_up(name))
     if not isinstance(topic, Topic):
-        raise TopicNotFound(f"topic {name!r} does not exist")
+        raise _topic_not_found_error(name)
     return topic
+
+
+async def _require_topic_summary(call: ServerCall, name: str) -> TopicSummary:
+    if topic := await call.core.store.run_async(catalog.find_topic_summary(name)):
+        return topic
+    raise _topic_not_found_error(name)
+
+
+def _topic_not_found_error(name: str) -> TopicNotFound:
+    return TopicNotFound(f"topic {name!r} does not exist")
 
 
 class EndpointTable:

@@ -246,6 +246,7 @@ async def list_subscribers(request: RestRequest) -> RestReply:
     request_type=inputs.NewSubscribers,
     response_type=list[inputs.Subscriber],
     statuses=(201, 409),
+    changes_subscribers=True,
 )
 async def create_subscribers(request: RestRequest, payload: list[inputs.Subscriber]) -> RestReply:
     """Add subscribers, all or none.
@@ -308,7 +309,7 @@ async def update_subscriber(request: RestRequest, payload: inputs.SubscriberOpti
     return await get_subscriber(request)
 
 
-@endpoint("DELETE", SUBSCRIBER_PATH, "manage", statuses=(204,))
+@endpoint("DELETE", SUBSCRIBER_PATH, "manage", statuses=(204,), changes_subscribers=True)
 async def delete_subscriber(request: RestRequest) -> RestReply:
     """Delete a subscriber with its deliveries."""
     await request.run(topics.discard_subscription(*request.topic_and_subscriber))

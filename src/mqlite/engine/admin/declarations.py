@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import asdict
 
 from mqlite.engine.admin import queues, topics
-from mqlite.engine.catalog import Queue, Topic, require_queue, resolve_queue
+from mqlite.engine.catalog import Topic, require_queue, resolve_queue
 from mqlite.engine.names import check_name
 from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
@@ -119,10 +119,10 @@ def check_subscription(
     check_name(topic, field="topic")
     check_name(name, field="name")
     queue = yield from resolve_queue(name)
-    stored_topic: Queue | Topic | None = yield ResolveName(topic)
-    if queue is None or not isinstance(stored_topic, Topic):
+    if queue is None:
         return None
-    exprs = [each.expr for each in stored_topic.subscriptions if each.queue_id == queue.id]
+    rows = yield Statement(queues.SELECT_SUBSCRIPTION, (queue.id,))
+    exprs = [stored_expr for stored_topic, stored_expr in rows if stored_topic == topic]
     for stored_expr in exprs or (
         yield from fetch(str, topics.SELECT_PENDING_FILTER, queue.id, topic)
     ):

@@ -34,7 +34,16 @@ from mqlite.engine.admin import (
     topics,
 )
 from mqlite.engine.admin.replay_records import ReplayRecord
-from mqlite.engine.catalog import Queue, Topic, find_topic_of_queue, require_queue, require_topic
+from mqlite.engine.catalog import (
+    Queue,
+    Topic,
+    TopicSummary,
+    find_topic_of_queue,
+    find_topic_summary,
+    require_queue,
+    require_topic,
+    require_topic_summary,
+)
 from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.messages import replay_copying, replay_dedup
 from mqlite.engine.messages.replay_copying import ReplayScan
@@ -177,7 +186,7 @@ def _no_history_error(topic: str) -> InvalidArgument:
     )
 
 
-def _new_scan(topic: Topic, period: ReplayPeriod) -> OperationSteps[ReplayScan]:
+def _new_scan(topic: Topic | TopicSummary, period: ReplayPeriod) -> OperationSteps[ReplayScan]:
     now: int = yield GET_TIME
     since, until = period.resolve(now)
     if not topic.retain_ms:
@@ -188,7 +197,7 @@ def _new_scan(topic: Topic, period: ReplayPeriod) -> OperationSteps[ReplayScan]:
 
 def _record(
     queue: Queue,
-    topic: Topic,
+    topic: Topic | TopicSummary,
     period: ReplayPeriod,
     replay_id: str,
     *,
@@ -242,7 +251,9 @@ def _subscribe(
         (yield from find_topic_of_queue(queue))
         or (yield from records.find(records.SELECT_RUNNING_OF_QUEUE, queue.id))
     )
-    if is_new and (yield ResolveName(topic_name)) is None:
+    lacks_topic = is_new and not (yield from find_topic_summary(topic_name).create_steps())
+    # If a queue has the topic's name, `declare_subscription` reports that conflict.
+    if lacks_topic and (yield ResolveName(topic_name)) is None:
         raise _no_history_error(topic_name)
     declare = declarations.declare_subscription(
         topic_name, name, expr, settings, defaults, is_late=True
@@ -253,7 +264,7 @@ def _subscribe(
     # The subscription has passed every check. It is attached again when the replay begins.
     queue = yield from require_queue(name)
     yield Statement(topics.DELETE_SUBSCRIPTION, (queue.id,))
-    topic = yield from require_topic(topic_name)
+    topic = yield from require_topic_summary(topic_name)
     new = yield from _record(queue, topic, period, "", subscribes=True, expr=expr)
     yield CatalogChanged(topic_name)
     return new.replay_id, warning

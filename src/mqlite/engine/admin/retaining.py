@@ -7,7 +7,7 @@ from typing import Final
 
 from mqlite.durations import format_duration
 from mqlite.engine.admin import queues, topics
-from mqlite.engine.catalog import Topic, require_topic
+from mqlite.engine.catalog import Topic, TopicSummary, require_topic_summary
 from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.messages.views import browse
 from mqlite.engine.names import check_name, check_range
@@ -95,7 +95,7 @@ def _delete_expired_chunk(name: str, limit: int) -> OperationSteps[tuple[int, bo
 def _create_with_retain(name: str, retain_ms: int) -> OperationSteps[tuple[int, list[str]]]:
     """Returns the earlier `retain`, and warnings."""
     yield from topics.create_topic(name).create_steps()
-    topic = yield from require_topic(name)
+    topic = yield from require_topic_summary(name)
     warnings = []
     if retain_ms < topic.retain_ms:
         for subscription, _ in (yield Statement(SELECT_RUNNING_REPLAYS, (topic.id,))):
@@ -120,7 +120,7 @@ def _create_with_retain(name: str, retain_ms: int) -> OperationSteps[tuple[int, 
     return topic.retain_ms, warnings
 
 
-def history_start(topic: Topic, now: int) -> OperationSteps[int]:
+def history_start(topic: Topic | TopicSummary, now: int) -> OperationSteps[int]:
     """Returns the time since which the topic's history has every message."""
     [began_at] = (yield from fetch(int, SELECT_BEGAN_AT, topic.id)) or [now]
     return max(began_at, now - topic.retain_ms)

@@ -10,7 +10,7 @@ uses the subscription's name within its topic, such as "billing".
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from functools import partial
 from itertools import compress
 from typing import Any, Final, NamedTuple
@@ -29,7 +29,9 @@ from mqlite.engine.catalog import (
     get_queues_of,
     require_backing_queue,
     require_topic,
+    require_topic_summary,
     resolve_queue,
+    subscription_not_found_error,
 )
 from mqlite.engine.effects import CatalogChanged
 from mqlite.engine.filters import compile_or_raise
@@ -42,14 +44,15 @@ from mqlite.engine.steps import (
     GET_TIME,
     MARK_SAFE_TO_RETRY,
     ExecuteMany,
+    GetQueueById,
     OperationSteps,
     ResolveName,
     Statement,
     bind,
+    fetch_first,
     operation,
 )
-from mqlite.errors import InvalidArgument, NameConflict, missing_name_error
-from mqlite.runtime.quoting import quote_name
+from mqlite.errors import InvalidArgument, NameConflict
 from mqlite.types.limits import MAX_SUBSCRIPTIONS
 from mqlite.types.queues import (
     QueueConfig,
@@ -78,6 +81,12 @@ INSERT_SUBSCRIPTION: Final = Sql.insert("""
     INSERT INTO mqlite_subscriptions (queue_id, topic, name, expr, created_at, updated_at)
     VALUES (:queue_id, :topic, :name, :expr, :created_at, :updated_at)
 """)
+SELECT_BACKING_QUEUE_ID: Final = Sql.no_lock(
+    "SELECT queue_id FROM mqlite_subscriptions WHERE topic = ? AND name = ?"
+)
+COUNT_SUBSCRIPTIONS: Final = Sql.no_lock(
+    "SELECT count(*) FROM mqlite_subscriptions WHERE topic = ?"
+)
 UPDATE_FILTER: Final = Sql.write(
     "UPDATE mqlite_subscriptions SET expr = ?, updated_at = ? WHERE queue_id = ?"
 )
@@ -117,7 +126,8 @@ def create_topic(name: str) -> OperationSteps[None]:
 
 def ensure_topic(name: str, *, permanent: bool) -> OperationSteps[None]:
     """Creates the topic if it does not exist. Raises NameConflict if a queue has this name."""
-    if (yield from resolve_queue(name)) is not None:
+    # `resolve_queue` would load a topic of this name, with all its subscriptions.
+    if (yield Statement(SELECT_QUEUE, (name,))):
         raise NameConflict(f"topic {name!r} already names a queue or subscription")
     now: int = yield GET_TIME
     yield bind(INSERT_TOPIC, uuid=str(uuid4()), name=name, lasting=permanent, created_at=now)
@@ -162,12 +172,17 @@ def list_topics(after: str = "", limit: int = -1) -> OperationSteps[list[TopicIn
 # Helpers for all subscriptions
 
 
-def _check_subscription_limit(topic: Topic, additional: int) -> None:
+def _find_taken_names(topic: str, names: Collection[str]) -> OperationSteps[list[str]]:
+    """Returns those of the names that subscriptions of the topic already have."""
+    found = yield tuple(Statement(SELECT_BACKING_QUEUE_ID, (topic, name)) for name in names)
+    return [*compress(names, found)]
+
+
+def _check_subscription_limit(topic: str, additional: int) -> OperationSteps[None]:
     """Raises InvalidArgument if the topic has no room for `additional` more subscriptions."""
-    if len(topic.subscriptions) + additional > MAX_SUBSCRIPTIONS:
-        raise InvalidArgument(
-            f"topic {topic.name!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions"
-        )
+    [(count,)] = yield Statement(COUNT_SUBSCRIPTIONS, (topic,))
+    if count + additional > MAX_SUBSCRIPTIONS:
+        raise InvalidArgument(f"topic {topic!r} can have at most {MAX_SUBSCRIPTIONS} subscriptions")
 
 
 def _create_backing_queue(name: str, config: QueueConfig) -> OperationSteps[Queue]:
@@ -243,11 +258,11 @@ def _subscribe_or_update_filter(queue: Queue, topic: str, expr: str) -> Operatio
 
 
 def attach(queue: Queue, topic: str, expr: str) -> OperationSteps[None]:
-    """Subscribes a backing queue that has no topic. Raises InvalidArgument, NameConflict."""
-    stored_topic = yield from require_topic(topic)
-    if queue.name in [subscription.name for subscription in stored_topic.subscriptions]:
+    """Subscribes a backing queue that has no topic to an existing topic. Raises InvalidArgument,
+    NameConflict."""
+    if (yield from _find_taken_names(topic, [queue.name])):
         raise NameConflict(describe_v1_subscriber(topic, queue.name))
-    _check_subscription_limit(stored_topic, additional=1)
+    yield from _check_subscription_limit(topic, additional=1)
     now: int = yield GET_TIME
     yield bind(
         INSERT_SUBSCRIPTION,
@@ -281,7 +296,7 @@ def unsubscribe(
         yield CatalogChanged(topic)
         return
     if queue is None or (yield from find_topic_of_queue(queue)) != topic:
-        raise missing_name_error("subscription", queue_name, f"topic {quote_name(topic)} has")
+        raise subscription_not_found_error(topic, queue_name)
     yield from queues.check_and_mark_deleted(queue, expected_generation, discard_messages)
     yield from _delete_subscription_and_unused_topic(topic, queue)
 
@@ -321,9 +336,8 @@ def add_subscribers(
     topic: str, config_by_subscription: Mapping[str, QueueConfig]
 ) -> OperationSteps[None]:
     """Adds new subscriptions to a topic. Raises NotFound or NameConflict, and then adds none."""
-    stored_topic = yield from require_topic(topic)
-    existing_names = {subscription.name for subscription in stored_topic.subscriptions}
-    if taken_names := existing_names & config_by_subscription.keys():
+    yield from require_topic_summary(topic)
+    if taken_names := (yield from _find_taken_names(topic, config_by_subscription)):
         raise NameConflict(f"topic {topic!r} already has a subscription {min(taken_names)!r}")
     yield from _create_subscriptions(topic, config_by_subscription)
 
@@ -332,8 +346,7 @@ def _create_subscriptions(
     topic: str, config_by_subscription: Mapping[str, QueueConfig]
 ) -> OperationSteps[None]:
     """Creates subscriptions without filters. Their backing queues are named `<topic>/<name>`."""
-    stored_topic = yield from require_topic(topic)
-    _check_subscription_limit(stored_topic, additional=len(config_by_subscription))
+    yield from _check_subscription_limit(topic, additional=len(config_by_subscription))
     now: int = yield GET_TIME
     configs = {
         qualified_name(topic, name): config for name, config in config_by_subscription.items()
@@ -364,7 +377,11 @@ def configure(topic: str, subscription: str, settings: Mapping[str, Any]) -> Ope
 @operation()
 def discard_subscription(topic: str, subscription: str) -> OperationSteps[None]:
     """Deletes a subscription with all its messages. Raises NotFound."""
-    queue = yield from require_backing_queue(topic, subscription)
+    yield from require_topic_summary(topic)
+    queue_id = yield from fetch_first(int, SELECT_BACKING_QUEUE_ID, topic, subscription)
+    queue: Queue | None = None if queue_id is None else (yield GetQueueById(queue_id))
+    if queue is None:
+        raise subscription_not_found_error(topic, subscription)
     yield from queues.mark_deleted(queue)
     yield from _delete_subscription_and_unused_topic(topic, queue)
 
