@@ -233,17 +233,6 @@ def workflows(mq, name):
     mq.find_jobs(job=job.id)
 
 
-def long_loop(mq, name):
-    mq.enqueue("own", "{}", id=name)
-    message = take(mq)
-    for turn in range(9):
-        step = {"kind": "step", "name": str(turn), "value": "x" * 60_000}
-        mq.do(resumable.SaveCheckpoint(**lease_of(message), **step))
-    mq.do(resumable.SaveCheckpoint(**lease_of(message), name="turn"))
-    assert mq.do(resumable.ReadHistory(*message.lease, omit_old_results=True)).omitted_up_to
-    message.complete()
-
-
 def rerunning(mq, name):
     workflows(mq, name)
     mq.do(reruns.ListRerunSteps(id=name))
@@ -469,5 +458,5 @@ OTHERS = (
     *(settlements, delays, browsing, limits, running_job, workflows, rerunning, chains, job_lists),
     *(pauses, bulk_actions, erasure, values, cron, administration, regrouping, replaying),
     *(searches, job_states, pausing_an_old_task, rest_deliveries, quotas, continuing, monitoring),
-    *(broadcasts, long_loop),
+    broadcasts,
 )

@@ -37,8 +37,6 @@ _OPTIONAL_FIELD_DEFAULTS: Final[dict[str, Any]] = {
     "call_id": 0,
     "inherited_properties": [],
     "merged": False,
-    "omit_old_results": False,
-    "omit_up_to": 0,
     "only_record": False,
     "own_ids": [],
     "served_queues": [],

@@ -88,10 +88,6 @@ class ReadHistory(Request[HistoryPage]):
     lock_token: str = ""
     after: Int64 = 0
     from_gather: Int64 = 0
-    omit_old_results: bool = False
-    """Whether the page may leave out the older results of a job that has a checkpoint."""
-    omit_up_to: Int64 = 0
-    """For the following pages: the `omitted_up_to` of the first."""
 
 
 class Park(Release):

@@ -104,6 +104,4 @@ class HistoryPage(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The digests of each gather's calls, by its name."""
     children: dict[int, list[Job]] = {}
     """The children of each gather, by its `number`."""
-    omitted_up_to: int = 0
-    """Records of the kind `step` up to this `number` lack their values; `ListSteps` has them."""
     next_after: int = 0

@@ -18,7 +18,6 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Sequence
-from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -58,9 +57,8 @@ SELECT_WAIT_AND_ANY_CHECKPOINT: Final = Sql.no_lock("""
   query gives 0 instead.
 - The id of any one of the job's steps, or NULL if the job has no steps.
 """
-_IS_OMITTED: Final = "c.kind = 'step' AND c.id <= :omit_up_to"
 _SELECT_SIZES_TEMPLATE: Final = f"""
-    SELECT id, CASE WHEN {_IS_OMITTED} THEN 0 ELSE coalesce(length(value), 0) END FROM mqlite_checkpoints AS c
+    SELECT id, coalesce(length(value), 0) FROM mqlite_checkpoints
      WHERE job_id = :job_id {{}} AND {no_index("id")} > :after_id ORDER BY {no_index("id")} LIMIT :limit
 """
 """Selects the ids and value sizes of a job's steps."""
@@ -74,8 +72,8 @@ SELECT_STEPS: Final = Sql.no_lock(f"""
     SELECT c.id, c.kind, c.name,
            CASE WHEN c.state <> 'waiting' OR {waits.WAS_CUT_SHORT_SQL} THEN c.state
                 WHEN {waits.WAIT_IS_OVER_SQL} THEN 'completed' ELSE c.state END,
-           c.saved_at, c.due_at, c.children, c.fatal, CASE WHEN {_IS_OMITTED} THEN NULL ELSE c.value END
-      FROM mqlite_checkpoints AS c WHERE {in_list("c.id", ":ids")}
+           c.saved_at, c.due_at, c.children, c.fatal, c.value
+      FROM mqlite_checkpoints AS c WHERE {in_list("c.id")}
 """)
 """Selects steps by id. The stored state of a wait can still be 'waiting' after the signal has
 arrived or the children have ended. The query reports such a wait as 'completed'."""
@@ -131,13 +129,12 @@ class _ChildState(NamedTuple):
 
 @operation(read_only=True)
 def list_steps(
-    job_id: str, name: str, after_id: int, limit: int, latest: int = 0, *, omit_up_to: int = 0
+    job_id: str, name: str, after_id: int, limit: int, latest: int = 0
 ) -> OperationSteps[StepPage]:
     """Returns a page of a job's steps, and the job's current wait if it has one.
 
     If `name` is not empty, only steps with that name are listed. A negative `after_id` includes
-    hidden records. `latest` selects the newest steps instead. Results whose ids are at most
-    `omit_up_to` are listed without their values. Raises InvalidArgument, NotFound.
+    hidden records. `latest` selects the newest steps instead. Raises InvalidArgument, NotFound.
     """
     check_name(job_id, "id")
     if name:
@@ -155,20 +152,17 @@ def list_steps(
 
     limit = _page_size(latest or limit)
     # Read one extra row, to find out whether another page follows.
-    bind_page = partial(
-        bind, job_id=job_id, after_id=after_id, limit=limit + 1, omit_up_to=omit_up_to
-    )
     if latest:
         size_rows = yield Statement(SELECT_LATEST_SIZES, (job_id, after_id, limit))
     elif name:
-        size_rows = yield bind_page(SELECT_NAMED_SIZES, name=name)
+        size_rows = yield bind(
+            SELECT_NAMED_SIZES, job_id=job_id, name=name, after_id=after_id, limit=limit + 1
+        )
     else:
-        size_rows = yield bind_page(SELECT_SIZES)
+        size_rows = yield bind(SELECT_SIZES, job_id=job_id, after_id=after_id, limit=limit + 1)
     page_ids = sorted(ids_on_page(size_rows, limit))
     has_more = not latest and len(page_ids) < len(size_rows)
-    rows = yield bind(
-        SELECT_STEPS, ids=json.dumps([*page_ids, last_wait_id]), omit_up_to=omit_up_to
-    )
+    rows = yield Statement(SELECT_STEPS, (json.dumps([*page_ids, last_wait_id]),))
     steps = [_step_from_row(row, last_wait_id, now) for row in rows]
     step_by_id = {step.number: step for step in steps}
     for step in steps:

@@ -14,7 +14,7 @@ from mqlite.engine.jobs import checkpoint_listing, checkpoints
 from mqlite.engine.messages import settle
 from mqlite.engine.names import check_range
 from mqlite.engine.state.jobs import hidden_records, job_notes, waits
-from mqlite.engine.statements import Sql, no_index
+from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     GET_TIME,
     IN_APP_TRANSACTION,
@@ -28,26 +28,12 @@ from mqlite.types.job_steps import MAX_STEPS, HistoryPage, StoredError
 from mqlite.types.jobs import MAX_JOBS_PER_ENQUEUE, MAX_JOBS_PER_PAGE, Job
 
 _BEFORE_ALL_IDS: Final = -(2**62)
-_RECENT_RESULT_BYTES: Final = 512 * 1024
-"""The total size of the newest results, which a page never omits."""
 _MAX_WARNINGS: Final = 20
 _MAX_WARNING_CHARS: Final = 1000
 
 SELECT_JOB_AND_ANY_RECORD: Final = Sql.no_lock("""
-    SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1),
-           CASE WHEN :may_omit = 1 AND EXISTS (
-                    SELECT 1 FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id AND c.kind = 'checkpoint')
-                THEN (SELECT sum(length(c.value)) FROM mqlite_checkpoints AS c
-                       WHERE c.job_id = m.job_id AND c.kind = 'step') END
-      FROM mqlite_messages AS m WHERE seq = :seq AND lock_token = :token
-""")
-"""The third column is the size of all results, if the job has a checkpoint. A job without one
-passes through all its steps in every run, and so needs all of them."""
-SELECT_LAST_OLD_RESULT: Final = Sql.no_lock(f"""
-    SELECT coalesce(max(id), 0) FROM (
-        SELECT id, sum(length(value)) OVER (ORDER BY {no_index("id")} DESC) AS total
-          FROM mqlite_checkpoints WHERE job_id = ? AND kind = 'step'
-    ) AS results WHERE total > ?
+    SELECT job_id, (SELECT c.id FROM mqlite_checkpoints AS c WHERE c.job_id = m.job_id LIMIT 1)
+      FROM mqlite_messages AS m WHERE seq = ? AND lock_token = ?
 """)
 SELECT_CHILD_SIZES: Final = Sql.no_lock(f"""
     SELECT a.seq, coalesce(length(a.result), 0), d.place
@@ -60,29 +46,21 @@ with the last child of the first gather."""
 
 
 @operation(read_only=True)
-def read(
-    seq: int, token: str, after_id: int, from_gather: int, omit_old_results: bool, omit_up_to: int
-) -> OperationSteps[HistoryPage]:
+def read(seq: int, token: str, after_id: int, from_gather: int) -> OperationSteps[HistoryPage]:
     """Returns a page of a leased job's records. With `from_gather`, it instead returns a page of
     children, starting at the gather with that id. Raises InvalidArgument, LockLost."""
     check_range("from_gather", from_gather, 0, -_BEFORE_ALL_IDS // MAX_JOBS_PER_ENQUEUE)
-    rows = yield FinalStatement(
-        bind(SELECT_JOB_AND_ANY_RECORD, seq=seq, token=token, may_omit=int(omit_old_results))
-    )
+    rows = yield FinalStatement(Statement(SELECT_JOB_AND_ANY_RECORD, (seq, token)))
     if not rows:
         raise settle.lock_lost_error(seq)
-    [(job_id, any_record_id, result_bytes)] = rows
+    [(job_id, any_record_id)] = rows
     if any_record_id is None:
         return HistoryPage()
     if from_gather:
         return HistoryPage(children=(yield from _read_children(job_id, from_gather)))
-    if (result_bytes or 0) > _RECENT_RESULT_BYTES:
-        [(omit_up_to,)] = yield Statement(SELECT_LAST_OLD_RESULT, (job_id, _RECENT_RESULT_BYTES))
-    listing = checkpoint_listing.list_steps(
-        job_id, "", after_id or _BEFORE_ALL_IDS, 0, omit_up_to=omit_up_to
-    )
+    listing = checkpoint_listing.list_steps(job_id, "", after_id or _BEFORE_ALL_IDS, 0)
     records = yield from listing.create_steps()
-    page = HistoryPage(next_after=records.next_after, omitted_up_to=omit_up_to)
+    page = HistoryPage(next_after=records.next_after)
     for record in records.steps:
         kind: str = record.kind
         if record.number > 0:

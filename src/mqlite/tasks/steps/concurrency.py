@@ -5,8 +5,8 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import AsyncGenerator, Coroutine, Generator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Coroutine, Generator
+from contextlib import contextmanager
 from heapq import heappop, heappush
 from typing import Any, Final
 
@@ -41,8 +41,6 @@ class RunConcurrency:
         self._results_by_loop: dict[Any, list[tuple[int, int, Any]]] = {}
         """Heaps of the stored results that wait for their turn: number, tie-breaker and future."""
         self._last_replayed_by: Any = None
-        self._read_by_loop: dict[Any, Any] = {}
-        """A future for each read of an omitted result that is in progress."""
 
     @contextmanager
     def step_in_progress(self) -> Generator[None]:
@@ -95,9 +93,6 @@ class RunConcurrency:
 
     def _give_turns(self, loop: Any, iterations_left: int) -> None:
         results = self._results_by_loop[loop]
-        if read := self._read_by_loop.get(loop):
-            read.add_done_callback(lambda _: self._give_turns(loop, _ITERATIONS_PER_TURN))
-            return
         if not iterations_left:
             *_, turn = heappop(results)
             if not turn.done():
@@ -107,39 +102,18 @@ class RunConcurrency:
         else:
             del self._results_by_loop[loop]
 
-    @asynccontextmanager
-    async def reading_result(self) -> AsyncGenerator[None]:
-        """Keeps the event loop's other steps from ending while a step reads its omitted result.
-        Otherwise they would overtake it, and the task could take another course than before."""
-        loop = _running_loop()
-        while read := self._read_by_loop.get(loop):
-            await asyncio.wait([read])
-        self._read_by_loop[loop] = loop.create_future()
-        try:
-            yield
-        finally:
-            self._read_by_loop.pop(loop).set_result(None)
-
-    @property
-    def is_reading(self) -> bool:
-        return _running_loop() in self._read_by_loop
-
-    async def wait_for_results(self) -> None:
-        """Waits until the event loop's steps have returned their stored results."""
-        loop, idle_iterations = _running_loop(), 0
-        while idle_iterations < _ITERATIONS_PER_TURN:
-            await asyncio.sleep(0)
-            idle_iterations += 1
-            while (read := self._read_by_loop.get(loop)) or loop in self._results_by_loop:
-                await asyncio.wait([read or self._results_by_loop[loop][-1][-1]])
-                idle_iterations = 0
-
     async def wait_for_error_turn(self, number: int) -> None:
         """Makes concurrent steps raise their errors in the order of their numbers. The results
         come first, because an error may cancel the other steps."""
         self._turns.add(number)
         try:
-            await self.wait_for_results()
+            idle_iterations = 0
+            while idle_iterations < _ITERATIONS_PER_TURN:
+                await asyncio.sleep(0)
+                idle_iterations += 1
+                while results := self._results_by_loop.get(_running_loop()):
+                    await asyncio.wait([results[-1][-1]])
+                    idle_iterations = 0
             while min(self._turns) < number:
                 await asyncio.sleep(0)
         finally:

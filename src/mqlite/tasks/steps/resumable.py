@@ -17,7 +17,7 @@ import msgspec
 from mqlite.api.messages import AsyncMessage
 from mqlite.engine.jobs import checkpoints
 from mqlite.engine.names import check_name
-from mqlite.errors import InTransaction, InvalidArgument, LockLost, MqliteError, NotFound
+from mqlite.errors import InTransaction, InvalidArgument, LockLost, MqliteError
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks
 from mqlite.requests.base import (
@@ -46,7 +46,7 @@ from mqlite.tasks.steps.concurrency import RunConcurrency, current_caller
 from mqlite.tasks.steps.event_writer import EventWriter
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.record_errors import RecordErrorTracker
-from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog, has_warning
+from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
 from mqlite.tasks.steps.step_warnings import (
     RerunCause,
     WarningCallback,
@@ -66,19 +66,13 @@ T = TypeVar("T")
 _current_step: Final = ContextVar[tuple[object, str]]("mqlite_step", default=(None, ""))
 """The run and the name of the step whose function is executing."""
 _ERRORS_PER_REQUEST: Final = 16
-_MAX_SHORT_READS: Final = 3
-_RECORDS_PER_SHORT_READ: Final = 8
 _MAX_RESTARTS: Final = 20
 _MAX_ERROR_TYPE_CHARS: Final = 100
 
 
 class JobRecordCache:
     """A job's stored records, which are loaded at first use. A record is identified by its kind,
-    such as "step", "checkpoint" or "signal", and its name.
-
-    A job with a checkpoint usually skips its earlier steps. So their records come without values,
-    apart from the newest ones, and `read_omitted` gets a value if the task needs it after all.
-    """
+    such as "step", "checkpoint" or "signal", and its name."""
 
     def __init__(self, message: Any, step_errors: StepErrorLog) -> None:
         self.call_digests: dict[str, list[str]] = {}
@@ -90,9 +84,6 @@ class JobRecordCache:
         self._children_read_ahead: dict[int, list[Job]] = {}
         self._lock = new_lock()
         self._records: dict[tuple[StepKind, str], JobStep] | None = None
-        self._omitted: dict[int, JobStep] = {}
-        """The records that lack their values, by number."""
-        self._short_reads = 0
         self._counted_keys: set[tuple[str, str]] = set()
         """A job may have at most `MAX_STEPS` records, apart from signals. This set holds the
         (kind, name) of each record that counts toward the limit."""
@@ -113,57 +104,18 @@ class JobRecordCache:
             return
         if not self._job_id:
             raise InvalidArgument("this message is no job, so it has no steps; enqueue it instead")
-        pages = yield from self._read_pages(omit_old_results=True)
-        errors = [error for page in pages for error in page.errors]
-        if pages[0].omitted_up_to and has_warning(errors, "unread result"):
-            pages = yield from self._read_pages(omit_old_results=False)
+        pages: list[HistoryPage] = [(yield self.history_request())]
+        while after := pages[-1].next_after:
+            pages.append((yield self.history_request(after=after)))
         records = {(record.kind, record.name): record for page in pages for record in page.steps}
         with self._lock:
             if self._records is None:  # another thread may have loaded them meanwhile
                 for page in pages:
                     self.call_digests |= page.calls
-                if errors:
+                if errors := [error for page in pages for error in page.errors]:
                     self._step_errors.load(errors, records.values())
                 self._counted_keys = {key for key in records if key[0] != "signal"}
-                self._omitted = {
-                    record.number: record
-                    for page in pages
-                    for record in page.steps
-                    if record.kind == "step" and record.number <= page.omitted_up_to
-                }
                 self._records = records
-
-    def _read_pages(self, *, omit_old_results: bool) -> RequestGenerator[list[HistoryPage]]:
-        first: HistoryPage = yield self.history_request(omit_old_results=omit_old_results)
-        pages = [first]
-        while after := pages[-1].next_after:
-            pages.append((yield self.history_request(after=after, omit_up_to=first.omitted_up_to)))
-        return pages
-
-    def is_omitted(self, record: JobStep) -> bool:
-        return record.number in self._omitted
-
-    def read_omitted(self, record: JobStep) -> RequestGenerator[None]:
-        """Gives a record its value, and reads ahead. Raises NotFound.
-
-        A loop often needs a few old results, such as those of its setup, so the first reads are
-        short. Later reads take whole pages from the oldest omitted record on. A task that needs
-        all results then gets each page once, in whichever order it calls its steps.
-        """
-        while self.is_omitted(record):
-            if self._short_reads < _MAX_SHORT_READS:
-                self._short_reads += 1
-                first, limit = record.number, _RECORDS_PER_SHORT_READ
-            else:
-                first, limit = min([record.number, *self._omitted]), 0
-            page: StepPage = yield ListSteps(id=self._job_id, after=first - 1, limit=limit)
-            if not page.steps or page.steps[0].number != first:
-                raise NotFound(f"the steps of job {self._job_id!r} were deleted")
-            with self._lock:
-                for each in page.steps:
-                    if each.number in self._omitted:
-                        self._omitted[each.number].value = each.value
-                        del self._omitted[each.number]
 
     def children_of(self, gather: JobStep) -> RequestGenerator[list[Job]]:
         """Returns a gather's children. The same request reads those of the following gathers."""
@@ -223,7 +175,7 @@ class JobRun:
         """Says how to park the job, or is None if the run may continue. Keeping this here lets the
         worker park the job even if the task catches `Parked`. `strict_steps` sets a `Reject`."""
         self.is_restarting = False
-        """Whether the run ends because a rebuilt exception lacks something, or a read has failed."""
+        """Whether the run ends because a rebuilt exception lacks something."""
         self.last_refusal: MqliteError | None = None
         """The latest error of mqlite's own that a step has raised."""
         self.flag_changes: list[SaveCheckpoint] = []
@@ -264,31 +216,6 @@ class JobRun:
             finally:
                 del self._loading_by_loop[loop]
                 loading.set()
-
-    def read_result(self, record: JobStep) -> RequestGenerator[None]:
-        """Reads a step's omitted result, or else raises `Parked`."""
-        if self.park_outcome:
-            raise Parked(self.park_outcome)
-        try:
-            yield from self.records.read_omitted(record)
-        except Exception as error:
-            self._restart_without_result(record, error)
-
-    async def read_result_async(self, record: JobStep) -> None:
-        try:
-            async with self.concurrency.reading_result():
-                await self.execute_async(self.read_result(record))
-        except asyncio.CancelledError as error:  # A timeout around the step may have expired.
-            self._restart_without_result(record, error)
-
-    def _restart_without_result(self, record: JobStep, error: BaseException) -> NoReturn:
-        """The task would take the error for the step's own, and could start a fallback for a step
-        that has succeeded. So the run ends instead."""
-        if not (self.message.claim.lost or self.park_outcome):
-            # The next run could fail at the same place, for example inside `mq.transaction()`. The
-            # stored warning makes it read all results at its start.
-            self.warn_on_job("unread result", record.name, type(error).__name__)
-        self._restart(f"the result of step {record.name!r} could not be read")
 
     # Events
 
@@ -516,8 +443,7 @@ class JobRun:
     def _confirm_committed_errors(self) -> RequestGenerator[None]:
         """Keeps a long loop of transactions from writing all earlier errors in each turn."""
         with suppress(InTransaction, msgspec.ValidationError):
-            # The first page has the newest errors.
-            page: HistoryPage = yield self.records.history_request(omit_old_results=True)
+            page: HistoryPage = yield self.records.history_request()  # It has the newest errors.
             self.step_errors.confirm(
                 {each.index: msgspec.convert(each.value, ErrorData) for each in page.errors}
             )

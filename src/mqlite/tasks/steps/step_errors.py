@@ -21,12 +21,7 @@ import msgspec
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.locks import new_rlock
 from mqlite.tasks.steps.concurrency import current_caller
-from mqlite.tasks.steps.step_warnings import (
-    RerunCallback,
-    RerunCause,
-    WarningCallback,
-    WarningCause,
-)
+from mqlite.tasks.steps.step_warnings import RerunCallback, RerunCause, WarningCallback
 from mqlite.types.job_steps import MAX_STEPS, JobStep, StoredError
 
 MarkKind = Literal["failed", "began", "received"]
@@ -90,13 +85,6 @@ class StepError:
     is_cleared: bool = False
     has_fallback: bool = False
     """Whether a step has completed in an `except` or `finally` block for this error."""
-
-
-def has_warning(stored: Iterable[StoredError], cause: WarningCause) -> bool:
-    """Whether an earlier run has stored a warning of this cause among these errors."""
-    return any(
-        isinstance(each.value, dict) and cause in each.value.get("warnings", ()) for each in stored
-    )
 
 
 class _RunFailure:

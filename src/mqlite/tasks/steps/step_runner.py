@@ -55,8 +55,6 @@ class StepCall:
             with run.freeing_name_on_error(self._name):
                 while error := self._errors.next_to_replay(self._name, self._position):
                     self._replay(error)
-                if record and run.records.is_omitted(record):
-                    run.execute(run.read_result(record))
                 value = record.value if record else self._call_and_store()
             return self._decode(value)
 
@@ -71,8 +69,6 @@ class StepCall:
                     self._replay(error)
                 if record:
                     await run.concurrency.wait_for_result_turn(record.number)
-                    if run.records.is_omitted(record):
-                        await run.read_result_async(record)
                 value = record.value if record else await self._call_and_store_async()
             return self._decode(value)
 
@@ -117,8 +113,6 @@ class StepCall:
             deadline = monotonic() + wait_s
             while monotonic() < deadline:
                 await asyncio.sleep(POLL_INTERVAL_S)
-                if self._run.concurrency.is_reading:  # That delays the step that would cancel.
-                    deadline = monotonic() + wait_s
                 self._run.stop_if_ending()
         except asyncio.CancelledError as cancellation:
             self._errors.note_raised(error, cancellation)
@@ -156,23 +150,14 @@ class StepCall:
         except Exception:
             # Steps that were started together with this one must not count as later steps.
             await asyncio.sleep(0)
-            await self._wait_for_old_results()
             raise
         try:
-            value = await self._store_async(result)
-            await self._wait_for_old_results()
+            return await self._store_async(result)
         except asyncio.CancelledError:
             if self._transaction is None:  # The function has had its effect.
                 with suppress(errors.MqliteError):
                     await self._store_async(result)
             raise
-        return value
-
-    async def _wait_for_old_results(self) -> None:
-        """Keeps a new step from ending before a stored one whose result is still being read. An open
-        transaction does not wait, because it could block that read."""
-        if self._run.concurrency.is_reading and self._transaction is None:
-            await self._run.concurrency.wait_for_results()
 
     async def _store_async(self, result: Any) -> Any:
         request = await self._run.execute_async(self._build_request(result))

@@ -32,7 +32,6 @@ WarningCause = Literal[
     "ignored error",
     "error while parking",
     "changed checkpoint",
-    "unread result",
     "not inherited",
     "no context",
     "direct call",
@@ -124,10 +123,6 @@ _TEXT_BY_CAUSE: Final[dict[WarningCause, str]] = {
     "changed checkpoint": (
         "JSON changes the value of checkpoint %r, so a later run gets another one; pass type= to"
         " restore"
-    ),
-    "unread result": (
-        "the job has restarted, because the stored result of step %r could not be read (%s); each"
-        " run now reads all results at its start, which only takes longer"
     ),
     "not inherited": (
         "a job that was enqueued on another thread does not inherit the property %r; if that thread"
