@@ -72,10 +72,12 @@ def test_the_error_for_a_nonempty_queue_lists_its_states_and_remedies(
         "",
         "error: 'q' still holds messages: more than 1000 active (receive and complete), 1 locked"
         " (complete), 1 deferred (receive by number and complete), 1 scheduled (cancel),"
-        " 1 dead_lettered (purge or redrive)\n",
+        " 1 dead_lettered (purge or redrive);"
+        " to delete them too, pass discard_messages (--discard-messages)\n",
     )
     assert cli("unsubscribe", "t", "s").err == (
-        "error: 's' still holds messages: 1 active (receive and complete)\n"
+        "error: 's' still holds messages: 1 active (receive and complete);"
+        " to delete them too, pass discard_messages (--discard-messages)\n"
     )
 
 

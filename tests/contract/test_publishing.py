@@ -189,7 +189,7 @@ def test_publishing_to_a_topic_without_subscriptions_is_refused(mq: MQ) -> None:
     mq.create_topic("empty")
     mq.create_queue("q")
     for wait in (True, False):
-        with pytest.raises(mqlite.NoSubscription, match="empty"):
+        with pytest.raises(mqlite.NoSubscription, match=r"empty.*or use send"):
             mq.publish("empty", b"x", wait=wait)
         for name, said in (("nowhere", "nowhere"), ("q", "'q' .* is a queue: use send")):
             with pytest.raises(mqlite.NotFound, match=said):

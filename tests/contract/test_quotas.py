@@ -302,6 +302,9 @@ def test_errors_show_what_to_write(mq):
         mq.enqueue("q", limit=[costing(1), costing(2)])
     with pytest.raises(mqlite.InvalidArgument, match='write rate=60, per="1m"'):
         mqlite.limit("k", rate="60/m")
+    for quota in "200,000/m", "200_000/min", "200 000 / 1m":
+        with pytest.raises(mqlite.InvalidArgument, match='write quota=200000, per="1m"'):
+            mqlite.limit("k", quota=quota)
     with pytest.raises(TypeError, match="write quota="):
         mqlite.limit("k", tokens=5)
 

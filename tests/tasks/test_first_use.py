@@ -139,6 +139,20 @@ def test_cron_with_seconds_points_to_every(app):
 
 
 @pytest.mark.parametrize(
+    ("last_field", "advice"),
+    [
+        ("UTC", "timezone='UTC'"),
+        ("Europe/Berlin", "timezone='Europe/Berlin'"),
+        ("MON", "every='10s'"),
+        ("MON/2", "every='10s'"),
+    ],
+)
+def test_cron_with_a_sixth_field_says_where_it_belongs(app, last_field, advice):
+    with pytest.raises(mqlite.InvalidArgument, match=advice):
+        app.task(add, cron=f"0 0 * * * {last_field}")
+
+
+@pytest.mark.parametrize(
     ("name", "fix"),
     [("__main__.add", "move it to a module"), ("tasks.add", "same path"), ("new", "Restart")],
 )

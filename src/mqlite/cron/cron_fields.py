@@ -139,10 +139,7 @@ def parse_fields(
     matches. Raises InvalidArgument."""
     texts = (expression if blockqueue_dialect else _expand_macro(expression)).split()
     if len(texts) != len(_FIELDS):
-        has_seconds = len(texts) in (6, 7) and not blockqueue_dialect
-        hint = (
-            "; for seconds, use every='10s' or the expression '@every 10s'" if has_seconds else ""
-        )
+        hint = "" if blockqueue_dialect else _explain_extra_fields(texts)
         raise InvalidArgument(
             f"cron must have five fields ({', '.join(field.name for field in _FIELDS)}),"
             f" got {expression!r}{hint}"
@@ -157,6 +154,15 @@ def _is_meant_to_wrap(first: str, last: str) -> bool:
     """Whether a descending range is meant to wrap around, as `FRI-MON`, `6-0` and `7-4` are. `5-1`
     is more likely a mistake."""
     return first.isalpha() or last == "0" or first == "7"
+
+
+def _explain_extra_fields(texts: list[str]) -> str:
+    """Returns advice for the fields that other cron dialects add: a time zone, or seconds."""
+    if len(texts) not in (6, 7):
+        return ""
+    if re.match(r"UTC|GMT|[A-Z]+/[A-Z]", texts[-1], re.IGNORECASE):
+        return f"; pass the time zone separately, as timezone={texts[-1]!r}"
+    return "; for seconds, use every='10s' or the expression '@every 10s'"
 
 
 def _expand_macro(expression: str) -> str:

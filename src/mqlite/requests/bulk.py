@@ -423,6 +423,8 @@ def _log_hints(request: BulkStep, total: BulkProgress) -> RequestGenerator[None]
     hints = []
     if not (total.count or total.spared or total.orphaned or total.already_rerun):
         hints = [f"the filter matched nothing to {request.action}"]
+        if request.action == "retry" and "canceled" in request.states:
+            hints.append("a bulk retry leaves out canceled jobs, so retry each of them by its id")
         hints += yield from name_checks.get_filter_hints(
             request.task, request.properties, request.job, request.workflow
         )

@@ -248,7 +248,8 @@ def validate_per_period(value: Any, field: str, low: int, high: int) -> int:
     except InvalidArgument as error:
         if not isinstance(value, str):
             raise
-        parts = re.fullmatch(r"(\d{1,13}) ?/ ?(\d{0,6}) ?(ms|[smhd])(?!on)[a-z]*", value)
+        plain = re.sub(r"(?<=\d)[,_ ](?=\d{3})", "", value)  # without thousands separators
+        parts = re.fullmatch(r"(\d{1,13}) ?/ ?(\d{0,6}) ?(ms|[smhd])(?!on)[a-z]*", plain)
         number, times, unit = parts.groups() if parts else ("60", "", "m")
         raise InvalidArgument(
             f'{error}; write {field}={number}, per="{times or 1}{unit}"'

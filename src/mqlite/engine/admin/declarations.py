@@ -82,7 +82,8 @@ def _describe_replaced_filter(topic: str, name: str, expr: str) -> OperationStep
     return (
         f"the filter {stored!r} of subscription {name!r} was replaced by {expr!r} while in use by"
         f" {_name_workers(ids)}. That is expected in a deploy. If an old release has done it, call"
-        " prepare with the new one, or it will miss messages"
+        " prepare with the new one, or it will miss messages. If those workers belong to another"
+        " service, the two now split the messages, so give each a subscription of its own"
     )
 
 

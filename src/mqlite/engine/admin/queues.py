@@ -385,7 +385,10 @@ def _check_empty(queue: Queue) -> OperationSteps[None]:
         _describe_count(state, count) for state, count in count_by_state.items() if count
     ]
     if descriptions:
-        raise QueueNotEmpty(f"{queue.name!r} still holds messages: {', '.join(descriptions)}")
+        raise QueueNotEmpty(
+            f"{queue.name!r} still holds messages: {', '.join(descriptions)};"
+            " to delete them too, pass discard_messages (--discard-messages)"
+        )
 
 
 def mark_deleted(*queues: Queue, sql: Sql = MARK_DELETED) -> OperationSteps[None]:
