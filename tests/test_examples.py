@@ -29,7 +29,7 @@ import pytest
 import mqlite
 from docs import pages
 from mqlite import testing
-from support import external, patience
+from support import external, patience, postgres
 from support.external import free_port
 from support.patience import PATIENCE_S, eventually
 
@@ -222,6 +222,26 @@ def test_the_order_system_with_real_workers(start, tmp_path, through_broker):
             process.send_signal(signal.SIGTERM)
             output = process.communicate(timeout=PATIENCE_S)[0]
             assert (process.returncode, "WARNING" in output) == (0, False), output
+
+
+def test_the_order_system_on_postgresql(start, tmp_path):
+    """As in the guide: the orders and the queue share a database, in different schemas."""
+    psycopg = pytest.importorskip("psycopg")
+    python = partial(start, sys.executable, "-m", PYTHONPATH=str(EXAMPLES), PYTHONUNBUFFERED="1")
+    name = f"shop_{uuid4().hex}"
+    with psycopg.connect(postgres.server(), autocommit=True) as admin:
+        admin.execute(f"CREATE DATABASE {name}")
+    url = postgres.server().replace("/postgres?", f"/{name}?")
+    assert python("orders.prepare", f"{url}&schema=mqlite").wait(PATIENCE_S) == 0
+    assert python("orders.postgres_shop", url, "ada", "1999", "EUR").wait(PATIENCE_S) == 0
+    billing = python("mqlite", "worker", "orders.billing", MQLITE_DB=f"{url}&schema=mqlite")
+    eventually(lambda: rows_of(tmp_path / "billing.db", "SELECT * FROM invoices"))
+    billing.send_signal(signal.SIGTERM)
+    assert billing.wait(PATIENCE_S) == 0
+    assert rows_of(tmp_path / "billing.db", "SELECT * FROM invoices") == [(1, 1999, "open")]
+    with psycopg.connect(url) as shop:
+        assert shop.execute("SELECT customer FROM public.orders").fetchall() == [("ada",)]
+        assert shop.execute("SELECT to_regclass('public.mqlite_messages')").fetchone() == (None,)
 
 
 def test_the_fastapi_guide_runs_tasks_in_the_web_process(start, tmp_path):

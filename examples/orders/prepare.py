@@ -1,6 +1,6 @@
 """Creates the topic and subscriptions before the first order: `python -m orders.prepare shop.db`.
 
-The argument can also be a broker's URL, with a key that has `manage` in MQLITE_TOKEN.
+The argument can also be PostgreSQL's URL, or a broker's with a `manage` key in MQLITE_TOKEN.
 """
 
 import os

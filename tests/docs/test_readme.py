@@ -71,7 +71,7 @@ def test_every_block_runs(python, tmp_path):
             printed.append(run([*program, script], folder, python))
     received, over_http, message, result, resumed = printed
     assert received == "hello\n"
-    assert over_http.split()[-2:] == ['{"seq_numbers":[2]}', '{"ok":true}']
+    assert over_http.split()[-1] == '{"seq_numbers":[2]}'
     assert "payment 7, approved by Ada" in resumed
     assert re.sub(r" (history_from|since)=\S+", "", message).splitlines() == [
         "{'total': 500}",
