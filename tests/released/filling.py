@@ -7,6 +7,7 @@ leaves out what that version lacks.
 from __future__ import annotations
 
 import hashlib
+from contextlib import closing
 from datetime import date
 from decimal import Decimal
 from typing import Any
@@ -47,6 +48,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= kept_workflow(mq) | erasure(mq) | canceled_replay(mq)
     if hasattr(getattr(mqlite, "Limit", None), "quota"):
         notes |= quotas(mq) | canceled_workflow(mq)
+    if hasattr(mq, "broadcast"):
+        notes |= broadcasts(mq) | reported_costs(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -483,6 +486,37 @@ def canceled_workflow(mq: Any) -> dict[str, Any]:
         testing.work(app)
         job.cancel()
     return {"canceled_workflow": job.id}
+
+
+def broadcasts(mq: Any) -> dict[str, Any]:
+    """Values of two channels, and the position of a follower that has read only the first."""
+    with closing(mq.follow("prices")) as loop:
+        next(loop)
+        mq.broadcast("prices", {"cents": 100})
+        position = next(loop).position
+    mq.broadcast("größen", "XL")
+    mq.broadcast("prices", {"cents": 150})
+    return {"broadcasts": position}
+
+
+def declare_prompt(mq: Any) -> tuple[Any, Any]:
+    """An app, and a task that reserves 60 of a quota of 100, and reports what it has used."""
+    app = mqlite.App(mq, queue="prompts")
+
+    @app.task(name="prompt", limit=mqlite.limit("model", quota=100, per="1h", cost=60))
+    def prompt(used: int) -> None:
+        mqlite.current_task().report_cost(used)
+
+    return app, prompt
+
+
+def reported_costs(mq: Any) -> dict[str, Any]:
+    """Two jobs that fit their quota only because of a report, and a third that must wait."""
+    app, prompt = declare_prompt(mq)
+    with testing.open_app(app, mq):
+        ids = [prompt.enqueue(used).id for used in (10, 75, 5)]
+        testing.work(app)
+    return {"reported_costs": ids}
 
 
 def schedules(mq: Any) -> None:

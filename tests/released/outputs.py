@@ -11,7 +11,7 @@ import urllib.error
 import urllib.request
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import redirect_stderr, redirect_stdout
+from contextlib import closing, redirect_stderr, redirect_stdout
 from importlib import metadata
 from tempfile import TemporaryFile
 from typing import Any
@@ -53,7 +53,9 @@ _COMMANDS = f"""
     limits set w --quota 9 --share-concurrency 2; limits list
     topics pause u; topics resume u; topics delete u; status; observe; unsubscribe t s
 """
-_ON_A_FILE = "create-queue q; status; vacuum; doctor; migrate; backup b.db; delete-queue q"
+_ON_A_FILE = """
+    create-queue q; status; vacuum; doctor; migrate; backup b.db; restore b.db; delete-queue q
+"""
 _MESSAGE = {"body": "eA==", "subject": "s", "message_id": "m", "properties": {"k": "v"}}
 _CALLS: list[tuple[str, dict[str, Any]]] = [
     ("Admin/CreateQueue", {"name": "r"}),
@@ -97,6 +99,7 @@ def describe() -> dict[str, set[str]]:
         for subject, words in (
             *_script(_COMMANDS, names, *remote),
             *_script(_ON_A_FILE, names),
+            *_broadcasts(mq, names, *remote),
             (
                 "output of observe into a pipe",
                 _shape(_json(_run("observe", *remote))) & {"backend:str"},
@@ -134,6 +137,14 @@ def _script(script: str, names: list[str], *flags: str) -> Iterator[tuple[str, s
                 values["SEQ"] = str(output["seq"])
             elif name == "publish":
                 values["ID"] = output["message_id"]
+
+
+def _broadcasts(mq: Any, names: list[str], *flags: str) -> Iterator[tuple[str, set[str]]]:
+    """`follow` starts before the value, so that it prints one line and ends."""
+    if "follow" in names:
+        with closing(mq.follow("c")) as loop:
+            start = next(loop).position
+        yield from _script(f"broadcast c 1; follow c --after {start} --max 1", names, *flags)
 
 
 def _http(url: str) -> Iterator[tuple[str, set[str]]]:

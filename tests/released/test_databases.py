@@ -332,6 +332,28 @@ def test_a_canceled_workflow_continues(mq, notes) -> None:
         assert (job.result(), calls) == (["first", "second"], [])
 
 
+def test_a_follower_continues_after_its_position(mq, notes) -> None:
+    position = (notes if "broadcasts" in notes else filling.broadcasts(mq))["broadcasts"]
+    mq.broadcast("prices", "new")
+    with closing(mq.follow("prices", "größen", after=position)) as loop:
+        assert [next(loop).value for _ in range(3)] == ["XL", {"cents": 150}, "new"]
+
+
+def test_a_quota_remembers_reported_costs(mq, notes, clock) -> None:
+    ids = (notes if "reported_costs" in notes else filling.reported_costs(mq))["reported_costs"]
+
+    def used() -> int:
+        return next(each.quota_used for each in mq.list_limits() if each.key == "model")
+
+    assert [mq.get_job(id_).state for id_ in ids] == ["completed", "completed", "limited"]
+    assert used() == 85
+    app, _ = filling.declare_prompt(mq)
+    with testing.open_app(app, mq):
+        testing.later(app, "1h")
+        testing.work(app)
+    assert (mq.get_job(ids[2]).state, used()) == ("completed", 5)
+
+
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
     def execute(sql: str):
         if database.startswith("postgresql"):
