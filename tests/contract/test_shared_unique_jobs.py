@@ -1,5 +1,8 @@
 """Calls that inherit different values share a unique job. Only a pause makes that a warning."""
 
+import logging
+from contextlib import contextmanager
+
 import pytest
 
 import mqlite
@@ -56,6 +59,30 @@ def test_hundreds_of_request_ids_are_one_line_for_each_task(mq, caplog, debounce
     assert len(lines) == mq.stats("q").total == 2
     assert r"'site\nmap'" in lines[1]
     assert "secret" not in caplog.text
+
+
+@contextmanager
+def forwarding_logs(mq):
+    """Installs a log handler that sends each warning to the queue "alerts"."""
+    mq.create_queue("alerts")
+    handler = logging.Handler(logging.WARNING)
+    handler.handle = lambda record: mq.send("alerts", record.getMessage())
+    logging.getLogger("mqlite").addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.getLogger("mqlite").removeHandler(handler)
+
+
+def test_a_log_handler_can_write_to_the_same_file(tmp_path):
+    with mqlite.open(tmp_path / "q.db") as mq, forwarding_logs(mq):
+        mq.create_queue("q")
+        with mq.transaction() as tx:
+            assert warnings_of(tx, call(request="1"), call(request="2")) == []
+        assert mq.stats("alerts").total == 0
+        assert warnings_of(mq, call(request="3")) == []
+        [alert] = mq.peek("alerts")
+        assert "share one unique job" in alert.text
 
 
 @pytest.mark.costly

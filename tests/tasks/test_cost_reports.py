@@ -5,7 +5,7 @@ import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from functools import partial
+from functools import partial, wraps
 from unittest.mock import Mock
 
 import pytest
@@ -183,6 +183,32 @@ def test_a_limited_task_as_a_step_runs_and_is_logged_once(app, caplog, kind):
     logged = [text for text in caplog.messages if "limit does not apply" in text]
     assert ["task first" in text for text in logged] == [True, False]
     assert all("gather" in text for text in logged)
+
+
+def test_a_step_reads_no_attribute_of_its_function(app, caplog):
+    class Client:
+        def __init__(self):
+            self.path = []
+
+        def __getattr__(self, name):
+            if name.startswith("__"):
+                raise AttributeError(name)
+            self.path.append(name)
+            return self
+
+        def __call__(self):
+            return "/".join(self.path)
+
+    limited = app.task(name="limited", limit=1)(lambda: 1)
+    enqueue_limited = wraps(limited)(lambda: bool(limited.enqueue()))
+
+    @app.task
+    def flow():
+        current_task().step("enqueue", enqueue_limited)
+        return current_task().step("list", Client().users.list)
+
+    assert flow.enqueue().result() == "users/list"
+    assert "limit" not in caplog.text
 
 
 def test_other_steps_and_limited_children_are_not_logged(app, caplog):

@@ -128,7 +128,7 @@ def test_a_broker_compares_properties_only_for_a_key_that_may_read_them(mq):
 
 
 @pytest.mark.filterwarnings("error")
-def test_request_ids_in_an_applications_transaction_are_logged_once(tmp_path, caplog):
+def test_request_ids_in_an_applications_transaction_neither_warn_nor_log(tmp_path, caplog):
     tasks_with_shared_jobs.reset()
     with (
         closing(mqlite.App(tmp_path / "q.db", inherit_properties=["request"])) as app,
@@ -139,7 +139,7 @@ def test_request_ids_in_an_applications_transaction_are_logged_once(tmp_path, ca
         connection.execute("BEGIN IMMEDIATE")
         for number in range(20):
             assert rebuild("a", request=number).using(on=connection).enqueue().duplicate
-    assert caplog.text.count("share one unique job") == 1
+    assert "share one unique job" not in caplog.text
 
 
 def test_only_differing_values_cost_a_lookup_of_pauses(mq):

@@ -18,7 +18,7 @@ from mqlite.embedded.operator_log import LOGGED_FIELDS, log_request
 from mqlite.embedded.renewals import can_postpone, renew_or_postpone, renew_or_postpone_async
 from mqlite.embedded.request_tables import build_plan, operation_builders, write_value
 from mqlite.embedded.sending import SendOperationBuilder, SendOrPublish, target_name
-from mqlite.embedded.shared_jobs import log_shared_job
+from mqlite.embedded.shared_jobs import log_shared_jobs
 from mqlite.embedded.watches import watch, watch_async
 from mqlite.engine.jobs import job_enqueueing, unique_jobs
 from mqlite.engine.messages import deferred_receives, receive
@@ -131,11 +131,14 @@ def dispatch(
     if type(request) is sending.Send:  # Checked first, for speed.
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
-        check = _property_check(request) if request.inherited_properties else None
+        check = _property_check(request)
         enqueue = job_enqueueing.enqueue(
             request.jobs, database.max_message_bytes, request.call_id, check
         )
-        return store.run(enqueue)  # type: ignore[return-value]  # Jobs need no preparation.
+        enqueued = store.run(enqueue)
+        if check:
+            log_shared_jobs(check.differences)
+        return enqueued  # type: ignore[return-value]  # Jobs need no preparation.
     if isinstance(request, receiving.Receive):
         return database.claimer.receive(request, context.long_polls, deliver)
     if isinstance(request, WatchRequest):  # A long poll for something else, such as a job's result.
@@ -201,11 +204,14 @@ async def dispatch_async(
     elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
     elif type(request) is jobs.Enqueue:
-        check = _property_check(request) if request.inherited_properties else None
+        check = _property_check(request)
         enqueue = job_enqueueing.enqueue(
             request.jobs, database.max_message_bytes, request.call_id, check
         )
-        return await store.run_async(enqueue)
+        enqueued = await store.run_async(enqueue)
+        if check:
+            log_shared_jobs(check.differences)
+        return enqueued
     elif isinstance(request, WatchRequest):
         return await watch_async(store, request, context.long_polls)
     else:
@@ -266,9 +272,9 @@ def operation_for_transaction(
         routes = sender.compute_routes(request, target)
         return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
-        check = _property_check(request) if request.inherited_properties else None
+        # Shared jobs are not logged here, because the caller still holds its locks afterwards.
         enqueue: Operation[Any] = job_enqueueing.enqueue(
-            request.jobs, sender.max_message_bytes, request.call_id, check
+            request.jobs, sender.max_message_bytes, request.call_id, _property_check(request)
         )
         return enqueue
     if isinstance(request, values.SetValue | values.AppendItem):
@@ -286,5 +292,6 @@ def operation_for_transaction(
     return builders[type(request)](request)
 
 
-def _property_check(request: jobs.Enqueue) -> unique_jobs.PropertyCheck:
-    return unique_jobs.PropertyCheck(request.inherited_properties, log_shared_job)
+def _property_check(request: jobs.Enqueue) -> unique_jobs.PropertyCheck | None:
+    names = request.inherited_properties
+    return unique_jobs.PropertyCheck(names, differences={}) if names else None

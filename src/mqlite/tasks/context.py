@@ -411,7 +411,8 @@ class TaskContext:
     def _warn_if_limited(self, name: str, fn: Any) -> None:
         """Warns if a step's function is a task with a limit, which applies only to its jobs."""
         task: Any = fn.func if isinstance(fn, partial) else fn
-        if getattr(task, "_has_limit", None) is True:  # A mock has every attribute.
+        # Asking the object itself could change it, as with a client that builds a path from names.
+        if hasattr(type(task), "_has_limit") and task._has_limit:
             warn_once([self.message], "limited step", name, task.name, about=task.name)
 
     def _wait(self, name: str, requests: RequestGenerator[T]) -> T:

@@ -9,7 +9,7 @@ debounced duplicate is merged into its original instead of being ignored.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -29,9 +29,9 @@ class PropertyCheck(NamedTuple):
     """Compares each duplicate with its original in the inherited properties `names`."""
 
     names: Sequence[str]
-    report: Callable[[str, str], None]
-    """Gets the task and a description of each difference that no pause makes worth a warning. Most
-    are harmless, such as two request ids."""
+    differences: dict[str, str]
+    """The enqueue adds, by task, a description of a difference that no pause makes worth a warning.
+    Most are harmless, such as two request ids."""
 
 
 class _Difference(NamedTuple):
@@ -142,8 +142,8 @@ def _compare_properties(
     stored_seqs: set[int],
     check: PropertyCheck | None,
 ) -> OperationSteps[dict[str, str]]:
-    """Returns warnings by duplicate id, and reports the other differences. No text contains a value,
-    which may be another tenant's."""
+    """Returns warnings by duplicate id, and adds the other differences to `check`. No text contains
+    a value, which may be another tenant's."""
     if not (check and original_ids):
         return {}
     properties = {job.id: job.message.properties for job in jobs}
@@ -167,7 +167,8 @@ def _compare_properties(
     for job, name, _ in differences:
         if job.id not in warnings:
             effect = "so pausing or erasing one value affects them all"
-            check.report(job.message.subject or job.queue, _describe_shared_job(job, name, effect))
+            task = job.message.subject or job.queue
+            check.differences.setdefault(task, _describe_shared_job(job, name, effect))
     return warnings
 
 
