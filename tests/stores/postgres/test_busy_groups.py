@@ -229,6 +229,26 @@ def test_an_application_that_waits_for_another_holds_the_keys_that_it_has_locked
     assert asyncio.run(main()) == 1
 
 
+def test_a_call_that_waits_for_an_application_holds_its_keys_like_one(site):
+    site.mq.publish_batch("scans", [mqlite.publication(group_id=each) for each in GROUPS])
+    own = site.hold(GROUPS[:1])
+    batch = [mqlite.publication(group_id=each) for each in GROUPS[:32]]
+    waiting = start(site.mq.publish_batch, "scans", batch)
+    site.wait_for_a_waiter()
+
+    async def main():
+        async with site.client() as mq:
+            # This batch needs only the keys of the waiting call, and not the application's.
+            calls = publish(mq, GROUPS[1:])
+            await asyncio.gather(*calls[31:])
+            own.rollback()
+            await asyncio.gather(*calls)
+
+    asyncio.run(main())
+    # The call would have timed out if the other groups had waited until the batch's deadline.
+    assert len(waiting.result()) == 32
+
+
 def test_a_lock_that_shows_no_holder_splits_the_batch_at_its_deadline(site):
     site.mq.publish("scans", group_id=GROUPS[0])
     own = site.connect()

@@ -2,16 +2,14 @@
 
 A timeout does not show who has the lock. mqlite's own transactions end soon, so a batch should wait
 for them as a whole. An application's transaction can stay open, so the callers that do not need its
-keys should go ahead.
+keys should go ahead. A transaction of mqlite's that waits for an application keeps its own keys just
+as long, so it counts as an application's too.
 
 PostgreSQL does not list row locks, and hides the rows that another transaction has just inserted.
-So the query also reads the legacy locks; see `locking/key_locks.py`. It can err in two ways:
-
-- It can take a new key for held if that shares its bucket with an application's key. It can also take
-  an mqlite process for an application if this role may not see its statements. The batch is then split
-  without need.
-- It misses a key that one of mqlite's own transactions holds while that waits for an application.
-  The batch is then split only at its deadline.
+So the query also reads the legacy locks; see `locking/key_locks.py`. It can take a new key for held
+if that shares its bucket with an application's key, or while an application's lock has a waiter. It
+can also take an mqlite process for an application if this role may not see its statements. The batch
+is then split without need.
 """
 
 from __future__ import annotations
@@ -57,9 +55,17 @@ _APPLICATIONS: Final = f"""
     EXCEPT
     SELECT holder FROM locks WHERE bucket >= {BUCKET_COUNT}"""
 
-_APPLICATION_LOCKS: Final = "SELECT * FROM locks WHERE holder IN (SELECT holder FROM applications)"
+# The applications, and all transactions that wait for them, directly or behind other waiters.
+# `pg_blocking_pids` names a prepared transaction as 0.
+_WAITS: Final = "SELECT holder, pid, pg_blocking_pids(pid) AS blockers FROM locks WHERE NOT granted"
+_STALLED: Final = """
+    SELECT holder, coalesce(pid, 0) AS pid FROM locks WHERE holder IN (SELECT holder FROM applications)
+     UNION
+    SELECT waits.holder, waits.pid FROM stalled JOIN waits ON stalled.pid = ANY(waits.blockers)"""
+
+_APPLICATION_LOCKS: Final = "SELECT * FROM locks WHERE holder IN (SELECT holder FROM stalled)"
 _OTHER_LOCKS: Final = """
-    SELECT * FROM locks WHERE granted AND holder NOT IN (SELECT holder FROM applications)"""
+    SELECT * FROM locks WHERE granted AND holder NOT IN (SELECT holder FROM stalled)"""
 
 
 def _has_bucket_in(locks: str) -> str:
@@ -81,8 +87,11 @@ _ROW: Final = "SELECT FROM mqlite_locks WHERE hash = key_hash"
 _HAS_OTHER_HOLDER: Final = f"({_is_other_transaction('xmax')} OR age(xmax) <= 0)"
 
 SELECT_HELD_KEYS: Final = f"""
-    WITH locks AS MATERIALIZED ({_LOCKS}),
+    WITH RECURSIVE
+         locks AS MATERIALIZED ({_LOCKS}),
          applications AS MATERIALIZED ({_APPLICATIONS}),
+         waits AS MATERIALIZED ({_WAITS}),
+         stalled AS ({_STALLED}),
          application_locks AS MATERIALIZED ({_APPLICATION_LOCKS}),
          other_locks AS MATERIALIZED ({_OTHER_LOCKS})
     SELECT name FROM unnest($1::text[], $2::text[]) AS keys (name, row_key), hashtextextended(row_key, 0) AS key_hash
