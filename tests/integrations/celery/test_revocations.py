@@ -170,14 +170,26 @@ def test_a_task_that_is_due_during_the_pause_is_canceled_before(make_site):
     assert site.log().count("a full search") == 1
 
 
+def test_a_revocation_by_id_does_not_wait_for_the_end_of_the_pause(make_site):
+    """A worker that is killed during the pause would otherwise take the revocation with it."""
+    site = make_site()
+    reminders = [tomorrow(site, f"reminder {number}").delay() for number in range(100)]
+    pausing_worker(site, "-P", "solo")
+    for reminder in reminders[1:]:
+        reminder.revoke()
+    until(lambda: waiting(site) == ["reminder 0"])
+    until(lambda: site.log().count("Discarding revoked task: add[reminder") == 99)
+    assert site.log().count("a full search") == 1
+
+
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 @pytest.mark.parametrize("stop", ["SIGTERM", "SIGQUIT"], ids=["warm", "cold"])
 def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop, pool):
     site = make_site()
-    reminders = [tomorrow(site, f"reminder {number}").delay() for number in range(100)]
+    for number in range(100):
+        tomorrow(site, f"reminder {number}", order=str(min(number, 1))).delay()
     worker = pausing_worker(site, "-P", pool)
-    for reminder in reminders[1:]:
-        reminder.revoke()
+    site.app.control.revoke_by_stamped_headers({"order": "1"})
     site.app.control.broadcast("ping", **CONFIRMED)
     assert site.mq.stats("celery").total == 100
     worker.send_signal(getattr(signal, stop))
@@ -191,7 +203,7 @@ def test_the_pause_ends_before_celery_forgets_a_revocation(make_site):
     (site.folder / "forgetful.py").write_text(
         "from celery.worker import state; state.REVOKE_EXPIRES = 20"
     )
-    reminder = tomorrow(site, "reminder").delay()
+    tomorrow(site, "reminder", order="7").delay()
     pausing_worker(site, "-P", "solo", "--include", "slow_search,forgetful")
-    reminder.revoke()
+    site.app.control.revoke_by_stamped_headers({"order": "7"})
     until(lambda: not waiting(site))

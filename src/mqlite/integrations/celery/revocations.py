@@ -8,7 +8,8 @@ message due instead would hand it to any worker, even one that has missed the re
 No index has a task's id or stamps, so a *full search* reads all scheduled messages. It therefore
 runs in a thread, serves all revocations so far, and is followed by a long pause. A task must not
 become due unnoticed during that pause. So a revocation then starts a *quick search*, which covers
-only the tasks that are new or due soon, and leaves the others to the next full search.
+the tasks that are new or due soon. It also finds any task by its id, from an index that the full
+search has made. It leaves the stamps of the other tasks to the next full search.
 
 The reports run on the consumer's thread, because Celery's event buffer and the application's signal
 handlers expect that.
@@ -20,7 +21,6 @@ import sys
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import wraps
 from math import inf
 from time import monotonic, sleep
@@ -153,7 +153,8 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
                     self._search_all()
                 else:
                     requests = self._requests.copy()
-                    self._search(self._reader.read_urgent(self._queue_names()), requests)
+                    task_ids = set[str]().union(*requests)
+                    self._search(self._reader.read_urgent(self._queue_names(), task_ids), requests)
                 is_failing = False
             except Exception as error:
                 if not is_failing:
@@ -212,11 +213,8 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def _read_and_cancel(self, queue: str, seq_number: int) -> None:
         """The search omits bodies, but the report needs the task's arguments and chord."""
-        mq = self._database.mq
-        with suppress(NotFound):  # The queue was deleted.
-            for message in mq.peek(queue, state="scheduled", from_seq=seq_number, max_messages=1):
-                if message.seq_number == seq_number:
-                    self._cancel(queue, message)
+        if message := self._reader.peek(queue, seq_number):
+            self._cancel(queue, message)
 
     def _cancel(self, queue: str, message: MessageData) -> None:
         started = monotonic()

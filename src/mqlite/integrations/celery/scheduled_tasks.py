@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Iterator
+from array import array
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Set
 from contextlib import suppress
+from itertools import compress, count
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -39,25 +42,62 @@ class ScheduledTask(NamedTuple):
     """The name and value of each stamp."""
 
 
+class _IdIndex:
+    """Finds the sequence numbers of one queue's tasks by id. Arrays keep a million tasks small."""
+
+    def __init__(self) -> None:
+        self._hashes, self._seq_numbers = array("q"), array("q")
+
+    def add(self, task: ScheduledTask) -> None:
+        self._hashes.append(hash(task.id))
+        self._seq_numbers.append(task.seq_number)
+
+    def take(self, task_ids: Set[str]) -> Iterator[int]:
+        """Yields each candidate until the caller has once handled it without an error."""
+        wanted = {*map(hash, task_ids)}
+        for position in compress(count(), map(wanted.__contains__, self._hashes)):
+            yield self._seq_numbers[position]
+            self._hashes[position] = -1  # Python never uses this hash.
+
+
 class ScheduledTaskReader:
-    """Remembers the tasks that are due soon, so that they can be checked without reading all."""
+    """Remembers the tasks that are due soon, so that they can be checked without reading all.
+
+    Of the other tasks it remembers only the hash of the id and the sequence number, in 16 bytes.
+    """
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
         self._due_soon: dict[tuple[str, int], ScheduledTask] = {}
         self._soon_until_ms = 0
         self._next_seq_by_queue: dict[str, int] = {}
+        self._index_by_queue: defaultdict[str, _IdIndex] = defaultdict(_IdIndex)
 
     def read_all(self, queues: Iterable[str], soon_s: float) -> Iterator[ScheduledTask]:
         """Yields every task. From now on, those that are due within `soon_s` are remembered."""
         self._due_soon, self._next_seq_by_queue = {}, {}
+        self._index_by_queue.clear()
         self.remember_only(soon_s)
         return self._read_new(queues)
 
-    def read_urgent(self, queues: Iterable[str]) -> Iterator[ScheduledTask]:
-        """Yields the remembered tasks, and those that were scheduled since the last read."""
+    def read_urgent(self, queues: Iterable[str], task_ids: Set[str]) -> Iterator[ScheduledTask]:
+        """Yields the tasks that are due soon, those with one of `task_ids`, and those that were
+        scheduled since the last read."""
         yield from [*self._due_soon.values()]
+        for queue, index in self._index_by_queue.items():
+            for seq_number in index.take(task_ids):
+                if message := self.peek(queue, seq_number):
+                    yield _to_task(queue, message)
         yield from self._read_new(queues)
+
+    def peek(self, queue: str, seq_number: int) -> MessageData | None:
+        """Returns the whole message, or None if it is no longer scheduled."""
+        mq = self._database.mq
+        with suppress(NotFound):  # The queue was deleted.
+            for message in mq.peek(queue, state="scheduled", from_seq=seq_number, max_messages=1):
+                if message.seq_number == seq_number:
+                    return message
+        return None
 
     def remember_only(self, soon_s: float) -> None:
         """Forgets the tasks that are not due within `soon_s`."""
@@ -83,6 +123,7 @@ class ScheduledTaskReader:
                     yield task
                     # This follows the yield, so that a search that fails gets the task again.
                     self._next_seq_by_queue[queue] = task.seq_number + 1
+                    self._index_by_queue[queue].add(task)
 
 
 def _to_task(queue: str, message: MessageData) -> ScheduledTask:
