@@ -12,10 +12,14 @@ import pytest
 from client.conftest import Connect
 from client.peer import NOTHING, OK, SENT, STATS, Peer, answer, reset, scripted
 from mqlite.client import retries
+from mqlite.client.call import ClientCall
+from mqlite.clock import ManualClock
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
 from mqlite.requests.base import WatchRequest
+from mqlite.requests.jobs import GetJob
 from mqlite.requests.receiving import receive
+from mqlite.transport.http import RequestNotSent, Response
 from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 from support.patience import PATIENCE_S, start
 
@@ -332,6 +336,24 @@ def test_every_wait_is_retried_after_the_brokers_shutdown(
         pytest.raises(NotFound, match="from the new broker"),
     ):
         connect(peer.url).do(kind_of_wait(wait_time_ms=20_000))
+
+
+@pytest.mark.parametrize("kind_of_wait", WAITS)
+@pytest.mark.parametrize(("wait_ms", "down_ms"), [(2000, 1000), (2000, 3000), (20_000, 3000)])
+def test_retries_after_a_shutdown_end_with_a_short_wait(kind_of_wait, wait_ms, down_ms):
+    clock = ManualClock()
+    call = ClientCall(kind_of_wait(wait_time_ms=wait_ms))
+    steps = retries.plan_attempts(call, retries.ClientTimeouts(1, 30_000, 1), clock, "it", set())
+    closing = Response(503, {}, b'{"code": "unavailable", "message": "", "reason": "closing"}')
+    next(steps)
+    assert isinstance(steps.send(closing), retries.Sleep)
+    next(steps)
+    clock.advance(down_ms)
+    if down_ms > wait_ms and kind_of_wait is not GetJob:
+        with pytest.raises(Unavailable, match="has stopped"):
+            steps.send(RequestNotSent("refused"))
+    else:
+        assert isinstance(steps.send(RequestNotSent("refused")), retries.Sleep)
 
 
 def test_a_shutdown_still_ends_a_plain_read_and_a_receive(connect: Connect) -> None:

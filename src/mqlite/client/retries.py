@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from contextlib import suppress
+from math import inf
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -38,8 +39,10 @@ from mqlite.errors import (
     Unavailable,
 )
 from mqlite.requests.base import WatchRequest
+from mqlite.requests.jobs import GetJob
 from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
+from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.wire.contract import PERMISSIONS_HEADER, RetrySafety, Rpc
 from mqlite.wire.lease_deadlines import ResponseTiming
 
@@ -149,6 +152,7 @@ def plan_attempts(
     proxy_policy = proxy_policy or ProxyPolicy()
     started_at_ms = clock.elapsed()
     give_up_at_ms = started_at_ms + timeouts.connect_ms
+    latest_end_ms = inf
     failure_count = 0
     lost_response: ResponseNotReceived | None = None  # the latest one
     for field in unknown_fields.copy():
@@ -192,6 +196,8 @@ def plan_attempts(
             equivalent_loss = _treat_error_as_lost(call, outcome, lost_response)
             if equivalent_loss is None:
                 return _raise_unless_done(call, outcome, sent_at_ms, lost_response)
+            if lost_response is None and _must_end_with_its_wait(call, outcome):
+                latest_end_ms = started_at_ms + call.wait_ms
             outcome = equivalent_loss
 
         if isinstance(outcome, ResponseNotReceived):
@@ -202,13 +208,12 @@ def plan_attempts(
                 failure_count = 0
             lost_response = outcome
         failure_count += 1
-        is_late = clock.elapsed() >= give_up_at_ms
+        is_late = clock.elapsed() >= min(give_up_at_ms, latest_end_ms)
         if is_late or not _should_retry(call, lost_response, failure_count, max_attempts):
             raise _give_up_error(call, lost_response, outcome, broker_description)
 
-        closed_error = yield Sleep(
-            backoff(failure_count, FIRST_PAUSE_S, pause_limit_s, HALF_TO_FULL)
-        )
+        pause_s = backoff(failure_count, FIRST_PAUSE_S, pause_limit_s, HALF_TO_FULL)
+        closed_error = yield Sleep(min(pause_s, max(latest_end_ms - clock.elapsed(), 0) / 1000))
         if closed_error is not None:
             if lost_response is None:
                 raise closed_error
@@ -254,6 +259,16 @@ def _treat_error_as_lost(
         # written. The earlier attempt, whose response was lost, may have succeeded.
         return earlier_loss
     return None
+
+
+def _must_end_with_its_wait(call: ClientCall[Any], response: Response) -> bool:
+    """Whether a broker's shutdown has ended a wait whose retries must not outlast its caller's timeout.
+
+    A wait of the maximum length may be only a part of the caller's wait. A wait for a job is always
+    retried for the usual time, because released programs rely on that.
+    """
+    is_short_wait = 0 < call.wait_ms < MAX_WAIT_MS and not isinstance(call.request, GetJob)
+    return is_short_wait and is_broker_error(response)
 
 
 def _should_retry(
