@@ -219,11 +219,15 @@ def test_a_single_job_is_followed_by_no_empty_claim(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("queues", "checks_for_a_message"), [("abc", 0), ("abcd", 0), ("abcde", 1)]
+    ("has_exact_wakeups", "queues", "checks_for_a_message"),
+    [(True, "abc", 0), (True, "abcd", 0), (True, "abcde", 1), (False, "abc", 1)],
 )
 def test_a_few_notified_queues_are_claimed_without_a_check(
-    monkeypatch, queues, checks_for_a_message
+    monkeypatch, has_exact_wakeups, queues, checks_for_a_message
 ):
+    """Not on SQLite, where idle workers would keep waking each other with empty claims."""
+    if has_exact_wakeups:  # as on PostgreSQL
+        monkeypatch.setattr(StoreWakeups, "has_exact_wakeups", lambda _: True)
     with mqlite.open(":memory:", clock=mqlite.ManualClock()) as mq:
         executor, pool = Executor(mq.clock), PoolSettings()
         lanes = [QueueLane(validate_receiver_options(queue, {}), pool) for queue in queues]

@@ -20,6 +20,10 @@ class QueueWatcher(Protocol):
         """Whether this process is notified of other processes' commits, instead of polling."""
         ...
 
+    def has_exact_wakeups(self) -> bool:
+        """Whether a woken queue nearly always has a new message."""
+        ...
+
     def is_woken(self, queue: str) -> bool:
         """Whether the next `take_woken_queues` would return this queue."""
         ...

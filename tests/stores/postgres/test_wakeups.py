@@ -7,6 +7,7 @@ import psycopg
 import pytest
 
 import mqlite
+from mqlite.embedded.worker_wakeups import StoreWakeups
 from mqlite.stores.postgres.notifications.wakeups import Wakeups
 from observation.test_blockqueue_metrics import scrape
 from support import configured, insight, postgres
@@ -184,3 +185,18 @@ def test_the_metric_shows_a_listener_that_cannot_connect(listening):
         eventually(lambda: healthy() == 0)
         allow_connections(True)
         eventually(lambda: healthy() == 1)
+
+
+def test_a_worker_claims_from_three_notified_queues_without_a_check(monkeypatch):
+    checks, handled, workers = [], [], mqlite.Workers()
+    check = StoreWakeups.claimable_by_queue
+    monkeypatch.setattr(
+        StoreWakeups, "claimable_by_queue", lambda *a: checks.append(1) or check(*a)
+    )
+    for name in "abc":
+        workers.subscriber("topic", name)(lambda message: handled.append(message))
+    with mqlite.open(postgres.fresh_schema()) as mq, workers.background(mq):
+        for count in range(1, 21):
+            mq.publish("topic", "event")
+            eventually(lambda count=count: len(handled) == 3 * count)
+    assert len(checks) < 10  # The worker's start and its rare polls still make one each.

@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 _POLL_MS: Final = 50
 """The polling interval if the store is not notified of other processes' commits."""
-_MAX_UNFILTERED_POLLED: Final = 2
-"""Before a poll marks more queues than this as ready, one query finds out which of them have
-messages. That saves a receive request for each empty queue."""
-_MAX_UNFILTERED_NOTIFIED: Final = 4
-"""The same for notified queues. They usually have a message, so the query would only delay it."""
+_MAX_UNFILTERED: Final = 2
+"""Before more queues than this are marked ready, one query finds out which of them have messages.
+That saves a receive request for each empty queue."""
+_MAX_UNFILTERED_EXACT: Final = 4
+"""The same after exact wake-ups. Those queues have a message, so the query would only delay it."""
 
 
 class StoreHints(QueueHints):
@@ -64,7 +64,10 @@ class StoreHints(QueueHints):
         if self._stopped_claiming:
             self._watcher.stop_watching_queues()
         elif notified_queues := self._watcher.take_woken_queues():
-            self._mark_ready(notified_queues, _MAX_UNFILTERED_NOTIFIED)
+            is_exact = self._watcher.has_exact_wakeups()
+            self._mark_ready(
+                notified_queues, _MAX_UNFILTERED_EXACT if is_exact else _MAX_UNFILTERED
+            )
         if self._has_received_jobs:  # a plain message cannot be canceled while its handler runs
             # Ignore database errors here. The receive requests will fail too, and log the error.
             with suppress(MqliteError):
@@ -120,7 +123,7 @@ class StoreHints(QueueHints):
         self._must_read_cancellations = True
         self._notification_timer.wake()  # that timer reads the cancellations
         if not self._stopped_claiming:
-            self._mark_ready(self._lanes, _MAX_UNFILTERED_POLLED)
+            self._mark_ready(self._lanes, _MAX_UNFILTERED)
         return now + max(self._wait_ms, _POLL_MS)
 
     def _watch_cancellations(self) -> None:
