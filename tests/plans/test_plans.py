@@ -58,6 +58,9 @@ def test_a_hot_statement_touches_only_what_it_may(name: str, beside_many: Databa
     # Given statistics, newer versions of SQLite scan the few queues instead of using their index.
     if found[:1] in (["scan q"], ["scan mqlite_queues"]) and "mqlite_queues_name" in HOT[name][0]:
         found[0] = HOT[name][0]
+    # They also know that all subscriptions here have one topic, so that a scan reads no others.
+    if name == "topics.COUNT_SUBSCRIPTIONS" and found == ["scan mqlite_subscriptions"]:
+        found = HOT[name]
     # They also know that this statement's subquery is already in order.
     if name == "blocked_groups.SELECT_FIRST_BLOCKED" and "sort" not in found:
         found.append("sort")
