@@ -17,8 +17,8 @@ from mqlite.clock import ManualClock
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
 from mqlite.requests.base import WatchRequest
-from mqlite.requests.jobs import GetJob
 from mqlite.requests.receiving import receive
+from mqlite.requests.values import GetValues
 from mqlite.transport.http import RequestNotSent, Response
 from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 from support.patience import PATIENCE_S, start
@@ -340,7 +340,7 @@ def test_every_wait_is_retried_after_the_brokers_shutdown(
 
 @pytest.mark.parametrize("kind_of_wait", WAITS)
 @pytest.mark.parametrize(("wait_ms", "down_ms"), [(2000, 1000), (2000, 3000), (20_000, 3000)])
-def test_retries_after_a_shutdown_end_with_a_short_wait(kind_of_wait, wait_ms, down_ms):
+def test_retries_after_a_shutdown_end_with_a_wait_for_values(kind_of_wait, wait_ms, down_ms):
     clock = ManualClock()
     call = ClientCall(kind_of_wait(wait_time_ms=wait_ms))
     steps = retries.plan_attempts(call, retries.ClientTimeouts(1, 30_000, 1), clock, "it", set())
@@ -349,7 +349,7 @@ def test_retries_after_a_shutdown_end_with_a_short_wait(kind_of_wait, wait_ms, d
     assert isinstance(steps.send(closing), retries.Sleep)
     next(steps)
     clock.advance(down_ms)
-    if down_ms > wait_ms and kind_of_wait is not GetJob:
+    if down_ms > wait_ms and kind_of_wait is GetValues:
         with pytest.raises(Unavailable, match="has stopped"):
             steps.send(RequestNotSent("refused"))
     else:

@@ -39,7 +39,7 @@ from mqlite.errors import (
     Unavailable,
 )
 from mqlite.requests.base import WatchRequest
-from mqlite.requests.jobs import GetJob
+from mqlite.requests.values import GetValues
 from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
 from mqlite.types.limits import MAX_WAIT_MS
@@ -264,11 +264,11 @@ def _treat_error_as_lost(
 def _must_end_with_its_wait(call: ClientCall[Any], response: Response) -> bool:
     """Whether a broker's shutdown has ended a wait whose retries must not outlast its caller's timeout.
 
-    A wait of the maximum length may be only a part of the caller's wait. A wait for a job is always
-    retried for the usual time, because released programs rely on that.
+    Only a request for values carries that timeout. A request for a job or its events may be a small
+    part of a long wait, and so may any request of the maximum length.
     """
-    is_short_wait = 0 < call.wait_ms < MAX_WAIT_MS and not isinstance(call.request, GetJob)
-    return is_short_wait and is_broker_error(response)
+    is_whole_wait = isinstance(call.request, GetValues) and 0 < call.wait_ms < MAX_WAIT_MS
+    return is_whole_wait and is_broker_error(response)
 
 
 def _should_retry(

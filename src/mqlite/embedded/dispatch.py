@@ -131,7 +131,7 @@ def dispatch(
     if type(request) is sending.Send:  # Checked first, for speed.
         return deliver(database.send(request))
     if type(request) is jobs.Enqueue:
-        check = _property_check(request)
+        check = _property_check(request) if request.inherited_properties else None
         enqueue = job_enqueueing.enqueue(
             request.jobs, database.max_message_bytes, request.call_id, check
         )
@@ -204,7 +204,7 @@ async def dispatch_async(
     elif isinstance(request, SendOrPublish):
         return await database.send_async(request)
     elif type(request) is jobs.Enqueue:
-        check = _property_check(request)
+        check = _property_check(request) if request.inherited_properties else None
         enqueue = job_enqueueing.enqueue(
             request.jobs, database.max_message_bytes, request.call_id, check
         )
@@ -273,8 +273,9 @@ def operation_for_transaction(
         return sender.build_operation(request, request.messages, routes)
     if isinstance(request, jobs.Enqueue):
         # Shared jobs are not logged here, because the caller still holds its locks afterwards.
+        check = _property_check(request) if request.inherited_properties else None
         enqueue: Operation[Any] = job_enqueueing.enqueue(
-            request.jobs, sender.max_message_bytes, request.call_id, _property_check(request)
+            request.jobs, sender.max_message_bytes, request.call_id, check
         )
         return enqueue
     if isinstance(request, values.SetValue | values.AppendItem):
@@ -292,6 +293,5 @@ def operation_for_transaction(
     return builders[type(request)](request)
 
 
-def _property_check(request: jobs.Enqueue) -> unique_jobs.PropertyCheck | None:
-    names = request.inherited_properties
-    return unique_jobs.PropertyCheck(names, differences={}) if names else None
+def _property_check(request: jobs.Enqueue) -> unique_jobs.PropertyCheck:
+    return unique_jobs.PropertyCheck(request.inherited_properties, differences={})
