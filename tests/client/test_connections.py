@@ -16,9 +16,11 @@ from mqlite.client.call import ClientCall
 from mqlite.clock import ManualClock
 from mqlite.errors import MessageTooLarge, MqliteError, NotFound, OutcomeUnknown, Unavailable
 from mqlite.queue import MQ
+from mqlite.requests.activity import job_stack
 from mqlite.requests.base import WatchRequest
-from mqlite.requests.receiving import receive
-from mqlite.requests.values import GetValues
+from mqlite.requests.events import EventReader
+from mqlite.requests.receiving import receive, wait_for_messages
+from mqlite.requests.values import get_values
 from mqlite.transport.http import RequestNotSent, Response
 from mqlite.wire.contract import RPC_BY_REQUEST_TYPE
 from support.patience import PATIENCE_S, start
@@ -338,18 +340,32 @@ def test_every_wait_is_retried_after_the_brokers_shutdown(
         connect(peer.url).do(kind_of_wait(wait_time_ms=20_000))
 
 
-@pytest.mark.parametrize("kind_of_wait", WAITS)
-@pytest.mark.parametrize(("wait_ms", "down_ms"), [(2000, 1000), (2000, 3000), (20_000, 3000)])
-def test_retries_after_a_shutdown_end_with_a_wait_for_values(kind_of_wait, wait_ms, down_ms):
+def first_wait(requests):
+    request = next(requests)
+    return request if isinstance(request, WatchRequest) else requests.send(0)
+
+
+TIMED_WAITS = {
+    "values": lambda seconds: get_values(["k"], wait=seconds),
+    "messages": lambda seconds: wait_for_messages(["q"], wait=seconds),
+    "stack": lambda seconds: job_stack("j", timeout=seconds),
+    "events": lambda seconds: EventReader("j", None, seconds).read(ManualClock()),
+    "events in parts": lambda seconds: EventReader("j", None, seconds).read(ManualClock(), 500),
+}
+
+
+@pytest.mark.parametrize("kind", TIMED_WAITS)
+@pytest.mark.parametrize(("timeout_s", "down_s"), [(2, 1), (2, 3), (20, 3), (20, 21)])
+def test_retries_after_a_shutdown_end_with_the_callers_timeout(kind, timeout_s, down_s):
     clock = ManualClock()
-    call = ClientCall(kind_of_wait(wait_time_ms=wait_ms))
+    call = ClientCall(first_wait(TIMED_WAITS[kind](timeout_s)))
     steps = retries.plan_attempts(call, retries.ClientTimeouts(1, 30_000, 1), clock, "it", set())
     closing = Response(503, {}, b'{"code": "unavailable", "message": "", "reason": "closing"}')
-    next(steps)
+    assert b"time_left" not in next(steps).body
     assert isinstance(steps.send(closing), retries.Sleep)
     next(steps)
-    clock.advance(down_ms)
-    if down_ms > wait_ms and kind_of_wait is GetValues:
+    clock.advance(down_s * 1000)
+    if down_s > timeout_s:
         with pytest.raises(Unavailable, match="has stopped"):
             steps.send(RequestNotSent("refused"))
     else:

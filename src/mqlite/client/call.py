@@ -12,6 +12,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 import msgspec
 
 from mqlite.client import older_brokers
+from mqlite.durations import MAX_MS
 from mqlite.errors import MessageTooLarge, MqliteError
 from mqlite.observation import decoding
 from mqlite.observation.schema import Observation
@@ -51,7 +52,7 @@ field to its default leaves it out of the JSON."""
 class ClientCall(Generic[T]):
     """One request of the application to a broker. With retries, it may be sent several times."""
 
-    __slots__ = ("lock_queue_ms", "request", "rpc", "undo_call", "wait_ms")
+    __slots__ = ("lock_queue_ms", "request", "rpc", "time_left_ms", "undo_call", "wait_ms")
 
     def __init__(self, request: Request[T], lock_queue_ms: int = 0) -> None:
         self.rpc: Rpc = contract.RPC_BY_REQUEST_TYPE[type(request)]
@@ -62,13 +63,15 @@ class ClientCall(Generic[T]):
         """How long the broker may delay its response while it has nothing to return. A call with a
         value above 0 is a long poll.
         """
+        self.time_left_ms = MAX_MS
+        """See `WatchRequest.time_left_ms`."""
         self.lock_queue_ms = lock_queue_ms
         """How long the request may queue in the broker, behind others that wait for locks."""
         self.undo_call: ClientCall[None] | None = None
         """Set only if this call receives messages. If the caller is interrupted before it gets the
         messages, the client sends `undo_call` to return them to their queue."""
         if isinstance(request, WatchRequest):
-            self.wait_ms = request.wait_time_ms
+            self.wait_ms, self.time_left_ms = request.wait_time_ms, request.time_left_ms
         elif isinstance(request, Enqueue | SignalJob):
             # The id lets the broker recognize a retry of this call.
             call_id = request.call_id or new_call_id()

@@ -39,10 +39,8 @@ from mqlite.errors import (
     Unavailable,
 )
 from mqlite.requests.base import WatchRequest
-from mqlite.requests.values import GetValues
 from mqlite.runtime.backoff import HALF_TO_FULL, backoff
 from mqlite.transport.http import AttemptResult, RequestNotSent, Response, ResponseNotReceived
-from mqlite.types.limits import MAX_WAIT_MS
 from mqlite.wire.contract import PERMISSIONS_HEADER, RetrySafety, Rpc
 from mqlite.wire.lease_deadlines import ResponseTiming
 
@@ -196,8 +194,8 @@ def plan_attempts(
             equivalent_loss = _treat_error_as_lost(call, outcome, lost_response)
             if equivalent_loss is None:
                 return _raise_unless_done(call, outcome, sent_at_ms, lost_response)
-            if lost_response is None and _must_end_with_its_wait(call, outcome):
-                latest_end_ms = started_at_ms + call.wait_ms
+            if lost_response is None and is_broker_error(outcome):  # The broker is shutting down.
+                latest_end_ms = started_at_ms + call.time_left_ms
             outcome = equivalent_loss
 
         if isinstance(outcome, ResponseNotReceived):
@@ -259,16 +257,6 @@ def _treat_error_as_lost(
         # written. The earlier attempt, whose response was lost, may have succeeded.
         return earlier_loss
     return None
-
-
-def _must_end_with_its_wait(call: ClientCall[Any], response: Response) -> bool:
-    """Whether a broker's shutdown has ended a wait whose retries must not outlast its caller's timeout.
-
-    Only a request for values carries that timeout. A request for a job or its events may be a small
-    part of a long wait, and so may any request of the maximum length.
-    """
-    is_whole_wait = isinstance(call.request, GetValues) and 0 < call.wait_ms < MAX_WAIT_MS
-    return is_whole_wait and is_broker_error(response)
 
 
 def _should_retry(

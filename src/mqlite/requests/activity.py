@@ -161,7 +161,8 @@ def job_stack(job: JobRef, *, timeout: Duration = "15s") -> RequestGenerator[Job
     if not 0 < timeout_ms <= MAX_WAIT_MS:
         raise InvalidArgument("timeout must be a duration of at most 20s")
     after = yield RequestStack(id=id_)
-    attempt: JobAttempt | None = yield GetStack(id=id_, after=after, wait_time_ms=timeout_ms)
+    request = GetStack(id=id_, after=after, wait_time_ms=timeout_ms)
+    attempt: JobAttempt | None = yield request.with_time_left(timeout_ms)
     if attempt is None:
         yield RequestStack(id=id_)  # This raises if a heartbeat has since revealed an older worker.
         raise TimeoutError(

@@ -13,11 +13,12 @@ import time
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import cache
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
 
 import msgspec
 
 from mqlite.clock import Clock
+from mqlite.durations import MAX_MS
 from mqlite.errors import MqliteError, NotFound, PermissionDenied
 from mqlite.requests import hooks
 from mqlite.runtime.lazy_imports import asyncio
@@ -37,10 +38,17 @@ class Request(StrictStruct, Generic[T]):
     request's JSON form."""
 
 
-class WatchRequest(Request[T]):
+class WatchRequest(Request[T], dict=True):
     """A read-only request that can wait up to 20 s for its result to change."""
 
     wait_time_ms: Int64 = 0
+    time_left_ms = MAX_MS  # Without an annotation it is no field, so the broker does not get it.
+    """What remains of the caller's timeout, which can span several requests. If a broker's shutdown
+    ends the request, the client retries it for at most this long."""
+
+    def with_time_left(self, time_left_ms: int) -> Self:
+        self.time_left_ms = time_left_ms
+        return self
 
 
 class CheckName(Request[str]):

@@ -91,14 +91,15 @@ class EventReader:
             self._deadline_ms = clock.elapsed() + self._timeout_ms
         remaining_ms = max(self._deadline_ms - clock.elapsed(), 0)
         was_late = self._is_caught_up and not remaining_ms
-        page = yield from self.read_page(min(remaining_ms, max_wait_ms))
+        page = yield from self.read_page(min(remaining_ms, max_wait_ms), remaining_ms)
         has_waited_out = self._is_caught_up and not page.events and remaining_ms <= max_wait_ms
         if not page.finished and (was_late or has_waited_out):
             raise self.timeout_error()
         return page.events
 
-    def read_page(self, wait_ms: int) -> RequestGenerator[EventPage]:
-        page: EventPage = yield ReadEvents(id=self.job_id, after=self._after, wait_time_ms=wait_ms)
+    def read_page(self, wait_ms: int, time_left_ms: int = MAX_MS) -> RequestGenerator[EventPage]:
+        request = ReadEvents(id=self.job_id, after=self._after, wait_time_ms=wait_ms)
+        page: EventPage = yield request.with_time_left(time_left_ms)
         self._is_caught_up = not page.has_more
         self.is_done = page.finished and self._is_caught_up
         if page.events:

@@ -76,7 +76,8 @@ def get_values(
     }
     values: dict[str, StoredValue] = {}
     while remaining_keys:
-        page = yield GetValues(keys=remaining_keys, known=versions, wait_time_ms=wait_ms)
+        request = GetValues(keys=remaining_keys, known=versions, wait_time_ms=wait_ms)
+        page = yield request.with_time_left(wait_ms)
         values.update((value.key, value) for value in page)
         # A response is cut off once it reaches `PAGE_BYTES`, so a smaller one is complete. After a
         # full response, request the remaining keys without waiting.
