@@ -170,13 +170,19 @@ def test_a_task_that_is_due_during_the_pause_is_canceled_before(make_site):
     assert site.log().count("a full search") == 1
 
 
-def test_a_revocation_by_id_does_not_wait_for_the_end_of_the_pause(make_site):
+@pytest.mark.parametrize("stamp", [None, "7", {"shop": 1, "number": 7}])
+def test_a_revocation_does_not_wait_for_the_end_of_the_pause(make_site, stamp):
     """A worker that is killed during the pause would otherwise take the revocation with it."""
     site = make_site()
-    reminders = [tomorrow(site, f"reminder {number}").delay() for number in range(100)]
+    tomorrow(site, "reminder 0", order="8").delay()
+    stamps = {"order": [stamp]} if stamp else {}
+    reminders = [tomorrow(site, f"reminder {number}", **stamps).delay() for number in range(1, 100)]
     pausing_worker(site, "-P", "solo")
-    for reminder in reminders[1:]:
-        reminder.revoke()
+    if stamp:
+        site.app.control.revoke_by_stamped_headers(stamps)
+    else:
+        for reminder in reminders:
+            reminder.revoke()
     until(lambda: waiting(site) == ["reminder 0"])
     until(lambda: site.log().count("Discarding revoked task: add[reminder") == 99)
     assert site.log().count("a full search") == 1
@@ -191,7 +197,6 @@ def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop,
     worker = pausing_worker(site, "-P", pool)
     site.app.control.revoke_by_stamped_headers({"order": "1"})
     site.app.control.broadcast("ping", **CONFIRMED)
-    assert site.mq.stats("celery").total == 100
     worker.send_signal(getattr(signal, stop))
     worker.wait(PATIENCE_S)
     assert waiting(site) == ["reminder 0"]
@@ -203,7 +208,6 @@ def test_the_pause_ends_before_celery_forgets_a_revocation(make_site):
     (site.folder / "forgetful.py").write_text(
         "from celery.worker import state; state.REVOKE_EXPIRES = 20"
     )
-    tomorrow(site, "reminder", order="7").delay()
     pausing_worker(site, "-P", "solo", "--include", "slow_search,forgetful")
-    site.app.control.revoke_by_stamped_headers({"order": "7"})
-    until(lambda: not waiting(site))
+    site.app.control.revoke("reminder")
+    until(lambda: site.log().count("a full search") == 2)

@@ -6,10 +6,10 @@ searches its queues for such tasks. The worker whose cancel succeeds reports the
 message due instead would hand it to any worker, even one that has missed the revocation.
 
 No index has a task's id or stamps, so a *full search* reads all scheduled messages. It therefore
-runs in a thread, serves all revocations so far, and is followed by a long pause. A task must not
-become due unnoticed during that pause. So a revocation then starts a *quick search*, which covers
-the tasks that are new or due soon. It also finds any task by its id, from an index that the full
-search has made. It leaves the stamps of the other tasks to the next full search.
+runs in a thread, serves all revocations so far, and is followed by a long pause. A revocation
+must not wait for the end of that pause, because its task can become due, and the worker can be
+killed. So it then starts a *quick search*, which reads only the new tasks, and finds the others in
+an index that the worker keeps in memory.
 
 The reports run on the consumer's thread, because Celery's event buffer and the application's signal
 handlers expect that.
@@ -22,6 +22,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import wraps
+from itertools import chain
 from math import inf
 from time import monotonic, sleep
 from typing import Any, Final
@@ -152,9 +153,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
                 if is_last_try or started >= self._paused_until:
                     self._search_all()
                 else:
-                    requests = self._requests.copy()
-                    task_ids = set[str]().union(*requests)
-                    self._search(self._reader.read_urgent(self._queue_names(), task_ids), requests)
+                    self._search_quickly()
                 is_failing = False
             except Exception as error:
                 if not is_failing:
@@ -180,15 +179,19 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def _search_all(self) -> None:
         requests = self._requests.copy()
-        max_pause_s = min(_MAX_PAUSE_SHARE * worker_state.REVOKE_EXPIRES or inf, _MAX_PAUSE_S)
-        tasks = self._reader.read_all(self._queue_names(), _seconds_at_risk(max_pause_s))
+        tasks = self._reader.read_all(self._queue_names())
         if (duration_s := self._search(tasks, requests)) is None:
             return
         for _ in requests:
             self._requests.popleft()
+        max_pause_s = min(_MAX_PAUSE_SHARE * worker_state.REVOKE_EXPIRES or inf, _MAX_PAUSE_S)
         pause_s = min(_PAUSE_FACTOR * duration_s, max_pause_s)
         self._full_search_s, self._paused_until = duration_s, monotonic() + pause_s
-        self._reader.remember_only(_seconds_at_risk(pause_s))
+
+    def _search_quickly(self) -> None:
+        requests = self._requests.copy()
+        labels = chain(*requests, worker_state.revoked, _revoked_stamps())
+        self._search(self._reader.read_matching_and_new(self._queue_names(), labels), requests)
 
     def _search(self, tasks: Iterable[ScheduledTask], requests: deque[set[str]]) -> float | None:
         """Cancels the revoked ones among `tasks`. Returns how long that took without the cancels,
@@ -203,7 +206,6 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             self._progress_at = monotonic()
             if _is_revoked(task, task_ids):
                 self._read_and_cancel(task.queue, task.seq_number)
-                self._reader.forget(task)
                 canceling_s += monotonic() - self._progress_at
             if count % MAX_PEEK_MESSAGES == 0:
                 if self._closing.is_set() and not requests:
@@ -268,9 +270,10 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             request.revoked()
 
 
-def _seconds_at_risk(pause_s: float) -> float:
-    """Returns how far ahead a task can become due before the search after this pause reaches it."""
-    return 2 * pause_s + _MAX_GAP_S
+def _revoked_stamps() -> list[tuple[str, Any]]:
+    """Returns the name and value of each. The consumer's thread can add more meanwhile."""
+    stamps = worker_state.revoked_stamps.copy()
+    return [(name, value) for name, values in stamps.items() for value in maybe_list(values) or ()]
 
 
 def _is_revoked(task: ScheduledTask, task_ids: set[str]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from array import array
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Set
@@ -35,57 +36,59 @@ _UNSTAMPED_ENVELOPE: Final = msgspec.json.Decoder(
 class ScheduledTask(NamedTuple):
     queue: str
     seq_number: int
-    due_at_ms: int
     id: Hashable
     """None if the message is no task, or a malformed one."""
     stamps: tuple[tuple[str, Any], ...] = ()
     """The name and value of each stamp."""
 
 
-class _IdIndex:
-    """Finds the sequence numbers of one queue's tasks by id. Arrays keep a million tasks small."""
+class _TaskIndex:
+    """Finds the sequence numbers of one queue's tasks by the hash of an id or stamp. An entry takes
+    16 bytes, so that a million tasks stay small."""
 
     def __init__(self) -> None:
         self._hashes, self._seq_numbers = array("q"), array("q")
 
     def add(self, task: ScheduledTask) -> None:
-        self._hashes.append(hash(task.id))
-        self._seq_numbers.append(task.seq_number)
+        for label in (task.id, *task.stamps):
+            self._hashes.append(_hash(label))
+            self._seq_numbers.append(task.seq_number)
 
-    def take(self, task_ids: Set[str]) -> Iterator[int]:
+    def take(self, hashes: Set[int]) -> Iterator[int]:
         """Yields each candidate until the caller has once handled it without an error."""
-        wanted = {*map(hash, task_ids)}
-        for position in compress(count(), map(wanted.__contains__, self._hashes)):
+        for position in compress(count(), map(hashes.__contains__, self._hashes)):
             yield self._seq_numbers[position]
             self._hashes[position] = -1  # Python never uses this hash.
 
 
-class ScheduledTaskReader:
-    """Remembers the tasks that are due soon, so that they can be checked without reading all.
+def _hash(label: object) -> int:
+    try:
+        return hash(label)
+    except TypeError:  # A stamp's value can be any JSON.
+        return hash(json.dumps(label, sort_keys=True, default=str))
 
-    Of the other tasks it remembers only the hash of the id and the sequence number, in 16 bytes.
-    """
+
+class ScheduledTaskReader:
+    """Indexes the tasks that it reads, so that it can later find one without reading all."""
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        self._due_soon: dict[tuple[str, int], ScheduledTask] = {}
-        self._soon_until_ms = 0
         self._next_seq_by_queue: dict[str, int] = {}
-        self._index_by_queue: defaultdict[str, _IdIndex] = defaultdict(_IdIndex)
+        self._index_by_queue: defaultdict[str, _TaskIndex] = defaultdict(_TaskIndex)
 
-    def read_all(self, queues: Iterable[str], soon_s: float) -> Iterator[ScheduledTask]:
-        """Yields every task. From now on, those that are due within `soon_s` are remembered."""
-        self._due_soon, self._next_seq_by_queue = {}, {}
+    def read_all(self, queues: Iterable[str]) -> Iterator[ScheduledTask]:
+        self._next_seq_by_queue.clear()
         self._index_by_queue.clear()
-        self.remember_only(soon_s)
         return self._read_new(queues)
 
-    def read_urgent(self, queues: Iterable[str], task_ids: Set[str]) -> Iterator[ScheduledTask]:
-        """Yields the tasks that are due soon, those with one of `task_ids`, and those that were
-        scheduled since the last read."""
-        yield from [*self._due_soon.values()]
+    def read_matching_and_new(
+        self, queues: Iterable[str], labels: Iterable[object]
+    ) -> Iterator[ScheduledTask]:
+        """Yields the tasks whose id or stamp is among `labels`, and those that were scheduled since
+        the last read."""
+        hashes = {*map(_hash, labels)}
         for queue, index in self._index_by_queue.items():
-            for seq_number in index.take(task_ids):
+            for seq_number in index.take(hashes):
                 if message := self.peek(queue, seq_number):
                     yield _to_task(queue, message)
         yield from self._read_new(queues)
@@ -99,18 +102,6 @@ class ScheduledTaskReader:
                     return message
         return None
 
-    def remember_only(self, soon_s: float) -> None:
-        """Forgets the tasks that are not due within `soon_s`."""
-        self._soon_until_ms = self._database.mq.clock.now() + int(soon_s * 1000)
-        self._due_soon = {
-            key: task
-            for key, task in self._due_soon.items()
-            if task.due_at_ms <= self._soon_until_ms
-        }
-
-    def forget(self, task: ScheduledTask) -> None:
-        self._due_soon.pop((task.queue, task.seq_number), None)
-
     def _read_new(self, queues: Iterable[str]) -> Iterator[ScheduledTask]:
         admin = self._database.get_or_create_service(QueueAdmin)
         for queue in queues:
@@ -118,8 +109,6 @@ class ScheduledTaskReader:
             with suppress(NotFound):  # The queue was deleted.
                 for message in admin.peek_all(queue, from_seq, state="scheduled"):
                     task = _to_task(queue, message)
-                    if task.due_at_ms <= self._soon_until_ms:
-                        self._due_soon[queue, task.seq_number] = task
                     yield task
                     # This follows the yield, so that a search that fails gets the task again.
                     self._next_seq_by_queue[queue] = task.seq_number + 1
@@ -127,7 +116,7 @@ class ScheduledTaskReader:
 
 
 def _to_task(queue: str, message: MessageData) -> ScheduledTask:
-    position = queue, message.seq_number, message.visible_at_ms
+    position = queue, message.seq_number
     with suppress(KeyError, ValueError, msgspec.DecodeError):
         _, usual, _ = _UNSTAMPED_ENVELOPE.decode(message.properties[ENVELOPE_PROPERTY])
         return ScheduledTask(*position, usual.id)
