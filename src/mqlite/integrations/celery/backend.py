@@ -319,6 +319,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
         keeps waiting until its timeout.
         """
         stored_values: dict[str, Any] = {}
+        wait_ends_at = time.monotonic() + wait_s
         try:
             for chunk in _chunks(keys):
                 stored_values |= self._database.mq.get_values(
@@ -328,7 +329,7 @@ class ResultBackend(KeyValueStoreBackend):  # type: ignore[misc]
             if not is_transient(error):
                 raise
             logger.warning("the result backend is unavailable; retrying: %s", error)
-            time.sleep(min(wait_s, _READ_ALL_INTERVAL_S))
+            time.sleep(min(max(wait_ends_at - time.monotonic(), 0), _READ_ALL_INTERVAL_S))
         return stored_values
 
     # Chords. A chord is a group of tasks, with a callback that runs when all of them have finished.
