@@ -326,7 +326,7 @@ def test_a_web_service_through_an_outage_and_a_rolling_deploy(start, tmp_path):
         with mq.serving(address, tokens=[token]):
             catch_up()
             assert fetched(health) == "ok"
-            until_said(python("orders.tracking"), "while in use by worker")
+            until_said(python("orders.tracking"), "give each a subscription of its own")
             states.append("shipped")
             until_said(old, "cannot handle")
             new, _ = serve("orders.tracking", "--workers", "2")
