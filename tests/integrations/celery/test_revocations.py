@@ -3,11 +3,14 @@
 import signal
 import time
 
+import psycopg
 import pytest
 from celery import chord
 from celery.exceptions import ChordError
 
 import mqlite
+from mqlite.integrations.celery import transaction
+from support import postgres
 from support.patience import PATIENCE_S
 
 from .conftest import until
@@ -34,16 +37,20 @@ def revoked(request, **_):
 """
 SLOW_SEARCH = """
 import time, mqlite
+from mqlite.integrations.celery.scheduled_tasks import ScheduledTaskReader
+
+def read_all(*arguments, original=ScheduledTaskReader.read_all):
+    yield from original(*arguments)
+    time.sleep(1.5)
+    print("a full search")
 
 def peek(self, queue, *, original=mqlite.Embedded.peek, **options):
     page = original(self, queue, **options)
     if queue == "celery" and options.get("state") == "scheduled" and options["max_messages"] > 1:
-        if not options["from_seq"]:
-            time.sleep(1.5)
-            print("a full search")
         print("<read>" * len(page))
     return page
 
+ScheduledTaskReader.read_all = read_all
 mqlite.Embedded.peek = peek
 """
 """Makes a full search so slow that its pause outlasts a test, and logs what each search reads."""
@@ -186,6 +193,34 @@ def test_a_revocation_does_not_wait_for_the_end_of_the_pause(make_site, stamp):
     until(lambda: waiting(site) == ["reminder 0"])
     until(lambda: site.log().count("Discarding revoked task: add[reminder") == 99)
     assert site.log().count("a full search") == 1
+
+
+@pytest.mark.parametrize("overtakers", [1, 499])
+def test_a_task_that_commits_after_later_ones_is_found_during_the_pause(make_site, overtakers):
+    site = make_site("postgres")
+    pausing_worker(site, "-P", "solo")
+    with psycopg.connect(postgres.server()) as connection:
+        with transaction(connection):
+            late = tomorrow(site, "late").delay()
+        site.mq.send_batch("celery", [mqlite.message("reminder")] * overtakers, delay="24h")
+        tomorrow(site, "last").delay().revoke()
+        until(lambda: "Discarding revoked task: add[last]" in site.log())
+    late.revoke()
+    until(lambda: "Discarding revoked task: add[late]" in site.log())
+    assert site.log().count("a full search") == 1
+
+
+def test_a_shutdown_does_not_search_again_for_a_revocation_that_is_done(make_site):
+    site = make_site()
+    reminder = tomorrow(site, "reminder").delay()
+    tomorrow(site, "kept").delay()
+    worker = pausing_worker(site, "-P", "threads")
+    reminder.revoke()
+    until(lambda: "Discarding revoked task: add[reminder]" in site.log())
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 0
+    assert site.log().count("a full search") == 1
+    assert "may still be scheduled" not in site.log()
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])

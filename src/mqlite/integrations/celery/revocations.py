@@ -9,7 +9,8 @@ No index has a task's id or stamps, so a *full search* reads all scheduled messa
 runs in a thread, serves all revocations so far, and is followed by a long pause. A revocation
 must not wait for the end of that pause, because its task can become due, and the worker can be
 killed. So it then starts a *quick search*, which reads only the new tasks, and finds the others in
-an index that the worker keeps in memory.
+an index that the worker keeps in memory. That index can lack a task whose transaction committed very
+late, so a full search still follows at the end of the pause.
 
 The reports run on the consumer's thread, because Celery's event buffer and the application's signal
 handlers expect that.
@@ -93,12 +94,13 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         self._task_consumer: Any = None
         """kombu's consumer of the task queues. Celery drops its own reference while it reconnects."""
         self._requests: deque[set[str]] = deque()
-        """The ids of each revocation that awaits a full search. Celery may forget them first."""
+        """The ids of each revocation that awaits a search. Celery may forget them first."""
         self._unreported: deque[MessageData] = deque()
         self._unconfirmed: tuple[str, MessageData] | None = None
         """The queue and message of a cancel whose response was lost."""
         self._repeat_until = 0.0
         self._paused_until = 0.0
+        self._needs_full_search = False
         self._full_search_s = 0.0
         self._progress_at = 0.0
         self._wakeup = threading.Event()
@@ -150,7 +152,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             self._wakeup.clear()
             is_last_try, started = self._closing.is_set(), monotonic()
             try:
-                if is_last_try or started >= self._paused_until:
+                if started >= self._paused_until:
                     self._search_all()
                 else:
                     self._search_quickly()
@@ -168,7 +170,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
 
     def _seconds_until_full_search(self) -> float | None:
         """Returns None if only a new revocation can make a search necessary."""
-        if self._requests:
+        if self._needs_full_search:
             return max(self._paused_until - monotonic(), 0)
         if self._unreported or monotonic() < self._repeat_until:
             return max(_REPEAT_FACTOR * self._full_search_s, _MIN_REPEAT_S)
@@ -182,20 +184,20 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         tasks = self._reader.read_all(self._queue_names())
         if (duration_s := self._search(tasks, requests)) is None:
             return
-        for _ in requests:
-            self._requests.popleft()
+        self._needs_full_search = False
         max_pause_s = min(_MAX_PAUSE_SHARE * worker_state.REVOKE_EXPIRES or inf, _MAX_PAUSE_S)
         pause_s = min(_PAUSE_FACTOR * duration_s, max_pause_s)
         self._full_search_s, self._paused_until = duration_s, monotonic() + pause_s
 
     def _search_quickly(self) -> None:
         requests = self._requests.copy()
+        self._needs_full_search = True
         labels = chain(*requests, worker_state.revoked, _revoked_stamps())
         self._search(self._reader.read_matching_and_new(self._queue_names(), labels), requests)
 
     def _search(self, tasks: Iterable[ScheduledTask], requests: deque[set[str]]) -> float | None:
-        """Cancels the revoked ones among `tasks`. Returns how long that took without the cancels,
-        or None if a shutdown has ended the search."""
+        """Cancels the revoked ones among `tasks`, which serves the `requests`. Returns how long that
+        took without the cancels, or None if a shutdown has ended the search."""
         if self._unconfirmed is not None:
             self._cancel(*self._unconfirmed)
         task_ids = set[str]().union(*requests)
@@ -211,6 +213,8 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
                 if self._closing.is_set() and not requests:
                     return None  # A mere repetition must not delay the shutdown.
                 sleep(0.001)  # Under gevent, nothing else would let the tasks run.
+        for _ in requests:
+            self._requests.popleft()
         return monotonic() - started - canceling_s
 
     def _read_and_cancel(self, queue: str, seq_number: int) -> None:

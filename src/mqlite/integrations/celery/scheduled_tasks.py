@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Hashable, Iterable, Iterator, Set
 from contextlib import suppress
 from itertools import compress, count
@@ -19,6 +19,10 @@ from mqlite.integrations.celery.database import SharedDatabase
 from mqlite.integrations.celery.queues import QueueAdmin
 from mqlite.types.messages import MessageData
 from mqlite.wire.celery import ENVELOPE_PROPERTY
+
+_OVERLAP: Final = 500
+"""How many of a queue's newest tasks the next read covers again. On PostgreSQL, a task can appear
+among them, because it gets its sequence number before its transaction commits."""
 
 
 class _UnstampedHeaders(msgspec.Struct):
@@ -73,6 +77,7 @@ class ScheduledTaskReader:
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
+        self._overlap = 0 if database.address.kind == "sqlite" else _OVERLAP
         self._next_seq_by_queue: dict[str, int] = {}
         self._index_by_queue: defaultdict[str, _TaskIndex] = defaultdict(_TaskIndex)
 
@@ -106,13 +111,16 @@ class ScheduledTaskReader:
         admin = self._database.get_or_create_service(QueueAdmin)
         for queue in queues:
             from_seq = self._next_seq_by_queue.get(queue, 0)
+            newest: deque[ScheduledTask] = deque()
             with suppress(NotFound):  # The queue was deleted.
                 for message in admin.peek_all(queue, from_seq, state="scheduled"):
-                    task = _to_task(queue, message)
-                    yield task
+                    newest.append(_to_task(queue, message))
+                    yield newest[-1]
                     # This follows the yield, so that a search that fails gets the task again.
-                    self._next_seq_by_queue[queue] = task.seq_number + 1
-                    self._index_by_queue[queue].add(task)
+                    if len(newest) > self._overlap:
+                        task = newest.popleft()
+                        self._next_seq_by_queue[queue] = task.seq_number + 1
+                        self._index_by_queue[queue].add(task)
 
 
 def _to_task(queue: str, message: MessageData) -> ScheduledTask:
