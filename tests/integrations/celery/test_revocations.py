@@ -239,10 +239,17 @@ def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop,
 
 
 def test_the_pause_ends_before_celery_forgets_a_revocation(make_site):
-    site = make_site()
+    """So many tasks overtake the late one that only a full search finds it."""
+    site = make_site("postgres")
     (site.folder / "forgetful.py").write_text(
         "from celery.worker import state; state.REVOKE_EXPIRES = 20"
     )
     pausing_worker(site, "-P", "solo", "--include", "slow_search,forgetful")
-    site.app.control.revoke("reminder")
-    until(lambda: site.log().count("a full search") == 2)
+    with psycopg.connect(postgres.server()) as connection:
+        with transaction(connection):
+            late = tomorrow(site, "late").delay()
+        site.mq.send_batch("celery", [mqlite.message("reminder")] * 600, delay="24h")
+        tomorrow(site, "last").delay().revoke()
+        until(lambda: "Discarding revoked task: add[last]" in site.log())
+    late.revoke()
+    until(lambda: "Discarding revoked task: add[late]" in site.log())
