@@ -31,12 +31,16 @@ class Site:
             f"mqlite+{self.location}" if kind == "postgres" else f"mqlite+sqlite:///{self.location}"
         )
         if kind == "http":
-            served = stack.enter_context(self.mq.serving(tokens=[TOKEN]))
-            self.url = "mqlite+" + served.replace("://", f"://{TOKEN}@")
+            self.serve()
         stack.callback(close_databases)
         stack.callback(pools.reset)
         self.app = stack.enter_context(make_app(self.url, **settings))
         self._logs = []
+
+    def serve(self):
+        """Starts a broker, which the processes that start later use instead of the database."""
+        served = self._stack.enter_context(self.mq.serving(tokens=[TOKEN]))
+        self.url = "mqlite+" + served.replace("://", f"://{TOKEN}@")
 
     def task(self, name):
         return self.app.tasks[name]

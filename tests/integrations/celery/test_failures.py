@@ -1,10 +1,14 @@
 """Other pools, beat, and what happens when workers or the database die."""
 
 import sys
+from types import SimpleNamespace
 
 import pytest
 from celery import chord
+from celery.exceptions import TimeoutError as ResultTimeout
 
+import mqlite
+from mqlite.integrations.celery import backend
 from support import postgres
 from support.patience import PATIENCE_S, lines, start
 
@@ -121,6 +125,24 @@ def test_a_worker_and_a_waiting_caller_outlive_a_database_restart(make_site, tmp
     until(lambda: site.mq.stats("celery").total == 0)
     assert len(lines(tmp_path / "gate")) == 1
     until(lambda: site.app.control.ping(["one@test"], timeout=2))
+
+
+@pytest.mark.parametrize("share_of_wait", [0, 0.75, 1])
+def test_get_ends_with_its_timeout_while_the_broker_is_down(make_site, monkeypatch, share_of_wait):
+    """The client can spend any part of a wait on its own retries before it raises."""
+    result = make_site("http").task("add").delay(1, 2)
+    sleeps = []
+
+    def get_values(*_, wait=0, **__):
+        sleeps.append(wait * share_of_wait)
+        raise mqlite.Unavailable("the broker has stopped", reason="unreachable")
+
+    clock = SimpleNamespace(monotonic=lambda: sum(sleeps), sleep=sleeps.append)
+    monkeypatch.setattr(backend, "time", clock)
+    monkeypatch.setattr(mqlite.Client, "get_values", get_values)
+    with pytest.raises(ResultTimeout):
+        result.get(timeout=2.5)
+    assert sum(sleeps) == 2.5
 
 
 def test_a_new_worker_learns_of_revoked_tasks_from_the_others(make_site):

@@ -25,7 +25,7 @@ from celery.worker import state
 def cancel(*arguments, original=mqlite.Embedded.cancel, calls=itertools.count()):
     if next(calls) == 0:
         state.revoked.clear()
-        raise mqlite.Unavailable("an outage")
+        raise mqlite.Unavailable("an outage", reason="unreachable")
     original(*arguments)
     raise mqlite.OutcomeUnknown("a lost response")
 
@@ -195,9 +195,13 @@ def test_a_revocation_does_not_wait_for_the_end_of_the_pause(make_site, stamp):
     assert site.log().count("a full search") == 1
 
 
-@pytest.mark.parametrize("overtakers", [1, 499])
-def test_a_task_that_commits_after_later_ones_is_found_during_the_pause(make_site, overtakers):
+@pytest.mark.parametrize(("overtakers", "route"), [(1, "direct"), (499, "direct"), (499, "broker")])
+def test_a_task_that_commits_after_later_ones_is_found_during_the_pause(
+    make_site, overtakers, route
+):
     site = make_site("postgres")
+    if route == "broker":
+        site.serve()
     pausing_worker(site, "-P", "solo")
     with psycopg.connect(postgres.server()) as connection:
         with transaction(connection):
