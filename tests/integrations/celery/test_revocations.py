@@ -46,8 +46,8 @@ def read_all(*arguments, original=ScheduledTaskReader.read_all):
 
 def peek(self, queue, *, original=mqlite.Embedded.peek, **options):
     page = original(self, queue, **options)
-    if queue == "celery" and options.get("state") == "scheduled" and options["max_messages"] > 1:
-        print("<read>" * len(page))
+    if queue == "celery" and options.get("state") == "scheduled":
+        print("<peek>", "<read>" * len(page) if options["max_messages"] > 1 else "")
     return page
 
 ScheduledTaskReader.read_all = read_all
@@ -150,6 +150,17 @@ def pausing_worker(site, *arguments):
     return worker
 
 
+def commit_late(site, overtakers):
+    """Returns a task that committed only after the worker had read so many later ones."""
+    with psycopg.connect(postgres.server()) as connection:
+        with transaction(connection):
+            late = tomorrow(site, "late", order="7").delay()
+        site.mq.send_batch("celery", [mqlite.message("reminder")] * overtakers, delay="24h")
+        tomorrow(site, "last").delay().revoke()
+        until(lambda: "Discarding revoked task: add[last]" in site.log())
+    return late
+
+
 def test_revocations_of_other_tasks_do_not_reread_the_scheduled_ones(make_site):
     site = make_site()
     site.mq.create_queue("celery")
@@ -203,23 +214,56 @@ def test_a_task_that_commits_after_later_ones_is_found_during_the_pause(
     if route == "broker":
         site.serve()
     pausing_worker(site, "-P", "solo")
-    with psycopg.connect(postgres.server()) as connection:
-        with transaction(connection):
-            late = tomorrow(site, "late").delay()
-        site.mq.send_batch("celery", [mqlite.message("reminder")] * overtakers, delay="24h")
-        tomorrow(site, "last").delay().revoke()
-        until(lambda: "Discarding revoked task: add[last]" in site.log())
-    late.revoke()
+    commit_late(site, overtakers).revoke()
     until(lambda: "Discarding revoked task: add[late]" in site.log())
     assert site.log().count("a full search") == 1
 
 
-def test_a_shutdown_does_not_search_again_for_a_revocation_that_is_done(make_site):
+@pytest.mark.parametrize("route", ["direct", "broker"])
+@pytest.mark.parametrize("by", ["id", "stamp"])
+def test_a_shutdown_cancels_a_task_that_the_index_has_missed(make_site, by, route):
+    site = make_site("postgres")
+    if route == "broker":
+        site.serve()
+    worker = pausing_worker(site, "-P", "solo")
+    commit_late(site, 600)
+    tomorrow(site, "new", order="7").delay()
+    if by == "id":
+        site.app.control.revoke(["late", "new"])
+    else:
+        site.app.control.revoke_by_stamped_headers({"order": "7"})
+    until(lambda: "Discarding revoked task: add[new]" in site.log())
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 0
+    assert site.mq.stats("celery").total == 600
+    assert site.log().count("Discarding revoked task: add[late]") == 1
+    assert "may still be scheduled" not in site.log()
+
+
+@pytest.mark.parametrize(("gone_every", "max_peeks"), [(1, 10), (2, 50)])
+def test_revoked_tasks_that_have_left_the_queue_take_few_reads(make_site, gone_every, max_peeks):
     site = make_site()
+    for number in range(1000):
+        tomorrow(site, f"reminder {number}", order=str(number % gone_every)).delay()
+    gone = site.mq.peek("celery", max_messages=1000)[::gone_every]
+    tomorrow(site, "last", order="0").delay()
+    pausing_worker(site, "-P", "solo")
+    until(lambda: "a full search" in site.log())
+    for message in gone:
+        site.mq.cancel("celery", message.seq_number)
+    site.app.control.revoke_by_stamped_headers({"order": "0"})
+    until(lambda: "Discarding revoked task: add[last]" in site.log())
+    assert site.mq.stats("celery").total == 1000 - len(gone)
+    assert site.log().count("<peek>") <= max_peeks
+
+
+@pytest.mark.parametrize(("kind", "finished"), [("file", ["finished"]), ("postgres", [])])
+def test_a_shutdown_does_not_search_again_for_a_revocation_that_is_done(make_site, kind, finished):
+    site = make_site(kind)
     reminder = tomorrow(site, "reminder").delay()
     tomorrow(site, "kept").delay()
     worker = pausing_worker(site, "-P", "threads")
-    reminder.revoke()
+    site.app.control.revoke([reminder.id, *finished])
     until(lambda: "Discarding revoked task: add[reminder]" in site.log())
     worker.terminate()
     assert worker.wait(PATIENCE_S) == 0
@@ -249,11 +293,5 @@ def test_the_pause_ends_before_celery_forgets_a_revocation(make_site):
         "from celery.worker import state; state.REVOKE_EXPIRES = 20"
     )
     pausing_worker(site, "-P", "solo", "--include", "slow_search,forgetful")
-    with psycopg.connect(postgres.server()) as connection:
-        with transaction(connection):
-            late = tomorrow(site, "late").delay()
-        site.mq.send_batch("celery", [mqlite.message("reminder")] * 600, delay="24h")
-        tomorrow(site, "last").delay().revoke()
-        until(lambda: "Discarding revoked task: add[last]" in site.log())
-    late.revoke()
+    commit_late(site, 600).revoke()
     until(lambda: "Discarding revoked task: add[late]" in site.log())

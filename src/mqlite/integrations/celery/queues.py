@@ -128,13 +128,15 @@ class QueueAdmin:
             return any(message.subject for message in self.peek_all(name))
         return False
 
-    def peek_all(self, name: str, from_seq: int = 0, **criteria: Any) -> Iterator[MessageData]:
+    def peek_all(
+        self, name: str, from_seq: int = 0, page_size: int = MAX_PEEK_MESSAGES, **criteria: Any
+    ) -> Iterator[MessageData]:
         """Yields the queue's messages that match the `criteria` of `mq.peek`, page by page."""
         while True:
             page = self._database.mq.peek(
                 name,
                 from_seq=from_seq,
-                max_messages=MAX_PEEK_MESSAGES,
+                max_messages=page_size,
                 body_bytes=1,  # the bodies are not needed, and 0 would return them whole
                 **criteria,
             )

@@ -10,7 +10,7 @@ runs in a thread, serves all revocations so far, and is followed by a long pause
 must not wait for the end of that pause, because its task can become due, and the worker can be
 killed. So it then starts a *quick search*, which reads only the new tasks, and finds the others in
 an index that the worker keeps in memory. That index can lack a task whose transaction committed very
-late, so a full search still follows at the end of the pause.
+late, so a full search still follows at the end of the pause, or at a shutdown before that.
 
 The reports run on the consumer's thread, because Celery's event buffer and the application's signal
 handlers expect that.
@@ -94,7 +94,8 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         self._task_consumer: Any = None
         """kombu's consumer of the task queues. Celery drops its own reference while it reconnects."""
         self._requests: deque[set[str]] = deque()
-        """The ids of each revocation that awaits a search. Celery may forget them first."""
+        """The ids of each revocation that awaits a search. Celery may forget them first. The set is
+        empty if the ids are unknown, as for a stamp."""
         self._unreported: deque[MessageData] = deque()
         self._unconfirmed: tuple[str, MessageData] | None = None
         """The queue and message of a cancel whose response was lost."""
@@ -156,6 +157,8 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
                     self._search_all()
                 else:
                     self._search_quickly()
+                    if is_last_try and self._requests:
+                        self._search_all()
                 is_failing = False
             except Exception as error:
                 if not is_failing:
@@ -182,7 +185,7 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
     def _search_all(self) -> None:
         requests = self._requests.copy()
         tasks = self._reader.read_all(self._queue_names())
-        if (duration_s := self._search(tasks, requests)) is None:
+        if (duration_s := self._search(tasks, requests, is_complete=True)) is None:
             return
         self._needs_full_search = False
         max_pause_s = min(_MAX_PAUSE_SHARE * worker_state.REVOKE_EXPIRES or inf, _MAX_PAUSE_S)
@@ -193,14 +196,21 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
         requests = self._requests.copy()
         self._needs_full_search = True
         labels = chain(*requests, worker_state.revoked, _revoked_stamps())
-        self._search(self._reader.read_matching_and_new(self._queue_names(), labels), requests)
+        tasks = self._reader.read_matching_and_new(self._queue_names(), labels)
+        self._search(tasks, requests, is_complete=not self._reader.can_miss_tasks)
 
-    def _search(self, tasks: Iterable[ScheduledTask], requests: deque[set[str]]) -> float | None:
-        """Cancels the revoked ones among `tasks`, which serves the `requests`. Returns how long that
-        took without the cancels, or None if a shutdown has ended the search."""
+    def _search(
+        self, tasks: Iterable[ScheduledTask], requests: deque[set[str]], *, is_complete: bool
+    ) -> float | None:
+        """Cancels the revoked ones among `tasks`. Returns how long that took without the cancels,
+        or None if a shutdown has ended the search.
+
+        A complete search serves all `requests`, and any other only those whose tasks it has found.
+        """
         if self._unconfirmed is not None:
             self._cancel(*self._unconfirmed)
         task_ids = set[str]().union(*requests)
+        found_ids: set[object] = set()
         started, canceling_s = monotonic(), 0.0
         for count, task in enumerate(tasks, 1):
             if self._is_closed:
@@ -208,12 +218,16 @@ class RevokedTaskCanceler(bootsteps.StartStopStep):  # type: ignore[misc]
             self._progress_at = monotonic()
             if _is_revoked(task, task_ids):
                 self._read_and_cancel(task.queue, task.seq_number)
+                found_ids.add(task.id)
                 canceling_s += monotonic() - self._progress_at
             if count % MAX_PEEK_MESSAGES == 0:
                 if self._closing.is_set() and not requests:
                     return None  # A mere repetition must not delay the shutdown.
                 sleep(0.001)  # Under gevent, nothing else would let the tasks run.
-        for _ in requests:
+        for requested_ids in requests:
+            has_found_all = requested_ids and requested_ids <= found_ids
+            if not (is_complete or has_found_all):
+                self._requests.append(requested_ids)
             self._requests.popleft()
         return monotonic() - started - canceling_s
 

@@ -7,7 +7,8 @@ from array import array
 from collections import defaultdict, deque
 from collections.abc import Hashable, Iterable, Iterator, Set
 from contextlib import suppress
-from itertools import compress, count
+from itertools import compress, count, groupby
+from math import inf
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -17,12 +18,15 @@ from mqlite.errors import NotFound
 from mqlite.integrations.celery import envelope
 from mqlite.integrations.celery.database import SharedDatabase
 from mqlite.integrations.celery.queues import QueueAdmin
+from mqlite.types.limits import MAX_PEEK_MESSAGES
 from mqlite.types.messages import MessageData
 from mqlite.wire.celery import ENVELOPE_PROPERTY
 
 _OVERLAP: Final = 500
 """How many of a queue's newest tasks the next read covers again. On PostgreSQL, a task can appear
 among them, because it gets its sequence number before its transaction commits."""
+_BLOCK_ENTRIES: Final = 100
+"""Matches within one block of the index share a read, because a stamp can match very many tasks."""
 
 
 class _UnstampedHeaders(msgspec.Struct):
@@ -46,6 +50,14 @@ class ScheduledTask(NamedTuple):
     """The name and value of each stamp."""
 
 
+class _TaskRange(NamedTuple):
+    """Neighboring tasks of a queue, from the first to the last match in a block of the index."""
+
+    first_seq: int
+    last_seq: int
+    entry_count: int
+
+
 class _TaskIndex:
     """Finds the sequence numbers of one queue's tasks by the hash of an id or stamp. An entry takes
     16 bytes, so that a million tasks stay small."""
@@ -58,11 +70,16 @@ class _TaskIndex:
             self._hashes.append(_hash(label))
             self._seq_numbers.append(task.seq_number)
 
-    def take(self, hashes: Set[int]) -> Iterator[int]:
-        """Yields each candidate until the caller has once handled it without an error."""
-        for position in compress(count(), map(hashes.__contains__, self._hashes)):
-            yield self._seq_numbers[position]
-            self._hashes[position] = -1  # Python never uses this hash.
+    def take(self, hashes: Set[int]) -> Iterator[_TaskRange]:
+        """Yields the ranges that have matches, in order. The index forgets a range's matches once
+        the caller has handled it without an error."""
+        matches = compress(count(), map(hashes.__contains__, self._hashes))
+        for _, block in groupby(matches, lambda position: position // _BLOCK_ENTRIES):
+            positions = [*block]
+            first, last = positions[0], positions[-1]
+            yield _TaskRange(self._seq_numbers[first], self._seq_numbers[last], last - first + 1)
+            for position in positions:
+                self._hashes[position] = -1  # Python never uses this hash.
 
 
 def _hash(label: object) -> int:
@@ -77,7 +94,9 @@ class ScheduledTaskReader:
 
     def __init__(self, database: SharedDatabase) -> None:
         self._database = database
-        self._overlap = 0 if database.address.kind == "sqlite" else _OVERLAP
+        self.can_miss_tasks = database.address.kind != "sqlite"
+        """Whether tasks can commit out of order, so that only `read_all` is sure to find one."""
+        self._overlap = _OVERLAP if self.can_miss_tasks else 0
         self._next_seq_by_queue: dict[str, int] = {}
         self._index_by_queue: defaultdict[str, _TaskIndex] = defaultdict(_TaskIndex)
 
@@ -89,13 +108,11 @@ class ScheduledTaskReader:
     def read_matching_and_new(
         self, queues: Iterable[str], labels: Iterable[object]
     ) -> Iterator[ScheduledTask]:
-        """Yields the tasks whose id or stamp is among `labels`, and those that were scheduled since
-        the last read."""
+        """Yields the tasks whose id or stamp is among `labels`, some of their neighbors, and those
+        that were scheduled since the last read."""
         hashes = {*map(_hash, labels)}
         for queue, index in self._index_by_queue.items():
-            for seq_number in index.take(hashes):
-                if message := self.peek(queue, seq_number):
-                    yield _to_task(queue, message)
+            yield from self._read_ranges(queue, index.take(hashes))
         yield from self._read_new(queues)
 
     def peek(self, queue: str, seq_number: int) -> MessageData | None:
@@ -107,20 +124,36 @@ class ScheduledTaskReader:
                     return message
         return None
 
+    def _read_ranges(self, queue: str, ranges: Iterable[_TaskRange]) -> Iterator[ScheduledTask]:
+        last_read_seq: float = 0
+        for first_seq, last_seq, entry_count in ranges:
+            if last_seq <= last_read_seq:
+                continue  # An earlier read has passed this range, because tasks have left the queue.
+            for task in self._read(queue, first_seq, entry_count):
+                yield task
+                last_read_seq = task.seq_number
+                if last_read_seq >= last_seq:
+                    break
+            else:
+                last_read_seq = inf  # The queue has no further tasks.
+
     def _read_new(self, queues: Iterable[str]) -> Iterator[ScheduledTask]:
-        admin = self._database.get_or_create_service(QueueAdmin)
         for queue in queues:
-            from_seq = self._next_seq_by_queue.get(queue, 0)
             newest: deque[ScheduledTask] = deque()
-            with suppress(NotFound):  # The queue was deleted.
-                for message in admin.peek_all(queue, from_seq, state="scheduled"):
-                    newest.append(_to_task(queue, message))
-                    yield newest[-1]
-                    # This follows the yield, so that a search that fails gets the task again.
-                    if len(newest) > self._overlap:
-                        task = newest.popleft()
-                        self._next_seq_by_queue[queue] = task.seq_number + 1
-                        self._index_by_queue[queue].add(task)
+            for task in self._read(queue, self._next_seq_by_queue.get(queue, 0), MAX_PEEK_MESSAGES):
+                yield task
+                # This follows the yield, so that a search that fails gets the task again.
+                newest.append(task)
+                if len(newest) > self._overlap:
+                    oldest = newest.popleft()
+                    self._next_seq_by_queue[queue] = oldest.seq_number + 1
+                    self._index_by_queue[queue].add(oldest)
+
+    def _read(self, queue: str, from_seq: int, page_size: int) -> Iterator[ScheduledTask]:
+        admin = self._database.get_or_create_service(QueueAdmin)
+        with suppress(NotFound):  # The queue was deleted.
+            for message in admin.peek_all(queue, from_seq, page_size, state="scheduled"):
+                yield _to_task(queue, message)
 
 
 def _to_task(queue: str, message: MessageData) -> ScheduledTask:
