@@ -271,6 +271,18 @@ def test_a_shutdown_does_not_search_again_for_a_revocation_that_is_done(make_sit
     assert "may still be scheduled" not in site.log()
 
 
+@pytest.mark.parametrize("revoked", [[], ["late"]])
+def test_a_new_worker_causes_a_search_only_if_it_brings_revocations(make_site, revoked):
+    site = make_site("postgres")
+    worker = pausing_worker(site, "-P", "solo")
+    commit_late(site, 600)
+    assert site.app.control.inspect(["one@test"], PATIENCE_S).hello("two@test", revoked)
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 0
+    assert site.log().count("a full search") == 1 + len(revoked)
+    assert site.mq.stats("celery").total == 601 - len(revoked)
+
+
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 @pytest.mark.parametrize("stop", ["SIGTERM", "SIGQUIT"], ids=["warm", "cold"])
 def test_a_shutdown_during_the_pause_serves_all_its_revocations(make_site, stop, pool):

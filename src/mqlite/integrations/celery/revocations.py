@@ -67,12 +67,15 @@ _SHUTDOWN_TIMEOUT_S: Final = 10.0
 def search_after_commands() -> None:
     """Extends the worker's handlers of the commands that revoke tasks."""
     for name in _COMMANDS:
-        Panel.data[name] = _with_search(Panel.data[name])
+        Panel.data[name] = _with_search(name, Panel.data[name])
 
 
-def _with_search(handler: Callable[..., Any]) -> Callable[..., Any]:
+def _with_search(command: str, handler: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(handler)
     def handle(state: Any, *arguments: Any, **options: Any) -> Any:
+        if command == "hello" and not options.get("revoked"):
+            # A search would delay the old workers' shutdown in every rolling deploy.
+            return handler(state, *arguments, **options)
         try:
             return handler(state, *arguments, **options)
         finally:  # Celery records the revocation even if it then fails to terminate the task.
