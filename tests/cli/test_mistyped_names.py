@@ -30,7 +30,7 @@ def call(method, /, *args, **kwargs):
 
 # Each row has a command, its Python call, what both say, and the exit code.
 CASES = [
-    ("bulk retry --state canceled", call("retry_matching", states=["canceled"]), "by its id", 0),
+    ("bulk retry --state canceled", call("retry_matching", state="canceled"), "by its id", 0),
     ("send ordrs x", call("send", "ordrs", "x"), QUEUE, 1),
     ("schedule ordrs x --at 1h", call("send", "ordrs", "x", delay="1h"), QUEUE, 1),
     ("receive ordrs", call("receive", "ordrs"), QUEUE, 1),
