@@ -221,6 +221,15 @@ def test_a_project_tests_its_tasks_without_further_settings(tmp_path, database, 
     assert {each.name for each in tmp_path.iterdir()} <= {"manage.py", "settings.py", "__pycache__"}
 
 
+@pytest.mark.parametrize(("store", "processes"), [("file", 1), ("postgres", 1), ("postgres", 2)])
+def test_the_shared_handle(tmp_path, store, processes):
+    database = SQLITE if store == "file" else on_postgresql() | {"TEST": {"NAME": "test_shared"}}
+    write_settings(tmp_path, {"default": database})
+    words = "test", "--noinput", f"--parallel={processes}", "integrations.django_handle_cases"
+    ran = manage(tmp_path, *words)
+    assert (ran.returncode, "\nOK" in ran.stderr, "maintenance" in ran.stderr) == (0, True, False)
+
+
 def test_a_test_without_database_access_does_not_open_the_real_database(tmp_path):
     write_settings(tmp_path, {"default": SQLITE | {"NAME": "real.db"}})
     (tmp_path / "plain_cases.py").write_text("""
@@ -229,6 +238,7 @@ from integrations.django_cases import note
 class Plain(SimpleTestCase):
     def test_open(self):
         self.assertRaisesRegex(AssertionError, "not allowed", note.get_backend().open)
+        self.assertRaisesRegex(AssertionError, "not allowed", lambda: note.get_backend().mq)
 """)
     assert "\nOK\n" in manage(tmp_path, "test", "plain_cases").stderr
     assert not list(tmp_path.glob("real.db*"))

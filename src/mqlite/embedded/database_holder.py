@@ -79,6 +79,10 @@ class DatabaseHolder:
             self._reopen()
         return self._database
 
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
+
     def _reopen(self) -> None:
         pid = forks.reset_if_forked_and_get_pid()
         lock_type = threading.Lock

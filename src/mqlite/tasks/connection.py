@@ -67,7 +67,7 @@ class AppConnection:
         self.factory = HandleFactory(location, token, schema, max_result_bytes)
         self._mq: MQ | None = self.factory.user_handle
         self._open_locks: dict[object, threading.Lock] = {}
-        """Locks that keep two threads from opening `_mq` at the same time. The property `mq`
+        """Locks that keep two threads from opening `_mq` at the same time. `_open_lock`
         explains why one lock is not enough."""
         self._async_handles_by_loop: dict[Any, _CachedAsyncHandle] = {}
         """The async handles, by event loop. A broker's client works on only one loop, so each loop
@@ -105,15 +105,18 @@ class AppConnection:
     def mq(self) -> MQ:
         """The shared sync handle, which is opened at first use."""
         if self._mq is None:
-            # An existing lock can become unusable in two ways:
-            # - After a fork, the child may inherit a held lock that no thread will release.
-            # - After gevent has patched `threading.Lock`, an unpatched lock blocks all greenlets.
-            # So use a new lock whenever the process id or `threading.Lock` has changed.
-            lock_key = forks.reset_if_forked_and_get_pid(), threading.Lock
-            with self._open_locks.setdefault(lock_key, new_lock()):
+            with self._open_lock():
                 if self._mq is None:
                     self._mq = self.open()
         return self._mq
+
+    def _open_lock(self) -> threading.Lock:
+        # An existing lock can become unusable in two ways:
+        # - After a fork, the child may inherit a held lock that no thread will release.
+        # - After gevent has patched `threading.Lock`, an unpatched lock blocks all greenlets.
+        # So use a new lock whenever the process id or `threading.Lock` has changed.
+        lock_key = forks.reset_if_forked_and_get_pid(), threading.Lock
+        return self._open_locks.setdefault(lock_key, new_lock())
 
     @property
     def is_open(self) -> bool:

@@ -17,7 +17,6 @@ import msgspec
 from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
 from django.utils import timezone
 
 import mqlite
@@ -59,7 +58,6 @@ from mqlite.tasks import periodic
 from mqlite.tasks.connection import AppConnection
 from mqlite.tasks.context import refuse_if_deleted
 from mqlite.tasks.execution import build_task_route
-from mqlite.tasks.location import size_limits
 from mqlite.tasks.properties import PropertiesFunction, add_properties, inherit_properties
 from mqlite.tasks.queue_setup import warn_of_cutoffs
 from mqlite.tasks.retries import RetryPolicy
@@ -186,6 +184,16 @@ class MqliteBackend(BaseTaskBackend):
             with backport.raising_for_both():
                 raise exceptions.TaskResultDoesNotExist(result_id) from error
 
+    @property
+    def mq(self) -> mqlite.Embedded:
+        """The handle that all threads of this process share. It is opened at first use, and again
+        if it has been closed. It declares no workers.
+
+        In a `TestCase`, each test gets its own handle, which works in the test's transaction. Only
+        the test's thread sees that transaction, so async code reads this in `sync_to_async`.
+        """
+        return job_handles.shared_handle(self.config.database, self.config.schema)
+
     def open(self) -> mqlite.Embedded:
         """Opens the database and returns mqlite's handle for it, with a worker declared for each of
         QUEUES. The caller must close the handle.
@@ -200,7 +208,7 @@ class MqliteBackend(BaseTaskBackend):
         # wait behind a long one.
         worker_options: Any = {"prefetch": 0} | config.worker
         with database.add_atomic_hint_on_error(config.database), ExitStack() as on_failure:
-            mq = self._open_handle()
+            mq = job_handles.open_handle(config.database, config.schema)
             on_failure.callback(mq.close)
             mq.workers = TaskWorkers(self._sync_periodic_schedules)
             # Write only if something has changed. A running task may hold a SQLite file's write
@@ -213,21 +221,10 @@ class MqliteBackend(BaseTaskBackend):
             on_failure.pop_all()
         return mq
 
-    def _open_handle(self) -> mqlite.Embedded:
-        alias, schema = self.config.database, self.config.schema
-        if alias in connections:
-            database.check_test_access(connections[alias])
-        if alias in connections and database.is_in_test_case(connections[alias]):
-            from mqlite.integrations.django.test_case_store import open_on_connection
-
-            return open_on_connection(connections[alias], schema, size_limits())
-        return mqlite.open(database.mqlite_location_of(alias, schema), **size_limits())
-
     @property
     def _connection(self) -> AppConnection:
         """The connection of this backend's `TaskJob`s."""
-        config = self.config
-        return job_handles.connection_for(config.database, config.schema, self._open_handle)
+        return job_handles.connection_for(self.config.database, self.config.schema)
 
     def _decode_result(self, job: Job) -> Any:
         return msgspec.convert(job.result, TaskRecord).return_value

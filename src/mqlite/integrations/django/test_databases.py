@@ -67,6 +67,10 @@ class _Creation(BaseDatabaseCreation):  # type: ignore[misc]  # Django has no ty
         self._adapt_connection()
         return name
 
+    def clone_test_db(self, *args: Any, **kwargs: Any) -> None:
+        job_handles.close_all()  # PostgreSQL copies no database that has sessions.
+        super().clone_test_db(*args, **kwargs)
+
     def destroy_test_db(self, *args: Any, **kwargs: Any) -> None:
         job_handles.close_all()  # PostgreSQL drops no database that has sessions.
         super().destroy_test_db(*args, **kwargs)
