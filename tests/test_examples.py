@@ -555,7 +555,8 @@ def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, mon
         innocent = upload("innocent", "a", "b")
         work_for(60)
         is_down = False
-        assert innocent.result() == ["A", "B"]
+        innocent.result()
+        assert [page.result for page in app.mq.list_children(innocent, "pages")] == ["A", "B"]
 
         testing.later(app, "1m")
         upload("reporting", "one two three")
@@ -563,7 +564,7 @@ def test_the_translator_gives_up_only_on_pages_that_can_never_pass(tmp_path, mon
 
         refused = upload("refused", "refused")
         work_for(4)
-        assert upload("other", "c").status().result == ["C"]
+        assert upload("other", "c").status().state == "completed"
         with pytest.raises(mqlite.JobFailed, match="keeps refusing a page"):
             refused.result()
         huge = upload("huge", "word " * 10_000).status()

@@ -116,6 +116,58 @@ def test_a_heartbeat_carries_the_position(web, monkeypatch):
         assert asyncio.run(read_two())[1] == f"id: {position}\nevent: heartbeat\ndata: null\n\n"
 
 
+ODD_VALUES = [7, None, [], {}, {"id": "1"}, {"id": [1]}, {"id": True}, {"id": 2**63}]
+
+
+@pytest.mark.parametrize("value", ODD_VALUES)
+def test_an_odd_value_is_logged_and_clears_the_cache(web, world, value, caplog):
+    web.cache.apply(RESET)
+    world.get()
+    web.cache.apply(Broadcast(kind="value", position="1-1", channel="prices", value=value))
+    assert [world.get(), world.get()] == [(100, False), (100, True)]
+    assert "not a price's id" in caplog.text
+
+
+def test_a_page_gets_past_odd_values(web, monkeypatch):
+    async def read_kinds():
+        stream = (await web.events(after="0-0")).body_iterator
+        return [
+            re.search("event: (.*)", await anext(stream))[1] for _ in range(len(ODD_VALUES) + 2)
+        ]
+
+    monkeypatch.setattr(web, "load_all", list)
+    monkeypatch.setattr(web, "load", lambda id: {"id": id})
+    with testing.open_app(web.app):
+        for value in [*ODD_VALUES, {"id": 1}]:
+            web.app.mq.broadcast("prices", value)
+        assert asyncio.run(read_kinds()) == ["process", *["reset"] * len(ODD_VALUES), "value"]
+
+
+@pytest.mark.slow
+def test_changes_wait_days_for_the_worker_and_an_old_page_gets_all_prices(web, request):
+    async def read_second(position):
+        stream = (await web.events(position)).body_iterator
+        return [await anext(stream), await anext(stream)][1]
+
+    prepare = importlib.import_module("prices.prepare")
+    request.addfinalizer(prepare.engine.dispose)
+    with testing.open_file("prices.db") as mq, testing.open_app(web.app, mq):
+        with prepare.engine.begin() as connection:
+            connection.exec_driver_sql(prepare.SCHEMA)
+        prepare.workers.prepare(mq)
+        loop = mq.follow("prices", heartbeat=0)
+        position = next(loop).position
+        for id in range(2_000):
+            web.save(id, "tea", id)
+        testing.later(mq, "5d")
+        testing.work(mq, prepare.workers)
+        assert {next(loop).value["id"] for _ in range(2_000)} == set(range(2_000))
+        testing.later(mq, "5d")
+        mq.broadcast("other")
+        event = asyncio.run(read_second(position))
+        assert ("event: reset" in event, event.count("tea")) == (True, 2_000)
+
+
 def shown_code(*sections):
     text = "".join(pages.section("docs/broadcasts.md", title) for title in sections)
     return re.findall(r"^```python\n(.*?)^```$", text, re.M | re.S)
@@ -124,6 +176,7 @@ def shown_code(*sections):
 def test_the_guide_shows_the_example_as_it_is():
     code = "\n".join(file.read_text() for file in (EXAMPLES / "prices").glob("*.py"))
     shown = shown_code("Forward from an outbox", "A cache in each process", "A page that resumes")
+    shown = [part for part in shown if not part.startswith("# ")]  # Those are files of their own.
     assert len(shown) == 4
     assert [part for part in shown if part not in code] == []
 
@@ -131,8 +184,9 @@ def test_the_guide_shows_the_example_as_it_is():
 DJANGO_CHECK = """
 import asyncio
 import mqlite
+from asgiref.sync import sync_to_async
 
-loop = get_mq().follow("prices", heartbeat=0)
+loop = default_task_backend.mq.follow("prices", heartbeat=0)
 position = next(loop).position
 with transaction.atomic():
     announce(6)
@@ -143,9 +197,11 @@ print(next(loop).value, next(loop).kind)
 
 async def read():
     async with mqlite.App("shop.db").amq as amq:
-        return await anext(amq.follow("prices", after=position))
+        await sync_to_async(announce)(8)
+        items = amq.follow("prices", after=position)
+        return (await anext(items)).value, (await anext(items)).value
 
-print(asyncio.run(read()).value)
+print(*asyncio.run(read()))
 """
 
 
@@ -162,4 +218,4 @@ def test_the_guides_django_code_broadcasts_after_a_commit(tmp_path):
         text=True,
         timeout=PATIENCE_S,
     )
-    assert (ran.stdout, ran.stderr) == ("{'id': 7} heartbeat\n{'id': 7}\n", "")
+    assert (ran.stdout, ran.stderr) == ("{'id': 7} heartbeat\n{'id': 7} {'id': 8}\n", "")

@@ -1,12 +1,22 @@
 """One process's cache of prices. All of its methods run on the event loop, so it needs no lock."""
 
 import asyncio
+import logging
 from time import monotonic
 
 import mqlite
 from prices.database import Price, load
 
 MAX_SILENCE_S = 5
+
+
+def checked(item: mqlite.Broadcast) -> mqlite.Broadcast:
+    """Turns a value of another shape into a reset, because any price may have changed."""
+    id = item.value.get("id") if isinstance(item.value, dict) else None
+    if item.kind != "value" or (type(id) is int and 0 <= id < 2**53):
+        return item
+    logging.getLogger(__name__).warning("not a price's id: %.100r", item.value)
+    return mqlite.Broadcast(kind="reset", position=item.position)
 
 
 class Cache:
@@ -23,6 +33,7 @@ class Cache:
             self.apply(item)
 
     def apply(self, item: mqlite.Broadcast) -> None:
+        item = checked(item)
         # After an outage, more changes may be waiting behind this item.
         if item.kind == "reset" or not self.is_trusted():
             self.prices.clear()

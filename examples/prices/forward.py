@@ -1,4 +1,7 @@
-"""Broadcasts each committed change: `mqlite worker prices.forward:workers --db prices.db`."""
+"""Broadcasts each committed change.
+
+cd examples && mqlite worker prices.forward:workers --db prices.db
+"""
 
 import mqlite
 from prices.database import app

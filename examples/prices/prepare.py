@@ -1,4 +1,7 @@
-"""Creates the table and the subscription before the first change: `python -m prices.prepare`."""
+"""Creates the table and the subscription before the first change.
+
+cd examples && python -m prices.prepare
+"""
 
 from sqlalchemy import text
 

@@ -1,5 +1,8 @@
 """Serves the prices from a cache, and streams their changes to browsers.
 
+cd examples
+python -m prices.prepare
+mqlite worker prices.forward:workers --db prices.db &
 uvicorn prices.web:api --workers 3 --timeout-graceful-shutdown 1
 """
 
@@ -17,7 +20,7 @@ from pydantic import Field
 from sqlalchemy.exc import OperationalError
 
 import mqlite
-from prices.cache import Cache
+from prices.cache import Cache, checked
 from prices.database import app, load, load_all, save
 
 Number = Annotated[int, Field(ge=0, lt=2**53)]
@@ -63,19 +66,23 @@ def view() -> FileResponse:
 
 
 @api.get("/events")
-async def events(last_event_id: Annotated[str | None, Header()] = None) -> StreamingResponse:
+async def events(
+    last_event_id: Annotated[str | None, Header()] = None, after: str | None = None
+) -> StreamingResponse:
     try:
-        items = app.amq.follow("prices", after=last_event_id, heartbeat="15s")
-    except mqlite.InvalidArgument:  # Start over. After an error status, the browser would give up.
+        items = app.amq.follow("prices", after=last_event_id or after, heartbeat="15s")
+    except mqlite.InvalidArgument:  # Start over, or the page would send this id forever.
         items = app.amq.follow("prices", heartbeat="15s")
 
     async def stream() -> AsyncIterator[str]:
         yield f"retry: 500\nevent: process\ndata: {os.getpid()}\n\n"
         async for item in items:
+            item = checked(item)
             data = json.dumps(await asyncio.to_thread(load_for, item))
             yield f"id: {item.position}\nevent: {item.kind}\ndata: {data}\n\n"
 
-    return StreamingResponse(stream(), media_type="text/event-stream")
+    headers = {"X-Accel-Buffering": "no"}  # Otherwise nginx holds the events back.
+    return StreamingResponse(stream(), headers=headers, media_type="text/event-stream")
 
 
 def load_for(item: mqlite.Broadcast) -> object:

@@ -1,5 +1,7 @@
 """A service in which tenants share one slow, rate-limited API. See docs/tenants.md.
 
+In the root of a clone:
+
 python -m examples.translator.mock_api &
 uvicorn examples.translator.web:api &
 mqlite worker examples.translator.jobs:app &

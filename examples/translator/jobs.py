@@ -1,10 +1,19 @@
-"""The tasks: a document has a job for each page, which emits its translation."""
+"""The tasks: a document has a job for each page, which emits its translation.
 
+In the root of a clone:
+
+python -m examples.translator.mock_api &
+uvicorn examples.translator.web:api &
+mqlite worker examples.translator.jobs:app &
+curl --json '["one", "two"]' localhost:8000/acme/documents
+"""
+
+import codecs
 import json
 import os
 from pathlib import Path
 from urllib.error import HTTPError
-from urllib.request import urlopen
+from urllib.request import Request, urlopen
 
 import mqlite
 
@@ -34,26 +43,34 @@ def api_limit(tenant: str, document_id: str, number: int, text: str) -> mqlite.L
 @app.task(limit=api_limit)
 def page(tenant: str, document_id: str, number: int, text: str) -> str:
     task = mqlite.current_task()
+    usage = {"tokens": "0"}  # If the step has a stored result, this run uses nothing.
     try:
-        return task.step("translate", translate, number, text)
+        translation = task.step("translate", translate, number, text, usage)
     except HTTPError as error:
         if error.code == 429:
-            raise back_off(document_id, int(error.headers["Retry-After"])) from None
+            wait = error.headers.get("Retry-After", "")  # It may be missing, or a date.
+            raise back_off(document_id, int(wait) if wait.isdecimal() else 1) from None
         if error.code == 422:
             raise reject(document_id, "the API has rejected a page") from None
         raise
+    if usage["tokens"].isdecimal():  # Otherwise the estimate stays.
+        task.report_cost(int(usage["tokens"]))
+    return translation
 
 
-def translate(number: int, text: str) -> str:
+def translate(number: int, text: str, usage: dict[str, str]) -> str:
     task = mqlite.current_task()
     url = f"{API_URL}/?max_tokens={max_tokens(text)}"
-    lines: list[str] = []
-    with urlopen(url, text.encode(), timeout=30) as response:
-        for line in response:
-            lines.append(line.decode())
-            task.emit({"page": number, "text": lines[-1]})
-        task.report_cost(int(response.headers["Used-Tokens"]))
-    return "".join(lines)
+    request = Request(url, headers={"Idempotency-Key": task.id})  # A crash repeats the call.
+    translation = ""
+    with urlopen(request, text.encode(), timeout=30) as response:
+        for part in codecs.iterdecode(iter(lambda: response.read1(8192), b""), "utf-8"):
+            translation += part
+            task.emit({"page": number, "text": part})
+    if len(translation.encode()) < int(response.headers.get("Content-Length", 0)):
+        raise ConnectionError("the response was cut off")
+    usage["tokens"] = response.headers.get("Used-Tokens", "")
+    return translation
 
 
 def back_off(document_id: str, seconds: int) -> mqlite.Snooze | mqlite.Reject:
@@ -74,15 +91,15 @@ def reject(document_id: str, reason: str) -> mqlite.Reject:
 
 
 @app.task(priority=1, retain="30d", keep_workflow=True)
-def document(tenant: str, upload_id: str) -> list[str]:
+def document(tenant: str, upload_id: str) -> None:
     task = mqlite.current_task()
     try:
         texts = json.loads((UPLOADS / upload_id).read_bytes())
         calls = [page.job(tenant, task.id, n, text) for n, text in enumerate(texts, 1)]
-        return task.gather("pages", calls)
+        task.gather("pages", calls)  # The whole text could exceed the 64 KiB of a result.
     except FileNotFoundError:
         raise mqlite.Reject("the upload was removed") from None
-    except mqlite.InvalidArgument as error:  # A page costs more than the whole quota.
+    except (mqlite.InvalidArgument, mqlite.MessageTooLarge) as error:  # It can never fit.
         raise mqlite.Reject(str(error)) from None
     except mqlite.JobFailed as error:
         raise mqlite.Reject(error.job.error) from None
@@ -90,14 +107,18 @@ def document(tenant: str, upload_id: str) -> list[str]:
 
 @app.task(priority=1)
 def remove_upload(upload_id: str) -> None:
+    documents = app.mq.list_jobs(task=document, properties={"upload": upload_id})  # with reruns
+    if not all(job.finished for job in documents):
+        raise mqlite.Snooze("1h")  # A pause or a backlog can outlast the delay.
     (UPLOADS / upload_id).unlink(missing_ok=True)
 
 
 def start(tenant: str, document_id: str) -> None:
     owner = {"tenant": tenant}
     remove = remove_upload.using(properties=owner)
+    translate_upload = document.using(id=document_id, properties=owner | {"upload": document_id})
     translation = mqlite.chain(
-        document.using(id=document_id, properties=owner).job(tenant, document_id),
+        translate_upload.job(tenant, document_id),
         on_cancel=remove.job(document_id),
     )
     app.enqueue_batch([translation, remove.using(delay="1d").job(document_id)])

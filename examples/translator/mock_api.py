@@ -14,6 +14,7 @@ MAX_TOKENS = 10_000
 MAX_TOKENS_PER_CALL = 2_000
 
 recent: deque[tuple[float, int]] = deque()
+paid_keys: set[str] = set()
 lock = threading.Lock()
 
 
@@ -39,15 +40,23 @@ class Handler(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         text = self.rfile.read(int(self.headers["Content-Length"])).decode()
         [max_tokens] = parse_qs(urlsplit(self.path).query)["max_tokens"]
-        tokens = count_tokens(text, int(max_tokens))
-        status = self.process(text, tokens)
+        key = self.headers["Idempotency-Key"]
+        if key in paid_keys:
+            tokens, status = 0, 200
+        else:
+            tokens = count_tokens(text, int(max_tokens))
+            status = self.process(text, tokens)
+        if key and status == 200:
+            paid_keys.add(key)
+        body = text.upper().encode()
         self.send_response(status)
+        self.send_header("Content-Length", str(len(body)))
         if status == 200:
             self.send_header("Used-Tokens", str(tokens))
         if status == 429:
             self.send_header("Retry-After", "1")
         self.end_headers()
-        self.wfile.write(text.upper().encode())
+        self.wfile.write(body)
 
     def process(self, text: str, tokens: int) -> int:
         if not text:

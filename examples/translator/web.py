@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
-from uuid import UUID, uuid4
+from uuid import NAMESPACE_URL, UUID, uuid4, uuid5
 
 from fastapi import FastAPI, Header, HTTPException
 from fastapi.responses import FileResponse, StreamingResponse
@@ -16,13 +16,16 @@ import mqlite
 from .jobs import UPLOADS, app, document, start
 
 api = FastAPI()
+Key = Annotated[str | None, Header()]
 
 
 @api.post("/{tenant}/documents", status_code=202)
-def upload(tenant: str, pages: list[str]) -> dict[str, str]:
-    document_id = str(uuid4())
+def upload(tenant: str, pages: list[str], idempotency_key: Key = None) -> dict[str, str]:
+    document_id = job_id(idempotency_key, tenant, pages)
     UPLOADS.mkdir(exist_ok=True)
-    (UPLOADS / document_id).write_text(json.dumps(pages))
+    draft = UPLOADS / f"{uuid4()}.part"
+    draft.write_text(json.dumps(pages))
+    draft.replace(UPLOADS / document_id)  # After a double submit, a worker may be reading it.
     start(tenant, document_id)
     return {"id": document_id}
 
@@ -35,7 +38,7 @@ async def progress(tenant: str, id: UUID) -> dict[str, Any]:
         "state": job.state if job.finished else "translating",
         "done": sum(page.state == "completed" for page in pages),
         "pages": len(pages),
-        "result": job.result,
+        "result": [page.result for page in pages] if job.state == "completed" else None,
         "error": job.error,
     }
 
@@ -54,7 +57,8 @@ async def events(
                 yield f"id: {event.number}\ndata: {json.dumps(data)}\n\n"
             yield f"event: end\ndata: {(await job.astatus()).state}\n\n"
 
-    return StreamingResponse(stream(), media_type="text/event-stream")
+    headers = {"X-Accel-Buffering": "no"}  # Otherwise nginx holds the events back.
+    return StreamingResponse(stream(), headers=headers, media_type="text/event-stream")
 
 
 @api.get("/{tenant}/documents/{id}/view")
@@ -69,11 +73,12 @@ async def cancel(tenant: str, id: UUID) -> dict[str, str]:
 
 
 @api.post("/{tenant}/documents/{id}/rerun", status_code=202)
-async def rerun(tenant: str, id: UUID) -> dict[str, str]:
+async def rerun(tenant: str, id: UUID, idempotency_key: Key = None) -> dict[str, str]:
     job = await find(tenant, id)
     if job.state not in ("completed", "failed"):
         raise HTTPException(409, f"the document is {job.state}")
-    return {"id": (await document.get_job(job).arerun()).id}
+    new_job = await document.get_job(job).arerun(id=job_id(idempotency_key, job.id))
+    return {"id": new_job.id}
 
 
 @api.put("/{tenant}/pause", status_code=204)
@@ -84,6 +89,11 @@ async def pause(tenant: str) -> None:
 @api.delete("/{tenant}/pause", status_code=204)
 async def resume(tenant: str) -> None:
     await app.amq.resume_property("tenant", tenant)
+
+
+def job_id(key: str | None, *request: object) -> str:
+    """A request that is repeated with the same key gets the same id, and so no second job."""
+    return str(uuid5(NAMESPACE_URL, json.dumps([key, *request])) if key else uuid4())
 
 
 async def find(tenant: str, id: UUID) -> mqlite.Job:

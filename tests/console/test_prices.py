@@ -1,9 +1,11 @@
-"""examples/prices, with three web processes, a worker, a restarted database and a real browser."""
+"""examples/prices, with three web processes, a worker, a restarted database, nginx and a browser."""
 
 import http.client
 import json
+import os
 import re
 import signal
+import socket
 import sys
 from contextlib import ExitStack, closing
 from functools import partial
@@ -17,7 +19,7 @@ from playwright.sync_api import expect
 
 import mqlite
 import test_examples
-from support import postgres
+from support import nginx, postgres
 from support.external import free_port
 from support.patience import PATIENCE_S, eventually
 from test_examples import EXAMPLES, until_said
@@ -175,3 +177,64 @@ def test_a_page_resumes_after_its_process_is_killed(chromium, site):
         site.server.send_signal(signal.SIGTERM)  # The page's stream is still open.
         output, _ = site.server.communicate(timeout=PATIENCE_S)
         assert output.count("Application shutdown complete") >= 2, output
+
+
+KILLED_FORWARDER = """
+import os, mqlite
+from prices.forward import app, workers
+
+def broadcast_and_die(*arguments):
+    broadcast(*arguments)
+    os._exit(9)
+
+broadcast, app.mq.broadcast = app.mq.broadcast, broadcast_and_die
+workers.run(app.mq)
+"""
+
+
+def test_a_page_behind_nginx_survives_a_deploy_a_kill_and_odd_clients(chromium, start, tmp_path):
+    def serve():
+        server = python("-m", "uvicorn", "prices.web:api", f"--port={port}", "--no-access-log")
+        until_said(server, "running on")
+        return server
+
+    def change(cents):
+        assert browser.request.put(f"{url}/prices/7?name=tea&cents={cents}").status == 204
+
+    def expect_text(selector, texts):
+        expect(page.locator(selector)).to_have_text(texts, timeout=PATIENCE_MS)
+
+    python, port = partial(start, sys.executable, PYTHONPATH=str(EXAMPLES)), free_port()
+    assert python("-m", "prices.prepare").wait(PATIENCE_S) == 0
+    server = serve()
+    with (
+        nginx.tls_proxy(port, tmp_path) as url,
+        chromium.new_context(ignore_https_errors=True) as browser,
+        mqlite.open(tmp_path / "prices.db") as mq,
+        socket.create_connection(("127.0.0.1", port)) as slow_client,
+    ):
+        slow_client.sendall(b"GET /events HTTP/1.1\r\nHost: test\r\n\r\n")  # It never reads.
+        page = browser.new_page()
+        page.goto(url, timeout=PATIENCE_MS)
+        expect_text("ol li", [RESET])
+
+        # The worker dies between its broadcast and the settlement, so the value comes again.
+        change(450)
+        assert python("-c", KILLED_FORWARDER).wait(PATIENCE_S) == 9
+        python("-m", "mqlite", "worker", "prices.forward:workers", "--db=prices.db")
+        updates = [RESET, "tea: 450 cents", "tea: 450 cents"]
+        expect_text("ol li", updates)
+
+        os.killpg(server.pid, signal.SIGKILL)
+        nginx.wait_for_502(tmp_path)
+        save = "from prices.database import save; save(7, 'tea', 500)"
+        assert python("-c", save).wait(PATIENCE_S) == 0
+        serve()
+        expect_text("ol li", [*updates, "tea: 500 cents"])
+
+        mq.broadcast("prices", "an odd value")
+        expect_text("ol li", [*updates, "tea: 500 cents", RESET])
+        change(600), change(600)
+        expect_text("ul li", ["tea: 600 cents"])
+        eventually(lambda: browser.request.get(f"{url}/prices/7").json()["cached"])
+        assert browser.request.get(f"{url}/prices/7").json()["cents"] == 600

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
 
+import requests
 from sqlalchemy import create_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
@@ -45,9 +46,11 @@ class Http:
     def __init__(self) -> None:
         self.statuses: list[int] = []
 
-    def get(self, url: str) -> SimpleNamespace:
-        status = self.statuses.pop(0) if self.statuses else 200
-        return SimpleNamespace(status_code=status, headers={"Retry-After": "30"}, text="a body")
+    def get(self, url: str, timeout: float = 0) -> requests.Response:
+        response = requests.Response()
+        response.status_code = self.statuses.pop(0) if self.statuses else 200
+        response.headers["Retry-After"], response._content = "30", b"a body"
+        return response
 
 
 def llm(prompt: str, max_tokens: int) -> SimpleNamespace:
