@@ -185,14 +185,19 @@ def test_a_room_loses_neither_a_members_first_messages_nor_its_last(start, tmp_p
         assert server.communicate(timeout=PATIENCE_S)[0] == ""
 
 
-CACHED_PRICES = """
-import os, pathlib, time, mqlite
+PRICES = """
+import pathlib, mqlite
 
 app, loads = mqlite.App("prices.db"), []
 
 def load(id):
     loads.append(id)
     return pathlib.Path("price").read_text()
+"""
+WSGI_SITE = """
+import os
+from cached_prices import get_price
+from prices.database import loads
 
 def application(environ, start_response):
     before = len(loads)
@@ -213,11 +218,13 @@ def test_each_gunicorn_worker_follows_in_its_own_thread(tmp_path):
         states = {}
         eventually(is_cached_by_both)
 
-    code = CACHED_PRICES + recipe("broadcasts", "# cached_prices.py")
-    (tmp_path / "cached_prices.py").write_text(code)
-    (tmp_path / "gunicorn.conf.py").write_text(recipe("broadcasts", "# gunicorn.conf.py"))
+    (tmp_path / "prices").mkdir()
+    (tmp_path / "prices/database.py").write_text(PRICES)
+    (tmp_path / "wsgi.py").write_text(WSGI_SITE)
+    for name in ("cached_prices.py", "gunicorn.conf.py"):
+        (tmp_path / name).write_text(recipe("broadcasts", f"# {name}"))
     (tmp_path / "price").write_text("100")
-    command = f"{GUNICORN} --preload cached_prices"
+    command = f"{GUNICORN} --preload wsgi"
     with Server(command, tmp_path) as server, mqlite.open(tmp_path / "prices.db") as mq:
         expect_everywhere("100")
         for price, value in [("200", "an odd value"), ("300", {"id": 7})]:
