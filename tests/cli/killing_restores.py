@@ -1,6 +1,6 @@
 """Restores copies of a folder's database, and kills each run one step later than the previous one.
 
-usage: killing_restores.py FOLDER SNAPSHOT TARGET [no-links]
+usage: killing_restores.py FOLDER SNAPSHOT TARGET [no-links] [tight]
 
 Run N works on `TARGET/N/mq.db`. A step is any operation on that folder which Python reports to an
 audit hook. The last run is the first that ends by itself.
@@ -17,7 +17,7 @@ import mqlite.cli.restore
 import mqlite.stores.sqlite.admin.restore
 
 STEPS = {"open", "sqlite3.connect", "os.chmod", "os.chown", "os.link", "os.mkdir", "os.remove"}
-STEPS |= {"os.rename", "os.rmdir"}
+STEPS |= {"os.rename", "os.rmdir", "os.fsync"}
 
 
 def restore_until(last_step, database, snapshot):
@@ -30,6 +30,11 @@ def restore_until(last_step, database, snapshot):
         if event == "os.link" and "no-links" in sys.argv:
             raise PermissionError
 
+    if "tight" in sys.argv:
+        usage = shutil.disk_usage(database.parent)._replace(free=1024 * 1024)
+        shutil.disk_usage = lambda _: usage
+    else:  # Python reports no write to an open file, but a sync follows each step of overwriting.
+        os.fsync = lambda _: sys.audit("os.fsync")
     sys.addaudithook(hook)
     os._exit(mqlite.cli.main(["restore", "--db", str(database), snapshot]))
 

@@ -1,5 +1,6 @@
 """`mqlite restore`: what it installs, keeps, prints and refuses, and what a kill leaves."""
 
+import errno
 import gzip
 import json
 import os
@@ -29,6 +30,7 @@ SERVICE_USER = (10001, 10002)
 needs_root = pytest.mark.skipif(
     not hasattr(os, "geteuid") or os.geteuid() != 0, reason="only root can give a file away"
 )
+needs_overwriting = pytest.mark.skipif(sys.platform == "win32", reason="Windows always renames")
 
 
 @pytest.fixture
@@ -71,6 +73,19 @@ def files_in(folder):
     return {str(path.relative_to(folder)): path.is_file() and path.read_bytes() for path in found}
 
 
+def content_of(path):
+    """The file's bytes, except the three version numbers in its header, which a restore renews."""
+    data = path.read_bytes()
+    return data[:24] + data[28:40] + data[44:92] + data[96:]
+
+
+def enlarge(snapshot):
+    """Makes the snapshot larger than the database."""
+    snapshot.with_suffix(".db.sha256").unlink()
+    with closing(sqlite3.connect(snapshot)) as connection:
+        connection.execute("CREATE TABLE photos AS SELECT randomblob(300000)")
+
+
 def kept_folders(database):
     return sorted(database.parent.glob("mq.db-before-*"))
 
@@ -110,7 +125,7 @@ def test_it_installs_the_snapshot_and_keeps_the_old_file_whole(database, snapsho
     before = files_in(snapshot.parent)["mq-1.db"]
     result = cli("restore", str(snapshot))
     assert (result.code, result.err) == (0, "")
-    assert database.read_bytes() == snapshot.read_bytes() == before
+    assert (content_of(database), snapshot.read_bytes()) == (content_of(snapshot), before)
     [kept] = kept_folders(database)
     assert re.fullmatch(r"mq\.db-before-\d{8}T\d{6}Z", kept.name)
     assert {path.name for path in database.parent.iterdir()} == {"mq.db", "mq.db.lock", kept.name}
@@ -230,9 +245,9 @@ def test_it_finds_a_connection_on_a_system_without_ofd_locks(database, snapshot,
 
 @pytest.mark.slow
 def test_a_program_that_starts_meanwhile_is_refused(database, snapshot, ok, process, monkeypatch):
-    link, attempts = os.link, []
+    rename, attempts = os.rename, []
 
-    def start_programs_and_link(*paths):
+    def start_programs_and_rename(*paths):
         attempts.append(process("send", "q", "meanwhile").stderr)
         attempts.append(process("restore", str(snapshot)).stderr)
         with (
@@ -240,9 +255,9 @@ def test_a_program_that_starts_meanwhile_is_refused(database, snapshot, ok, proc
             pytest.raises(sqlite3.OperationalError, match="locked"),
         ):
             application.execute("CREATE TABLE orders (id)")
-        link(*paths)
+        rename(*paths)
 
-    monkeypatch.setattr(os, "link", start_programs_and_link)
+    monkeypatch.setattr(os, "rename", start_programs_and_rename)
     ok("restore", str(snapshot))
     assert f"is open in process {os.getpid()}" in attempts[0]
     assert "stop every program" in attempts[1]
@@ -260,6 +275,189 @@ def test_it_refuses_if_space_is_short(database, snapshot, tmp_path):
     assert done.returncode == 0, done.stdout
     assert re.fullmatch(r"error: the restore needs 0\.\d+ MiB of space in .*\n", done.stderr)
     assert done.stdout.split() == ["full", "mq.db", "mq.db-wal", "mq.db.lock"]
+
+
+@needs_overwriting
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_an_idle_connection_goes_on_with_the_restored_file(database, snapshot, ok, is_damaged):
+    if is_damaged:
+        damage_a_table(database)
+    with closing(sqlite3.connect(database)) as application:
+        ok("restore", str(snapshot))
+        mqlite.configure(application)
+        with application:
+            mqlite.outbox(application).send("q", "later")
+    [kept] = kept_folders(database)
+    assert (texts(database), texts(kept / "mq.db")) == (["first", "later"], OLD_TEXTS)
+
+
+@needs_overwriting
+def test_an_idle_connection_drops_its_cached_pages_and_schema(database, snapshot, ok):
+    with closing(sqlite3.connect(database)) as application:
+        for name in ("one", "two"):
+            copy = shutil.copy(snapshot, snapshot.with_name(name))
+            with closing(sqlite3.connect(copy)) as connection:
+                connection.execute(f"CREATE TABLE orders AS SELECT '{name}' AS {name}")
+            ok("restore", str(copy))
+            rows = application.execute("SELECT * FROM orders")
+            assert (rows.description[0][0], rows.fetchall()) == (name, [(name,)])
+
+
+def test_the_kept_file_has_the_old_modification_time(database, snapshot, ok):
+    ok("status")  # This merges the log, so that the restore need not write to the old file.
+    os.utime(database, (1e9, 1e9))
+    ok("restore", str(snapshot))
+    assert (kept_folders(database)[0] / "mq.db").stat().st_mtime == 1e9
+
+
+@needs_overwriting
+@pytest.mark.parametrize("reason", ["cannot be copied", "hard links", "free space"])
+def test_a_rename_warns_and_says_why(database, snapshot, cli, monkeypatch, reason):
+    copy = shutil.copyfileobj
+
+    def fail_on_the_database(source, target):
+        if getattr(source, "name", None) == str(database):
+            raise OSError(errno.EIO, "a bad sector")
+        copy(source, target)
+
+    if reason == "cannot be copied":
+        monkeypatch.setattr(shutil, "copyfileobj", fail_on_the_database)
+    elif reason == "hard links":
+        os.link(database, snapshot.with_name("other name"))
+    else:
+        usage = shutil.disk_usage(database.parent)._replace(free=1024 * 1024)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    result = cli("restore", str(snapshot))
+    assert result.code == 0
+    assert re.fullmatch(f"warning: the file was replaced by a rename, .*{reason}.*\n", result.err)
+    [kept] = kept_folders(database)
+    assert (texts(database), texts(kept / "mq.db")) == (SNAPSHOT_TEXTS, OLD_TEXTS)
+
+
+@needs_overwriting
+@pytest.mark.slow
+def test_a_quota_that_lacks_room_for_the_snapshot_changes_nothing(database, snapshot, ok):
+    ok("status")
+    enlarge(snapshot)
+    before, limit = files_in(database.parent), snapshot.stat().st_size - 1
+    program = (
+        "import resource, sys; from mqlite.cli import main;"
+        f"resource.setrlimit(resource.RLIMIT_FSIZE, ({limit}, {limit})); sys.exit(main())"
+    )
+    words = [sys.executable, "-c", program, "restore", snapshot]
+    done = subprocess.run(words, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert "cannot grow to the snapshot's" in done.stderr
+    assert files_in(database.parent) == before
+
+
+@pytest.mark.slow
+def test_it_refuses_a_file_that_is_mounted_alone(database, snapshot, tmp_path, ok):
+    ok("status")  # This merges the log, which would cause another refusal.
+    disk, before = tmp_path / "disk", files_in(database.parent)
+    script = 'touch mq.db && mount --bind "$1" mq.db && "$0" -m mqlite restore --db mq.db "$2"; ls'
+    words = ["sh", "-c", f"cd {disk} && {script}", sys.executable, database, snapshot]
+    done = subprocess.run([*on_small_disk(disk, 4), *words], capture_output=True, text=True)
+    assert "mq.db is mounted alone" in done.stderr
+    assert done.stdout.split() == ["mq.db", "mq.db.lock"]
+    assert files_in(database.parent) == before
+
+
+def test_a_disk_that_refuses_all_links_is_not_taken_for_a_mount(
+    database, snapshot, ok, monkeypatch
+):
+    def refuse(*_):
+        raise OSError(errno.EXDEV, "no links between folders")
+
+    monkeypatch.setattr(os, "link", refuse)
+    ok("restore", str(snapshot))
+    assert texts(database) == SNAPSHOT_TEXTS
+
+
+@pytest.mark.skipif(not hasattr(os, "mkfifo"), reason="needs named pipes")
+@pytest.mark.parametrize("command", ["restore", "backup --verify"])
+@pytest.mark.parametrize("suffix", [".db", ".db.sha256"])
+def test_a_pipe_is_refused(snapshot, cli, command, suffix):
+    pipe = snapshot.with_suffix(suffix)
+    pipe.unlink()
+    os.mkfifo(pipe)
+    result = cli(*command.split(), str(snapshot))
+    assert result.code == 1
+    assert result.err.startswith(f"error: {pipe} is a pipe")
+
+
+@pytest.mark.skipif(not os.path.exists("/dev/stdin"), reason="needs a name for standard input")
+@pytest.mark.slow
+def test_a_pipe_without_a_name_is_refused(process):
+    assert "is a pipe" in process("restore", "/dev/stdin").stderr
+
+
+@pytest.mark.parametrize("excess", [0, 1])
+def test_a_checksum_file_may_have_one_mib(snapshot, cli, excess):
+    checksum = snapshot.with_suffix(".db.sha256")
+    checksum.write_bytes(checksum.read_bytes().ljust(1024 * 1024 + excess))
+    result = cli("restore", str(snapshot))
+    assert (result.code, "too large for a checksum file" in result.err) == (excess, bool(excess))
+
+
+def restore_until_the_placeholder(database, snapshot, cli, failure):
+    """Runs a restore that ends with `failure` once programs refuse the file."""
+    fsync = os.fsync
+
+    def fail_after_the_placeholder(descriptor):
+        fsync(descriptor)
+        if database.read_bytes().startswith(b"`mqlite restore`"):
+            raise failure
+
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(os, "fsync", fail_after_the_placeholder)
+        return cli("restore", str(snapshot))
+
+
+@needs_overwriting
+@pytest.mark.parametrize("failure", [KeyboardInterrupt(), OSError(errno.EIO, "a bad sector")])
+def test_a_second_run_reports_the_first_runs_old_file(database, snapshot, cli, ok, failure):
+    ok("key", "create", "--name", "newer", "--permissions", "send")
+    first = restore_until_the_placeholder(database, snapshot, cli, failure)
+    [kept] = kept_folders(database)
+    assert first.code == 1
+    assert "run the command again" in first.err
+    assert f"the old file is kept in {kept}" in first.err
+    database.with_name("mq.db-before-29990101T000000Z").mkdir()  # The newest need not be the one.
+    report = json.loads(ok("restore", str(snapshot), "--output", "json"))
+    assert [key["status"] for key in report["keys_to_review"]] == ["gone"]
+    assert (report["kept_folder"], texts(database)) == (str(kept), SNAPSHOT_TEXTS)
+    ok(*shlex.split(report["go_back"])[1:])
+    assert texts(database) == OLD_TEXTS
+
+
+@needs_overwriting
+@pytest.mark.parametrize("change", ["the log grows", "the folder is deleted"])
+def test_a_second_run_keeps_what_the_first_runs_folder_lacks(database, snapshot, cli, ok, change):
+    damage_a_table(database)
+    restore_until_the_placeholder(database, snapshot, cli, KeyboardInterrupt())
+    if change == "the log grows":
+        log_of(database).write_bytes(log_of(database).read_bytes() + b"a commit")
+    else:
+        shutil.rmtree(*kept_folders(database))
+    found = {path.name: path.read_bytes() for path in (database, log_of(database))}
+    report = json.loads(ok("restore", str(snapshot), "--output", "json"))
+    assert files_in(Path(report["kept_folder"])) == found
+
+
+@needs_overwriting
+def test_a_snapshot_that_changes_meanwhile_is_not_installed(database, snapshot, cli, monkeypatch):
+    rename = os.rename
+
+    def change_the_snapshot_and_rename(*paths):
+        damage_a_table(snapshot)
+        rename(*paths)
+
+    monkeypatch.setattr(os, "rename", change_the_snapshot_and_rename)
+    result = cli("restore", str(snapshot))
+    [kept] = kept_folders(database)
+    assert re.search(f"changed while it was being read.*{re.escape(str(kept))}", result.err)
+    assert (state_of(database), texts(kept / "mq.db")) == ("refused", OLD_TEXTS)
 
 
 def test_it_warns_of_a_path_without_a_database(database, snapshot, cli):
@@ -282,8 +480,9 @@ def test_the_refusal_of_an_opened_snapshot_names_that_cause(snapshot, cli, ok):
     assert "such as 'mqlite status' has opened the snapshot" in cli("restore", str(snapshot)).err
 
 
-@pytest.mark.parametrize("step", ["link", "replace"])
+@pytest.mark.parametrize("step", ["rename", "replace"])
 def test_ctrl_c_says_how_to_go_on(database, snapshot, cli, monkeypatch, step):
+    os.link(database, snapshot.with_name("other name"))  # This makes the restore rename the file.
     original = getattr(os, step)
 
     def interrupt_afterwards(*paths):
@@ -296,7 +495,7 @@ def test_ctrl_c_says_how_to_go_on(database, snapshot, cli, monkeypatch, step):
     assert result.code == 1
     assert "run the command again" in result.err
     found = [texts(path) for path in (*database.parent.glob("*/mq.db"), database)]
-    assert found == ([OLD_TEXTS] if step == "link" else [OLD_TEXTS, SNAPSHOT_TEXTS])
+    assert found == ([OLD_TEXTS] if step == "rename" else [OLD_TEXTS, SNAPSHOT_TEXTS])
 
 
 def test_it_warns_of_a_missing_checksum(database, snapshot, cli):
@@ -388,7 +587,7 @@ def test_it_does_not_migrate_a_file_of_any_release(database, tmp_path, ok, relea
     snapshot.write_bytes(gzip.decompress(release.read_bytes()))
     for has_old_file in (False, True):
         report = json.loads(ok("restore", str(snapshot), "--output", "json"))
-        assert database.read_bytes() == snapshot.read_bytes()
+        assert content_of(database) == content_of(snapshot)
         assert report["messages"]["active"] > 0
         assert bool(report["go_back"]) == has_old_file
     assert report["needs_migration"] == (ok("migrate").count("nothing to do") == 0)
@@ -420,15 +619,20 @@ def state_of(database):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="the runs are forked")
-@pytest.mark.parametrize("situation", ["crashed", "no-links", "damaged", "missing"])
+@pytest.mark.parametrize(
+    "situation", ["larger", "damaged", "missing", "tight", "tight no-links", "tight damaged"]
+)
 def test_a_kill_at_any_step_loses_nothing(database, snapshot, tmp_path, ok, situation):
-    if situation == "damaged":
+    keeps_log = situation.endswith(("damaged", "missing"))
+    if situation == "larger":
+        enlarge(snapshot)
+    if "damaged" in situation:
         damage_a_table(database)
     if situation == "missing":
         database.unlink()
     log, runs = log_of(database).read_bytes(), tmp_path / "runs"
     script = Path(__file__).with_name("killing_restores.py")
-    words = [sys.executable, script, database.parent, snapshot, runs, situation]
+    words = [sys.executable, script, database.parent, snapshot, runs, *situation.split()]
     subprocess.run(words, check=True, stdout=subprocess.DEVNULL, timeout=10 * PATIENCE_S)
 
     states = []
@@ -437,15 +641,19 @@ def test_a_kill_at_any_step_loses_nothing(database, snapshot, tmp_path, ok, situ
         state = state_of(database) if database.exists() else "still missing"
         if state not in states[-1:]:
             states.append(state)
-        ok("restore", "--db", str(database), str(snapshot))
-        assert database.read_bytes() == snapshot.read_bytes()
+        has_grown = situation == "larger" and database.stat().st_size == snapshot.stat().st_size
+        report = json.loads(ok("restore", "--db", str(database), str(snapshot), "--output", "json"))
+        assert content_of(database) == content_of(snapshot)
+        if state == "refused" or (has_grown and state == OLD_TEXTS):
+            assert kept_folders(database) == [Path(report["kept_folder"])]
+            assert bool(report["go_back"]) != keeps_log
         left = {path.name for path in folder.iterdir()} - {"mq.db", "mq.db.lock"}
         assert left == {kept.name for kept in kept_folders(database)}
         oldest = kept_folders(database)[0] / "mq.db"
-        if situation in ("damaged", "missing"):
+        if keeps_log:
             assert log_of(oldest).read_bytes() == log
         if situation != "missing":
             assert texts(oldest) == OLD_TEXTS
     first = "still missing" if situation == "missing" else OLD_TEXTS
-    between = ["refused"] if situation in ("damaged", "missing") else []
+    between = ["refused"] if keeps_log or "tight" not in situation else []
     assert states == [first, *between, SNAPSHOT_TEXTS]

@@ -147,8 +147,8 @@ def backup(session: CommandSession, file: str, verify: bool | None) -> None:
             snapshot = snapshots.take_snapshot(
                 parse_location(database_from_env()), parse_location(file)
             )
-    for table in snapshot.orphan_tables:
-        streams.warn(f"the application's table {table} has rows that refer to missing rows")
+    for warning in snapshot.warnings:
+        streams.warn(warning)
     session.out.print_confirmation(
         action="verify" if verify else "backup",
         file=str(snapshot.path),

@@ -27,6 +27,9 @@ _KEY_ADVICE: Final[dict[_KeyStatus, str]] = {
     "valid_again": "is valid again, although the old file refused it; see 'mqlite key revoke'",
     "gone": "no longer works; its client needs a new key",
 }
+_WHERE_THE_OLD_FILE_IS: Final = (
+    "if it had already replaced the old file, that file is in a dated folder next to the database"
+)
 
 
 class _KeyToReview(NamedTuple):
@@ -60,11 +63,9 @@ def restore(session: CommandSession, snapshot: str) -> None:
     try:
         with ProgressLine() as progress:
             result = restore_snapshot(source, target, SystemClock().now(), progress.show)
-    except KeyboardInterrupt:
-        streams.print_note(
-            "run the command again to finish the restore; if it had already replaced the old file,"
-            " that file is in a dated folder next to the database"
-        )
+    except KeyboardInterrupt as interrupt:
+        where = getattr(interrupt, "__notes__", [_WHERE_THE_OLD_FILE_IS])
+        streams.print_note("; ".join(["run the command again to finish the restore", *where]))
         raise
     for warning in _warnings(result):
         streams.warn(warning)
@@ -84,8 +85,12 @@ def _warnings(result: RestoreResult) -> Iterator[str]:
         )
     if result.kept_folder is None and not result.earlier_kept_folders:
         yield f"there was no database at {result.database}; check that your programs use this path"
-    for table in result.snapshot.orphan_tables:
-        yield f"the application's table {table} has rows that refer to missing rows"
+    if result.rename_reason:
+        yield (
+            f"the file was replaced by a rename, because {result.rename_reason}; a program that"
+            " still has the old file open can corrupt both, so make sure that none is running"
+        )
+    yield from result.snapshot.warnings
 
 
 def _keys_to_review(result: RestoreResult) -> Iterator[_KeyToReview]:

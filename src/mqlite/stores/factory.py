@@ -84,11 +84,10 @@ def examine_database(database: str) -> Findings:
         with explain_missing_postgres_extra():
             from mqlite.stores.postgres import copying as postgres
         return postgres.examine(normalize_server_url(database))
-    from mqlite.stores.examining import Findings
     from mqlite.stores.sqlite.admin import integrity_check
     from mqlite.stores.sqlite.location import parse_location
 
-    return Findings(integrity_check.find_problems(parse_location(database)))
+    return integrity_check.examine(parse_location(database))
 
 
 @hides_locals

@@ -78,6 +78,12 @@ def is_disk_full(error: sqlite3.Error) -> bool:
     return reason == "disk_full"
 
 
+def is_statement_error(error: sqlite3.Error) -> bool:
+    """Whether the error has SQLite's generic code. In a statement that covers the application's
+    tables, it usually means that one needs a function or collation which this connection lacks."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF == sqlite_codes.ERROR
+
+
 def is_missing_table(error: sqlite3.Error) -> bool:
     """Whether the statement names a table that does not exist. SQLite has no result code of its own
     for that, so only the message shows it."""

@@ -11,24 +11,30 @@ import re
 import sqlite3
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from mqlite.errors import InvalidArgument, Unavailable
 from mqlite.runtime.text_input import to_utf8_without_bom
+from mqlite.stores.sqlite.admin import check_pragmas
 from mqlite.stores.sqlite.admin.integrity_check import (
+    describe_unchecked,
     open_interruptible,
+    refuse_special_file,
     require_existing_path,
     require_integrity,
     require_mqlite_database,
 )
+from mqlite.stores.sqlite.failures import is_statement_error
 from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import STORAGE_SUFFIXES, SqliteLocation
 from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 
 LOG_SUFFIXES: Final = ("-wal", "-journal")
 """The suffixes of the logs that SQLite applies to a file when it opens it."""
+_PAGES_PER_STEP: Final = 1000
+_MAX_CHECKSUM_BYTES: Final = 1024 * 1024
 _LOG_ADVICE: Final = (
     "; if it is empty and no program has the file open, delete it; otherwise take a snapshot of"
     " the file with 'mqlite backup', which includes the log"
@@ -43,8 +49,8 @@ class Snapshot(NamedTuple):
     path: Path
     size_bytes: int
     sha256: str
-    orphan_tables: list[str]
-    """The application's tables that have rows which violate a foreign key."""
+    warnings: list[str]
+    """What the operator should know about the copy, and about the application's tables."""
     has_checksum: bool = True
     """Whether a checksum file lies next to it."""
 
@@ -64,12 +70,12 @@ def take_snapshot(source: SqliteLocation, target: SqliteLocation) -> Snapshot:
     with _temporary_file(target_path) as temporary:
         with open_interruptible(source.uri(mode="ro"), str(source_path)) as connection:
             require_mqlite_database(connection, source_path)
-            connection.execute("VACUUM INTO ?", (str(temporary),))
-        orphan_tables = _check_and_find_orphan_tables(temporary, f"the snapshot of {source_path}")
+            warnings = _copy(connection, temporary)
+        warnings += _check_snapshot(temporary, f"the snapshot of {source_path}")
         _fsync_file(temporary)
         digest = compute_sha256(temporary)
         _rename_into_place(temporary, target_path, digest)
-    return Snapshot(target_path, target_path.stat().st_size, digest, orphan_tables)
+    return Snapshot(target_path, target_path.stat().st_size, digest, warnings)
 
 
 def verify_snapshot(location: SqliteLocation, *, for_restore: bool = False) -> Snapshot:
@@ -89,8 +95,37 @@ def verify_snapshot(location: SqliteLocation, *, for_restore: bool = False) -> S
         raise Unavailable(f"{path} does not match {checksum_path}{advice}", reason="storage")
     check_file(location)
     size_bytes = path.stat().st_size
-    orphan_tables = _check_and_find_orphan_tables(path, display_name=str(path))
-    return Snapshot(path, size_bytes, digest, orphan_tables, has_checksum)
+    warnings = _check_snapshot(path, display_name=str(path))
+    return Snapshot(path, size_bytes, digest, warnings, has_checksum)
+
+
+def _copy(connection: sqlite3.Connection, target: Path) -> list[str]:
+    """Copies the database into the empty file `target`, and returns any warning."""
+    try:
+        connection.execute("VACUUM INTO ?", (str(target),))
+    except sqlite3.Error as error:
+        if not is_statement_error(error):
+            raise
+        _copy_pages(connection, target)
+        return [
+            f"mqlite cannot compact this file ({error}), so the snapshot includes its free pages,"
+            " which can hold erased data"
+        ]
+    return []
+
+
+def _copy_pages(connection: sqlite3.Connection, target: Path) -> None:
+    """Unlike VACUUM, this needs none of the application's functions and collations."""
+    # Without a read transaction, each commit of another connection would restart the copy.
+    connection.execute("BEGIN")
+    connection.execute("SELECT count(*) FROM sqlite_master").fetchall()
+    with closing(sqlite3.connect(target, isolation_level=None)) as copy:
+        # The callback does nothing, but calling it lets Python run its signal handlers.
+        connection.backup(copy, pages=_PAGES_PER_STEP, progress=lambda *_: None)
+        # The copy has inherited WAL mode, in which even a reader would leave a log next to it. With
+        # an exclusive lock, leaving that mode needs no shared memory, which some disks lack.
+        copy.execute("PRAGMA locking_mode = EXCLUSIVE")
+        copy.execute("PRAGMA journal_mode = DELETE").fetchall()
 
 
 def _checked_target_path(location: SqliteLocation) -> Path:
@@ -130,15 +165,14 @@ def _temporary_file(target: Path) -> Iterator[Path]:
     try:
         yield temporary
     finally:
-        # On a full disk SQLite leaves its journal, too.
-        for leftover in (temporary, temporary.with_name(temporary.name + "-journal")):
-            leftover.unlink(missing_ok=True)
+        # On a full disk SQLite leaves its log, too.
+        for suffix in ("", *LOG_SUFFIXES):
+            temporary.with_name(temporary.name + suffix).unlink(missing_ok=True)
 
 
-def _check_and_find_orphan_tables(path: Path, display_name: str) -> list[str]:
-    """Checks a snapshot's integrity, and returns the application's tables that violate a foreign
-    key. Raises Unavailable if the file is damaged, or one of mqlite's tables has such a
-    violation."""
+def _check_snapshot(path: Path, display_name: str) -> list[str]:
+    """Checks a snapshot's integrity, and returns warnings about the application's tables. Raises
+    Unavailable if the file is damaged, or one of mqlite's tables violates a foreign key."""
     # With `immutable`, SQLite creates no files next to the snapshot.
     uri = SqliteLocation(path).uri(mode="ro", immutable=1)
     with open_interruptible(uri, display_name) as connection:
@@ -149,18 +183,23 @@ def _check_and_find_orphan_tables(path: Path, display_name: str) -> list[str]:
 
 
 def check_contents(connection: sqlite3.Connection, path: Path, display_name: str) -> list[str]:
-    """Runs a snapshot's checks on an open file, and returns what `Snapshot.orphan_tables` holds.
-    Raises SchemaMismatch, Unavailable."""
+    """Runs a snapshot's checks on an open file, and returns warnings about the application's
+    tables. Raises SchemaMismatch, Unavailable."""
     require_mqlite_database(connection, path)
-    require_integrity(connection, display_name)
-    orphan_tables = {table for table, *_ in connection.execute("PRAGMA foreign_key_check")}
-    mqlite_tables = sorted(table for table in orphan_tables if table.startswith("mqlite_"))
+    warnings = require_integrity(connection, display_name)
+    orphans, left_out = check_pragmas.find_orphans(connection)
+    orphan_tables = sorted({table for table, *_ in orphans})
+    mqlite_tables = [table for table in orphan_tables if table.startswith("mqlite_")]
     if mqlite_tables:
         raise Unavailable(
             f"{display_name} has rows in {', '.join(mqlite_tables)} that refer to missing rows",
             reason="storage",
         )
-    return sorted(orphan_tables)
+    warnings += describe_unchecked("foreign keys", left_out)
+    return warnings + [
+        f"the application's table {table} has rows that refer to missing rows"
+        for table in orphan_tables
+    ]
 
 
 def _fsync_file(path: Path) -> None:
@@ -179,6 +218,9 @@ def _checksum_path_of(path: Path) -> Path:
 
 def _read_recorded_sha256(checksum_path: Path) -> str:
     """Returns the digest in a checksum file, or "" if the file has none."""
+    refuse_special_file(checksum_path)
+    if checksum_path.stat().st_size > _MAX_CHECKSUM_BYTES:
+        raise InvalidArgument(f"{checksum_path} is too large for a checksum file (over 1 MiB)")
     text = to_utf8_without_bom(checksum_path.read_bytes()).decode(errors="replace")
     # `sha256sum` writes the digest first. With `--tag`, and on BSD, it follows the name and a "=".
     recorded = re.search(r"(?:^\s*|= )([0-9a-f]{64})(?!\S)", text.lower())

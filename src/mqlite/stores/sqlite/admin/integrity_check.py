@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Final
@@ -12,7 +12,9 @@ from typing import Final
 from mqlite.clock import SystemClock
 from mqlite.engine import doctor
 from mqlite.errors import InvalidArgument, SchemaMismatch, Unavailable
+from mqlite.stores.examining import Findings
 from mqlite.stores.name_cache import NullNameCache
+from mqlite.stores.sqlite.admin import check_pragmas
 from mqlite.stores.sqlite.failures import DAMAGED_HELP, raise_if_database_failure
 from mqlite.stores.sqlite.file.preflight import check_file
 from mqlite.stores.sqlite.location import SqliteLocation
@@ -25,23 +27,27 @@ _SELECT_LEDGER_TABLE: Final = (
     "SELECT 1 FROM sqlite_master WHERE type = 'table' AND name = 'mqlite_ledger'"
 )
 """Finds the table that lists the applied migrations, which identifies an mqlite database."""
-_MAX_PROBLEMS: Final = 5
-_INTEGRITY_CHECK_SQL: Final = f"PRAGMA integrity_check({_MAX_PROBLEMS})"
-_SELECT_VIOLATIONS: Final = """
-    SELECT "table", parent, count(*) FROM pragma_foreign_key_check GROUP BY 1, 2
-"""
 
 
 def require_existing_path(location: SqliteLocation) -> Path:
-    """Returns the database's path. Raises InvalidArgument unless the file exists and is
-    readable."""
+    """Returns the database's path. Raises InvalidArgument unless it is a regular file that
+    this user can read."""
     if location.path is None:
         raise InvalidArgument("a queue in memory has no file")
     if not location.path.exists():
+        # A name such as /dev/stdin resolves to a missing path if it leads to a pipe.
+        refuse_special_file(Path(location.display_name))
         raise InvalidArgument(f"{location.path} does not exist")
+    refuse_special_file(location.path)
     if not os.access(location.path, os.R_OK):
         raise InvalidArgument(f"{location.path} cannot be read by this user")
     return location.path
+
+
+def refuse_special_file(path: Path) -> None:
+    """Refuses a pipe or a device, because reading it may never end, and cannot be repeated."""
+    if path.exists() and not (path.is_file() or path.is_dir()):
+        raise InvalidArgument(f"{path} is a pipe or a device: save its contents to a file first")
 
 
 @contextmanager
@@ -63,7 +69,12 @@ def open_interruptible(uri: str, display_name: str) -> Iterator[sqlite3.Connecti
 
 
 def find_problems(location: SqliteLocation) -> list[str]:
-    """Returns the file's problems, one line each.
+    """Like `examine`, without the warnings."""
+    return examine(location).problems
+
+
+def examine(location: SqliteLocation) -> Findings:
+    """Returns the file's problems, one line each, and warnings of what could not be checked.
 
     This reads the whole file and changes nothing, so other processes can keep working. Raises
     Unavailable for a damaged file, InvalidArgument, SchemaMismatch.
@@ -73,10 +84,11 @@ def find_problems(location: SqliteLocation) -> list[str]:
     with _open_query_only(location) as connection:
         connection.execute("BEGIN")  # so that all checks see the same state
         require_mqlite_database(connection, path)
-        require_integrity(connection, str(location))
+        warnings = require_integrity(connection, str(location))
         runner = SqliteRunner(connection.cursor(), SystemClock(), NullNameCache())
         broken_invariants = runner.run(doctor.examine())
-        return [*_describe_foreign_key_violations(connection), *broken_invariants]
+        keys = _examine_foreign_keys(connection)
+        return Findings([*keys.problems, *broken_invariants], [*warnings, *keys.warnings])
 
 
 def check_integrity(location: SqliteLocation) -> None:
@@ -91,13 +103,21 @@ def require_mqlite_database(connection: sqlite3.Connection, path: Path) -> None:
         raise SchemaMismatch(f"{path} holds no queue")
 
 
-def require_integrity(connection: sqlite3.Connection, display_name: str) -> None:
-    """Raises Unavailable if SQLite's integrity check finds damaged pages or indexes."""
-    report = "; ".join(
-        " ".join(text.split()) for (text,) in connection.execute(_INTEGRITY_CHECK_SQL)
-    )
-    if report != "ok":
+def require_integrity(connection: sqlite3.Connection, display_name: str) -> list[str]:
+    """Raises Unavailable if SQLite's integrity check finds damaged pages or indexes. Returns a
+    warning for each table that it cannot check fully."""
+    problems, left_out = check_pragmas.find_damage(connection)
+    if problems:
+        report = "; ".join(problems)
         raise Unavailable(f"{display_name} is damaged ({report}){DAMAGED_HELP}", reason="storage")
+    return describe_unchecked("integrity", left_out)
+
+
+def describe_unchecked(aspect: str, errors_by_table: Mapping[str, str]) -> list[str]:
+    return [
+        f"mqlite cannot fully check the {aspect} of the table {table} ({error})"
+        for table, error in errors_by_table.items()
+    ]
 
 
 @contextmanager
@@ -110,15 +130,15 @@ def _open_query_only(location: SqliteLocation) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def _describe_foreign_key_violations(connection: sqlite3.Connection) -> list[str]:
+def _examine_foreign_keys(connection: sqlite3.Connection) -> Findings:
     """Describes the foreign key violations, including those in the application's tables."""
-    try:
-        rows = connection.execute(_SELECT_VIOLATIONS).fetchall()
-    except sqlite3.OperationalError as error:
-        if error.sqlite_errorcode != sqlite3.SQLITE_ERROR:
-            raise
-        return [f"foreign keys cannot be checked ({error})"]  # their declaration is invalid
-    return [
+    rows, left_out = check_pragmas.find_orphans(connection)
+    problems = [
         f"rows of {table} refer to missing rows of {parent}: {number}"
         for table, parent, number in rows
     ]
+    # An invalid declaration fails the application's writes too, unlike a function that only we
+    # lack. SQLite has the same code for both.
+    for table in [table for table, error in left_out.items() if "foreign key mismatch" in error]:
+        problems.append(f"foreign keys cannot be checked ({left_out.pop(table)})")
+    return Findings(problems, describe_unchecked("foreign keys", left_out))

@@ -14,9 +14,12 @@ from mqlite.errors import InvalidArgument
 from mqlite.stores.sqlite.companion_files import copy_permissions
 
 
-def create_file(path: Path, content: BinaryIO, database: Path) -> None:
+def create_file(
+    path: Path, content: BinaryIO, database: Path, *, times_from: Path | None = None
+) -> None:
     """Writes a new file durably. It gets the database's owner, group and mode. If there is no
-    database, it is private to the owner of the database's folder.
+    database, it is private to the owner of the database's folder. It gets the modification time
+    of `times_from`, if the file system allows that.
 
     Raises InvalidArgument if this user cannot give it that owner and group, and OSError.
     """
@@ -27,13 +30,11 @@ def create_file(path: Path, content: BinaryIO, database: Path) -> None:
             _give_to_folder_owner(file.fileno(), database.parent)
         shutil.copyfileobj(content, file)
         file.flush()
+        if times_from and os.utime in os.supports_fd:
+            with suppress(OSError):
+                times = times_from.stat()
+                os.utime(file.fileno(), ns=(times.st_atime_ns, times.st_mtime_ns))
         os.fsync(file.fileno())
-
-
-def copy_file(source: Path, target: Path, database: Path) -> None:
-    """Like `create_file`, with the content of `source`."""
-    with source.open("rb") as content:
-        create_file(target, content, database)
 
 
 def create_private_folder(folder: Path, database: Path) -> None:

@@ -1,38 +1,41 @@
 """Replaces a database file with a snapshot, and keeps the old file in a *kept folder* next to it.
 
-The process may be killed at any point, so the steps have this order:
+A restore first checkpoints the old file, so that it is complete without its log. It leaves a damaged
+file as it is, because a checkpoint could make the damage worse. Then it overwrites the file, as
+`overwriting.py` describes.
+
+The fallback is a rename, which needs no copy of the old file. The process may be killed at any
+point, so its steps have this order:
 
 1. Copy the snapshot into a staging folder next to the database.
-2. Checkpoint the old file, so that it is complete without its log. A damaged file is left as it
-   is, because a checkpoint could make the damage worse.
-3. Put the old file, and any log that remains, into the kept folder. The file also stays at its path.
-4. If a log remains, replace the old file with a placeholder, and then delete the log.
-5. Rename the copy to the database's path.
+2. Link the old file, and copy any log that remains, into the kept folder.
+3. If a log remains, replace the old file with the placeholder, and then delete the log.
+4. Rename the copy to the database's path.
 
-Step 4 exists because no call replaces a file and deletes its log together. SQLite would apply the
-log to the snapshot, and without the log the old file would lack its last commits. The placeholder
-is no database, so a program that starts in between fails.
+Step 3 exists because no call replaces a file and deletes its log together. SQLite would apply the
+log to the snapshot, and without the log the old file would lack its last commits.
 """
 
 from __future__ import annotations
 
-import glob
+import errno
 import os
 import shutil
 import sqlite3
-import time
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from io import BytesIO
-from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from mqlite.errors import DatabaseLocked, InvalidArgument, SchemaMismatch, Unavailable
-from mqlite.stores.sqlite.admin import backup
+from mqlite.stores.sqlite.admin import backup, kept_folders
 from mqlite.stores.sqlite.admin.contents import FileContents, read_contents
 from mqlite.stores.sqlite.admin.integrity_check import open_interruptible, require_existing_path
-from mqlite.stores.sqlite.admin.ownership import copy_file, create_file, create_private_folder
+from mqlite.stores.sqlite.admin.kept_folders import logs_of
+from mqlite.stores.sqlite.admin.overwriting import CannotOverwriteError, overwrite
+from mqlite.stores.sqlite.admin.ownership import create_file, create_private_folder
 from mqlite.stores.sqlite.companion_files import (
     CompanionFile,
     companion_path,
@@ -48,10 +51,6 @@ from mqlite.stores.sqlite.processes.access import check_no_wal_under_other_name
 from mqlite.stores.sqlite.processes.lock_file import acquire_lock_file
 from mqlite.stores.sqlite.processes.shared_memory import STATE_FILE_SUFFIX
 
-_KEPT_FOLDER_INFIX: Final = "-before-"
-_PLACEHOLDER: Final = (
-    b"`mqlite restore` was interrupted while it replaced this file. Run it again.\n"
-)
 _MIB: Final = 1024 * 1024
 
 
@@ -64,6 +63,8 @@ class RestoreResult(NamedTuple):
     kept_folder: Path | None
     """None if there was nothing to keep."""
     earlier_kept_folders: list[Path]
+    rename_reason: str
+    """Why the old file was not overwritten. Empty if it was, or if the rename needs no warning."""
 
 
 def restore_snapshot(
@@ -80,24 +81,23 @@ def restore_snapshot(
     show_progress(f"verifying {source}")
     snapshot, contents = _verify(source, now)
     with _locked(database), _staging_folder(database) as staging:
-        _remove_unfinished_kept_folders(database)
-        earlier_kept_folders = _kept_folders(database)
-        _require_space(database, snapshot)
-        show_progress(f"copying {source}")
-        new_file = _copy_snapshot(snapshot, staging / "snapshot", database)
+        _refuse_file_mounted_alone(database, staging)
+        kept_folders.remove_unfinished(database)
+        interrupted = _find_interrupted_restore(database)
+        earlier = [folder for folder in kept_folders.find_all(database) if folder != interrupted]
+        _require_space(database, snapshot, interrupted)
+        create_file(staging / "empty", BytesIO(), database)  # This refuses the wrong user early.
         show_progress(f"checking {target}")
-        old_contents = _examine_old_file(database, now)
-        if old_contents is not None:
-            _checkpoint(database)
-        with _without_connections(database):
-            try:
-                kept_folder = _keep_old_files(database, staging / "kept", now)
-                _install(new_file, database)
-            finally:
-                _remove_unfinished_kept_folders(database)
-    return RestoreResult(
-        database, snapshot, contents, old_contents, kept_folder, earlier_kept_folders
-    )
+        old_contents = _prepare_old_file(database, interrupted, now)
+        show_progress(f"copying {source}")
+        kept: Path | None
+        try:
+            _require_overwritable(database, snapshot, interrupted)
+            with _without_connections(database):
+                kept, reason = overwrite(database, snapshot, staging, now), ""
+        except CannotOverwriteError as error:
+            kept, reason = _replace(database, snapshot, staging, now), str(error)
+    return RestoreResult(database, snapshot, contents, old_contents, kept, earlier, reason)
 
 
 def _verify(source: SqliteLocation, now: int) -> tuple[backup.Snapshot, FileContents]:
@@ -162,25 +162,42 @@ def _staging_folder(database: Path) -> Iterator[Path]:
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def _kept_folders(database: Path) -> list[Path]:
-    pattern = glob.escape(database.name + _KEPT_FOLDER_INFIX) + "*"
-    return sorted(path for path in database.parent.glob(pattern) if path.is_dir())
+def _refuse_file_mounted_alone(database: Path, staging: Path) -> None:
+    """No hard link can leave a mount. Some file systems refuse every link with the same error, so
+    the state file, which is next to the database, serves as a control."""
+    if sys.platform == "win32":
+        return
+
+    def is_on_another_mount(path: Path) -> bool:
+        try:
+            os.link(path, staging / "link")
+        except OSError as error:
+            return error.errno == errno.EXDEV
+        os.unlink(staging / "link")
+        return False
+
+    control = companion_path(database, STATE_FILE_SUFFIX)
+    if is_on_another_mount(database) and not is_on_another_mount(control):
+        raise InvalidArgument(
+            f"{database} is mounted alone, so its write-ahead log may be elsewhere: mount its"
+            " directory instead, or restore it on the host"
+        )
 
 
-def _remove_unfinished_kept_folders(database: Path) -> None:
-    """Removes the kept folder of a restore that ended before it replaced the old file. That folder
-    holds only a second name of the database, so it would change with it."""
-    for folder in _kept_folders(database):
-        link = folder / database.name
-        if is_same_file(link, database) and not _logs_of(link):
-            link.unlink()
-            with suppress(OSError):  # The operator may have put other files there.
-                folder.rmdir()
+def _find_interrupted_restore(database: Path) -> Path | None:
+    """Returns the kept folder of the restore that this one has to finish, if there is one."""
+    if database.is_file():
+        with suppress(OSError), database.open("rb") as file:  # It may have a bad sector.
+            return kept_folders.find_interrupted(database, file)
+    return None
 
 
-def _require_space(database: Path, snapshot: backup.Snapshot) -> None:
-    # A log is either copied, or checkpointed into the old file, which then grows at most as much.
-    needed = snapshot.size_bytes + sum(map(file_size_or_zero, _logs_of(database)))
+def _require_space(database: Path, snapshot: backup.Snapshot, interrupted: Path | None) -> None:
+    if interrupted:  # The old file is kept already, and its space is reused.
+        needed = snapshot.size_bytes - file_size_or_zero(database)
+    else:
+        # A log is either copied, or checkpointed into the old file, which grows at most as much.
+        needed = snapshot.size_bytes + sum(map(file_size_or_zero, logs_of(database)))
     free = shutil.disk_usage(database.parent).free
     if free < needed:
         raise Unavailable(
@@ -190,18 +207,44 @@ def _require_space(database: Path, snapshot: backup.Snapshot) -> None:
         )
 
 
-def _copy_snapshot(snapshot: backup.Snapshot, new_file: Path, database: Path) -> Path:
-    copy_file(snapshot.path, new_file, database)
-    if backup.compute_sha256(new_file) != snapshot.sha256:
-        raise Unavailable(f"{snapshot.path} changed while it was being read", reason="storage")
-    return new_file
+def _require_overwritable(
+    database: Path, snapshot: backup.Snapshot, interrupted: Path | None
+) -> None:
+    """Raises CannotOverwriteError."""
+    # Windows refuses to replace an open file, so a rename is safe there.
+    if sys.platform == "win32" or not database.is_file():
+        raise CannotOverwriteError
+    found = database.stat()
+    if found.st_nlink > 1:
+        raise CannotOverwriteError("it has hard links")
+    if not interrupted:
+        # The surplus is for a second run, and for file systems that copy on write.
+        logs = sum(map(file_size_or_zero, logs_of(database)))
+        needed = found.st_size + snapshot.size_bytes + 2 * logs + _MIB
+        if shutil.disk_usage(database.parent).free < needed:
+            raise CannotOverwriteError(f"overwriting needs {needed / _MIB:.2f} MiB of free space")
+    elif found.st_size <= kept_folders.HEADER_BYTES:  # Only a rename leaves a bare placeholder.
+        had_file = (interrupted / database.name).exists()
+        raise CannotOverwriteError("the interrupted run could not overwrite it" if had_file else "")
+
+
+def _prepare_old_file(database: Path, interrupted: Path | None, now: int) -> FileContents | None:
+    """Returns what `RestoreResult.old_contents` holds, and checkpoints a healthy file."""
+    if interrupted:
+        kept_file = interrupted / database.name
+        # A log is kept only with a damaged file, which SQLite must leave as it was found.
+        return None if logs_of(kept_file) else _examine_old_file(kept_file, now)
+    contents = _examine_old_file(database, now)
+    if contents is not None:
+        _checkpoint(database)
+    return contents
 
 
 def _examine_old_file(database: Path, now: int) -> FileContents | None:
     """Checks the old file like a snapshot, but together with its log, which it leaves in place.
     Returns None if the file is missing or fails a check."""
     # SQLite must not open an empty file, because it would delete the log.
-    if not _has_old_file(database) or database.stat().st_size == 0:
+    if file_size_or_zero(database) == 0:
         return None
     location = SqliteLocation(database)
     try:
@@ -216,60 +259,36 @@ def _examine_old_file(database: Path, now: int) -> FileContents | None:
 
 
 def _checkpoint(database: Path) -> None:
-    if _logs_of(database):
+    if logs_of(database):
         uri = SqliteLocation(database).uri(mode="rw")
         with open_interruptible(uri, str(database)) as connection:
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
 
 
-def _keep_old_files(database: Path, staged: Path, now: int) -> Path | None:
-    """Creates the kept folder, which appears complete or not at all. Returns None if there is
-    nothing to keep."""
-    logs, has_old_file = _logs_of(database), _has_old_file(database)
-    if not logs and not has_old_file:
-        return None
-    create_private_folder(staged, database)
-    for log in logs:
-        copy_file(log, staged / log.name, database)
-    if has_old_file:
+def _replace(database: Path, snapshot: backup.Snapshot, staging: Path, now: int) -> Path | None:
+    """Restores by a rename, and returns the kept folder."""
+    new_file = _copy_snapshot(snapshot, staging / "snapshot", database)
+    kept = _find_interrupted_restore(database)  # A program may have used the file meanwhile.
+    with _without_connections(database):
         try:
-            os.link(database, staged / database.name)
-        except OSError:  # Some file systems have no hard links.
-            copy_file(database, staged / database.name, database)
-    backup.fsync_directory(staged)
-    folder = staged.rename(_unused_kept_folder(database, now))
-    backup.fsync_directory(database.parent)
-    return folder
+            if not kept and (database.exists() or logs_of(database)):
+                kept = kept_folders.create(database, staging, now)
+            if kept and logs_of(database):
+                placeholder = staging / "placeholder"
+                create_file(placeholder, BytesIO(kept_folders.placeholder_for(kept)), database)
+                placeholder.replace(database)
+                backup.fsync_directory(database.parent)
+            kept_folders.delete_logs(database)
+            new_file.replace(database)
+            backup.fsync_directory(database.parent)
+        finally:
+            kept_folders.remove_unfinished(database)
+    return kept
 
 
-def _unused_kept_folder(database: Path, now: int) -> Path:
-    date = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime(now // 1000))
-    suffixes = (date if number == 1 else f"{date}-{number}" for number in count(1))
-    folders = (companion_path(database, _KEPT_FOLDER_INFIX + suffix) for suffix in suffixes)
-    return next(folder for folder in folders if not os.path.lexists(folder))
-
-
-def _install(new_file: Path, database: Path) -> None:
-    """Runs steps 4 and 5."""
-    if _logs_of(database):
-        placeholder = new_file.with_name("placeholder")
-        create_file(placeholder, BytesIO(_PLACEHOLDER), database)
-        placeholder.replace(database)
-        backup.fsync_directory(database.parent)
-    for suffix in (*backup.LOG_SUFFIXES, "-shm"):
-        companion_path(database, suffix).unlink(missing_ok=True)
-    backup.fsync_directory(database.parent)
-    new_file.replace(database)
-    backup.fsync_directory(database.parent)
-
-
-def _logs_of(database: Path) -> list[Path]:
-    logs = (companion_path(database, suffix) for suffix in backup.LOG_SUFFIXES)
-    return [log for log in logs if file_size_or_zero(log)]
-
-
-def _has_old_file(database: Path) -> bool:
-    """Whether the path has a file other than the placeholder of an interrupted restore."""
-    if file_size_or_zero(database) == len(_PLACEHOLDER):
-        return database.read_bytes() != _PLACEHOLDER
-    return database.exists()
+def _copy_snapshot(snapshot: backup.Snapshot, new_file: Path, database: Path) -> Path:
+    with snapshot.path.open("rb") as content:
+        create_file(new_file, content, database)
+    if backup.compute_sha256(new_file) != snapshot.sha256:
+        raise Unavailable(f"{snapshot.path} changed while it was being read", reason="storage")
+    return new_file

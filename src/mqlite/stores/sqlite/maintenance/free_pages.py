@@ -18,8 +18,13 @@ from time import monotonic
 from typing import Final
 
 from mqlite.engine.steps import Pause, TransactionPlan
+from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.connection import read_pragma
-from mqlite.stores.sqlite.failures import is_disk_full, raise_if_database_failure
+from mqlite.stores.sqlite.failures import (
+    is_disk_full,
+    is_statement_error,
+    raise_if_database_failure,
+)
 from mqlite.stores.sqlite.file.disk_reserve import DiskReserve
 from mqlite.stores.sqlite.maintenance.checkpoints import Checkpointer
 from mqlite.stores.sqlite.write.committer import Committer
@@ -84,6 +89,12 @@ class FreePages:
                 self._run_script("VACUUM")
             except sqlite3.Error as error:
                 raise_if_database_failure(error)
+                if is_statement_error(error):
+                    raise Unavailable(
+                        f"mqlite cannot rewrite this file ({error}): run VACUUM on a connection of"
+                        " your application, which has its SQL functions and collations",
+                        reason="storage",
+                    ) from None
                 raise
         self._checkpointer.checkpoint()
 

@@ -1,0 +1,129 @@
+"""Runs SQLite's checks, also on a file whose schema needs the application.
+
+SQLite needs every function and collation that a checked table names, and our connections lack those
+that the application registers. One such table fails the check of the whole file. Only after that
+error does this module check the tables individually.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+from mqlite.stores.sqlite.failures import is_statement_error
+
+_MAX_PROBLEMS: Final = 5
+_SELECT_TABLES: Final = """
+    SELECT name, NOT rootpage FROM sqlite_master WHERE type = 'table'
+    UNION ALL SELECT 'sqlite_master', 0
+"""
+"""Selects each table, and whether it is virtual. Of the checks of single tables, only that of
+`sqlite_master` covers the list of free pages."""
+_SELECT_INDEX_COLLATIONS: Final = """
+    SELECT upper(coll) FROM sqlite_master AS entry, pragma_index_xinfo(entry.name)
+    WHERE upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
+    GROUP BY 1 HAVING NOT max(entry.type = 'table')
+"""
+"""Selects the application's collations, except those in the key of a WITHOUT ROWID table. The quick
+check compares such keys, but not those of an index."""
+
+
+class CheckResult(NamedTuple):
+    rows: list[Any]
+    left_out: dict[str, str]
+    """SQLite's error for each table that it cannot check."""
+
+
+class _CannotCheckError(Exception):
+    def __init__(self, message: str, *, has_started: bool) -> None:
+        super().__init__(message)
+        self.has_started = has_started
+
+
+class _UnreadableRowError(sqlite3.DatabaseError):
+    """A check failed on a row's content, such as invalid JSON under an index on that JSON."""
+
+    sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+
+
+def find_damage(connection: sqlite3.Connection) -> CheckResult:
+    """Returns SQLite's first few descriptions of damage as the rows. Raises sqlite3.Error."""
+    rows, left_out = _check(connection, "integrity_check", f"({_MAX_PROBLEMS})")
+    if left_out:
+        # Weaker checks need less of the application, and still find damaged pages.
+        with _ignoring_check_constraints(connection):
+            for table in left_out:
+                with suppress(_CannotCheckError):
+                    rows += _run(connection, f"PRAGMA integrity_check({_quote(table)})")
+            with _stand_in_collations(connection):
+                rows += _check(connection, "quick_check").rows
+    problems = dict.fromkeys(" ".join(text.split()) for (text,) in rows if text != "ok")
+    return CheckResult(list(problems)[:_MAX_PROBLEMS], left_out)
+
+
+def find_orphans(connection: sqlite3.Connection) -> CheckResult:
+    """Returns rows of a table, its parent, and how many of its rows refer to missing rows of that
+    parent. Raises sqlite3.Error."""
+    rows, left_out = _check(connection, "foreign_key_check")
+    counts = Counter((table, parent) for table, _, parent, _ in rows)
+    return CheckResult(sorted((*tables, number) for tables, number in counts.items()), left_out)
+
+
+def _check(connection: sqlite3.Connection, pragma: str, limit: str = "") -> CheckResult:
+    """Runs a check on the whole file, or else on each table."""
+    with suppress(_CannotCheckError):
+        return CheckResult(_run(connection, f"PRAGMA {pragma}{limit}"), {})
+    result = CheckResult([], {})
+    for table, is_virtual in connection.execute(_SELECT_TABLES).fetchall():
+        try:
+            result.rows.extend(_run(connection, f"PRAGMA {pragma}({_quote(table)})"))
+        except _CannotCheckError as error:
+            # SQLite misses a function before the check starts, so the data causes any later error.
+            # Only a virtual table looks for its parts, such as a tokenizer, while the check runs.
+            if error.has_started and not is_virtual:
+                raise _UnreadableRowError(f"{error} in the table {table}") from error
+            result.left_out[table] = str(error)
+    return result
+
+
+def _run(connection: sqlite3.Connection, sql: str) -> list[Any]:
+    """Raises _CannotCheckError, or sqlite3.Error if the file or the disk fails."""
+    started: set[str] = set()
+    connection.set_trace_callback(started.add)
+    try:
+        return connection.execute(sql).fetchall()
+    except sqlite3.Error as error:
+        if is_statement_error(error):
+            raise _CannotCheckError(str(error), has_started=sql in started) from error
+        raise
+    finally:
+        connection.set_trace_callback(None)
+
+
+def _quote(name: str) -> str:
+    return "'" + name.replace("'", "''") + "'"
+
+
+@contextmanager
+def _ignoring_check_constraints(connection: sqlite3.Connection) -> Iterator[None]:
+    connection.execute("PRAGMA ignore_check_constraints = ON")
+    try:
+        yield
+    finally:
+        connection.execute("PRAGMA ignore_check_constraints = OFF")
+
+
+@contextmanager
+def _stand_in_collations(connection: sqlite3.Connection) -> Iterator[None]:
+    """Lets the quick check open indexes with the application's collations. It never calls them."""
+    names = [name for (name,) in connection.execute(_SELECT_INDEX_COLLATIONS)]
+    for name in names:
+        connection.create_collation(name, lambda _left, _right: 0)
+    try:
+        yield
+    finally:
+        for name in names:
+            connection.create_collation(name, None)
