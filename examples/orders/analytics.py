@@ -1,4 +1,9 @@
-"""Records every event, whatever its type. Run it with `mqlite worker orders.analytics`."""
+"""Records every event, whatever its type.
+
+cd examples
+python -m orders.prepare shop.db
+mqlite worker orders.analytics --db shop.db
+"""
 
 import mqlite
 from orders.database import transaction
@@ -13,5 +18,6 @@ def record(messages: list[mqlite.Delivery]) -> None:
     with transaction("analytics.db", SCHEMA) as database:
         for each in messages:
             on_repeat = "REPLACE" if each.replayed else "IGNORE"
-            row = (each.message_id, each.subject, each.text)
+            key = each.message_id or each.seq_number  # `send` gives a message no id
+            row = (key, each.subject, each.body.decode(errors="backslashreplace"))
             database.execute(f"INSERT OR {on_repeat} INTO events VALUES (?, ?, ?)", row)

@@ -1,4 +1,9 @@
-"""Keeps an invoice for each order. Run it with `mqlite worker orders.billing`."""
+"""Keeps an invoice for each order.
+
+cd examples
+python -m orders.prepare shop.db
+mqlite worker orders.billing --db shop.db
+"""
 
 import os
 

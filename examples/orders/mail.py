@@ -1,4 +1,9 @@
-"""Confirms each order. Run it with `mqlite worker orders.mail`."""
+"""Confirms each order.
+
+cd examples
+python -m orders.prepare shop.db
+mqlite worker orders.mail --db shop.db
+"""
 
 import mqlite
 from orders.events import OrderPlaced
@@ -8,6 +13,7 @@ workers = mqlite.Workers()
 
 @workers.subscriber("orders", "mail", expr='subject == "order.placed"', timeout="1m", update=False)
 def confirm(event: OrderPlaced) -> None:
+    # A crash right after this call repeats the mail.
     send_mail(event.customer, f"thank you for order {event.order}")
 
 

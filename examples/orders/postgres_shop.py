@@ -1,6 +1,10 @@
 """The publisher on PostgreSQL. Its orders are in the schema `public`, and the queue in `mqlite`.
 
-python -m orders.postgres_shop postgresql://shop@localhost/shop ada 1999 EUR
+With a URL such as postgresql://shop@localhost/shop in SHOP_URL:
+
+cd examples
+python -m orders.prepare "$SHOP_URL?schema=mqlite"
+python -m orders.postgres_shop "$SHOP_URL" ada 1999 EUR
 """
 
 import sys

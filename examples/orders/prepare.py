@@ -1,4 +1,7 @@
-"""Creates the topic and subscriptions before the first order: `python -m orders.prepare shop.db`.
+"""Creates the topic and subscriptions before the first order.
+
+cd examples
+python -m orders.prepare shop.db
 
 The argument can also be PostgreSQL's URL, or a broker's with a `manage` key in MQLITE_TOKEN.
 """

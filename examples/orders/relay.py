@@ -1,6 +1,9 @@
 """Forwards the events in the shop's own file to a shared broker.
 
-BROKER_URL=... SHOP_TOKEN=... mqlite worker orders.relay --db shop.db
+With the broker's address in BROKER_URL, and a key that may send in SHOP_TOKEN:
+
+cd examples
+mqlite worker orders.relay --db shop.db
 """
 
 import os
@@ -23,7 +26,7 @@ def forward(message: mqlite.Delivery) -> None:
     broker.publish(
         "orders",
         message.body,
-        idempotency_key=message.message_id,
+        idempotency_key=message.message_id or f"{message.enqueued_at} {message.seq_number}",
         subject=message.subject,
         group_id=message.group_id,
         content_type=message.content_type,

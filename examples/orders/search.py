@@ -1,4 +1,9 @@
-"""A service that is added later, and begins with last week's orders: `mqlite worker orders.search`."""
+"""A service that is added later, and begins with last week's orders.
+
+cd examples
+python -m orders.prepare shop.db
+mqlite worker orders.search --db shop.db
+"""
 
 import mqlite
 from orders.events import OrderPlaced

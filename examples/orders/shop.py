@@ -1,8 +1,10 @@
 """The publisher. Its orders and the queue share `shop.db`.
 
+cd examples
+python -m orders.prepare shop.db
 python -m orders.shop place ada 1999 EUR
-python -m orders.shop cancel 1
 python -m orders.shop ship 1
+python -m orders.shop cancel 1
 """
 
 import sqlite3
@@ -40,9 +42,10 @@ def place(customer: str, cents: int, currency: str) -> int:
 def finish(order: int, event_class: type[OrderCanceled | OrderShipped]) -> None:
     state = "canceled" if event_class is OrderCanceled else "shipped"
     with closing(connect()) as connection, connection:
-        update = "UPDATE orders SET state = ? WHERE id = ? RETURNING customer"
-        [(customer,)] = connection.execute(update, (state, order))
-        announce(connection, event_class(order, customer))
+        [(customer,)] = connection.execute("SELECT customer FROM orders WHERE id = ?", (order,))
+        update = "UPDATE orders SET state = ? WHERE id = ? AND state != ?"
+        if connection.execute(update, (state, order, state)).rowcount:  # a repeat changes nothing
+            announce(connection, event_class(order, customer))
 
 
 if __name__ == "__main__":

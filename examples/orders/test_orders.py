@@ -1,4 +1,8 @@
-"""Run these with `pytest orders`."""
+"""The tests of the order system.
+
+cd examples
+pytest orders
+"""
 
 from collections.abc import Iterator
 from pathlib import Path

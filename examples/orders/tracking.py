@@ -1,7 +1,10 @@
 """A web service that shows an order's progress, with its subscriber in the same process.
 
-Set MQLITE_ENDPOINT and MQLITE_TOKEN. At each deploy, run `python -m orders.tracking`, and then start
-`uvicorn orders.tracking:api`.
+With MQLITE_ENDPOINT and MQLITE_TOKEN as `mqlite serve` prints them:
+
+cd examples
+python -m orders.tracking   # at each deploy
+uvicorn orders.tracking:api
 """
 
 import os

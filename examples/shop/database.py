@@ -23,4 +23,6 @@ class Order(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     article: Mapped[str]
     cents: Mapped[int]
+    key: Mapped[str | None] = mapped_column(unique=True)
+    amount_is_final: Mapped[bool] = mapped_column(default=False)
     paid: Mapped[bool] = mapped_column(default=False)

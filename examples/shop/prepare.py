@@ -1,5 +1,6 @@
 """Creates the shop's tables.
 
+cd examples
 python -m shop.prepare
 """
 

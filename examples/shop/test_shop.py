@@ -1,4 +1,8 @@
-"""The tests of the shop. Run them with `pytest shop`."""
+"""The tests of the shop.
+
+cd examples
+pytest shop
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -52,7 +56,7 @@ def test_an_order_is_paid_and_gets_a_reminder(
 def test_a_failed_payment_is_retried(web: TestClient, monkeypatch: pytest.MonkeyPatch) -> None:
     order = web.post("/orders?article=book&cents=1999").json()
     with monkeypatch.context() as patch:
-        patch.setattr(jobs, "pay", lambda order: 1 / 0)
+        patch.setattr(jobs, "pay", lambda order, key: 1 / 0)
         assert work(app)["default"].abandoned == 1
     assert not paid(order)
     later(app, "15s")
