@@ -1,7 +1,8 @@
 #!/bin/sh
-# The life of a message with nothing but curl:
+# The life of a message with nothing but curl.
+# With MQLITE_ENDPOINT and MQLITE_TOKEN as `mqlite serve` prints them:
 #
-#   MQLITE_ENDPOINT=http://127.0.0.1:6754 MQLITE_TOKEN=mqk_... sh examples/curl.sh
+#   sh examples/curl.sh
 #
 # Bodies travel in base64.
 set -eu

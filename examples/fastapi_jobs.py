@@ -2,10 +2,11 @@
 
 uvicorn examples.fastapi_jobs:api &
 mqlite worker examples.fastapi_jobs:app &
-curl -X POST 'localhost:8000/jobs?text=to+be'
-curl 'localhost:8000/jobs/ID?wait=10'
+ID=$(curl --retry 6 --retry-connrefused -X POST 'localhost:8000/jobs?text=to+be' | cut -d'"' -f4)
+curl "localhost:8000/jobs/$ID?wait=20"
 """
 
+from contextlib import suppress
 from typing import Annotated, Any
 from uuid import UUID
 
@@ -32,8 +33,9 @@ async def enqueue(text: str) -> dict[str, str]:
 async def state(id: UUID, wait: Annotated[int, Query(ge=0, le=20)] = 0) -> dict[str, Any]:
     job = count.get_job(str(id))
     try:
-        return {"state": "completed", "result": await job.aresult(timeout=wait)}
-    except (TimeoutError, mqlite.JobFailed):
-        return {"state": (await job.astatus()).state, "result": None}
+        with suppress(TimeoutError, mqlite.JobFailed):
+            await job.aresult(timeout=wait)
+        status = await job.astatus()  # one read, so that the state and the result agree
     except mqlite.NotFound:
         raise HTTPException(404) from None
+    return {"state": status.state, "result": status.result}

@@ -1,11 +1,11 @@
 """A FastAPI application that sends and consumes messages, and serves its queue under /queue.
 
-uvicorn --app-dir examples fastapi_mount:app
-curl -X POST 'localhost:8000/orders?article=book'
+export QUEUE_TOKENS=$(python -c 'import secrets; print(secrets.token_hex())')
+uvicorn --app-dir examples fastapi_mount:app &
+curl --retry 6 --retry-connrefused -X POST 'localhost:8000/orders?article=book'
 curl localhost:8000/orders
 """
 
-import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -14,25 +14,26 @@ from fastapi import FastAPI, Request
 
 import mqlite
 
-handled: list[str] = []
+workers = mqlite.Workers()
+handled: list[str] = []  # stands for your own table; a restart empties it
 
 
+@workers.worker("orders", concurrency=8)
 async def handle(message: mqlite.AsyncDelivery) -> None:
     handled.append(message.text)
 
 
 @asynccontextmanager
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
-    tokens = os.environ.get("QUEUE_TOKENS", "mqk_example").split(",")
+    tokens = os.environ["QUEUE_TOKENS"].split(",")  # each grants an administrator's access
     async with await mqlite.open_async(os.environ.get("MQLITE_DB", "shop.db")) as mq:
-        await mq.create_queue("orders")
+        # Creating an existing queue would reset the settings that an operator has changed.
+        if "orders" not in [queue.name for queue in await mq.list_queues()]:
+            await mq.create_queue("orders", retry_initial_delay="2s")
         app.state.mq = mq
         app.mount("/queue", mqlite.asgi(mq, tokens=tokens))
-        receiver = mq.receiver("orders", concurrency=8)
-        running = asyncio.create_task(receiver.run(handle))
-        yield
-        receiver.stop()
-        await running
+        async with workers.background(mq):
+            yield
 
 
 app = FastAPI(lifespan=lifespan)

@@ -1,6 +1,7 @@
 """Consumes a queue of a running broker until SIGTERM or Ctrl-C.
 
-export MQLITE_ENDPOINT=http://127.0.0.1:6754 MQLITE_TOKEN=mqk_...
+With MQLITE_ENDPOINT and MQLITE_TOKEN as `mqlite serve` prints them:
+
 mqlite create-queue orders && mqlite send orders '{"id": 1, "cents": 500}'
 python examples/remote_consumer.py
 """

@@ -10,18 +10,16 @@ import runpy
 import shutil
 import signal
 import socket
-import sqlite3
 import subprocess
 import sys
 import threading
 import urllib.error
 import urllib.request
 import urllib.response
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Iterator
+from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
-from typing import Any
 from uuid import uuid4
 
 import pytest
@@ -30,10 +28,10 @@ import mqlite
 from docs import pages
 from mqlite import testing
 from support import external, patience, postgres
+from support.examples import EXAMPLES, Start, fetched, processes_in, rows_of, until_said
 from support.external import free_port
 from support.patience import PATIENCE_S, eventually
 
-EXAMPLES = Path(__file__).parents[1] / "examples"
 OUTBOX = "refused: nobody orders nothing\nordered book\nordered pen\norders: 2\n"
 TESTED = {
     "embedded.py": "welcome to ada@example.com\nfailed: 'nobody' is not an address\nfor later: 1\n",
@@ -53,31 +51,11 @@ ELSEWHERE = {
     "curl.sh",
 }
 
-Start = Callable[..., "subprocess.Popen[str]"]
-
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    processes: list[subprocess.Popen[str]] = []
-
-    def run(*command: str, **environment: str) -> subprocess.Popen[str]:
-        process = subprocess.Popen(
-            command,
-            env=os.environ | environment,
-            cwd=tmp_path,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            start_new_session=True,
-        )
-        processes.append(process)
-        return process
-
-    yield run
-    for process in processes:
-        with suppress(ProcessLookupError):
-            os.killpg(process.pid, signal.SIGKILL)  # also its own, which hold its output open
-        process.communicate()
+    with processes_in(tmp_path) as run:
+        yield run
 
 
 @pytest.fixture
@@ -147,13 +125,6 @@ def test_the_shop_runs_with_two_web_processes_and_a_worker(start: Start) -> None
     until_said(jobs, "order 1: 150 cents for a pen")
     jobs.send_signal(signal.SIGTERM)
     assert jobs.wait(PATIENCE_S) == 0
-
-
-def rows_of(path, query):
-    """Returns no rows until the service has created its table."""
-    with suppress(sqlite3.OperationalError), closing(sqlite3.connect(path)) as connection:
-        return connection.execute(query).fetchall()
-    return []
 
 
 @pytest.mark.parametrize("through_broker", [False, True])
@@ -373,18 +344,6 @@ def test_the_generated_typescript_client(start: Start, tmp_path: Path) -> None:
         assert mq.stats("scans").total == 0
 
 
-def until_said(process: Any, line: str) -> None:
-    """Handlers that print at the same moment mix their lines, so this looks at all that was said."""
-    process.said = getattr(process, "said", "")
-    give_up = threading.Timer(PATIENCE_S, process.kill)
-    give_up.start()
-    while line not in process.said:
-        more = process.stdout.readline()
-        assert more, f"it never said {line!r}, but {process.said!r}"
-        process.said += more
-    give_up.cancel()
-
-
 def test_the_remote_consumer(mq: mqlite.Embedded, start: Start) -> None:
     orders = [{"id": 1, "cents": 500}, {"id": 2, "cents": 0}, {"id": 3, "cents": 7, "wait": True}]
     mq.send_batch("orders", [json.dumps(order) for order in orders])
@@ -416,6 +375,7 @@ def test_the_remote_consumer_fails_with_a_one_line_error(
 
 
 def test_the_typed_worker(mq: mqlite.Embedded, start: Start, tmp_path: Path) -> None:
+    mq.update_queue("orders", lock_duration="9m")
     mq.send("orders", json={"id": 2})
     mq.close()
     where = {"MQLITE_DB": str(tmp_path / "mq.db"), "PYTHONPATH": str(EXAMPLES.parent)}
@@ -434,16 +394,26 @@ def test_the_typed_worker(mq: mqlite.Embedded, start: Start, tmp_path: Path) -> 
         [letter] = again.peek("orders")
     assert letter.dead_letter_reason == "InvalidPayload"
     assert "`articles`" in letter.dead_letter_description
+    assert lease_of_orders(tmp_path / "mq.db") == 540_000
 
 
-def fetched(url: str, data: bytes | None = None, token: str = "", method: str | None = None) -> Any:
-    headers = {"Authorization": f"Bearer {token}"} if token else {}
-    request = urllib.request.Request(url, data, headers, method=method)
-    with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
-        return json.load(answer)
+def test_the_fastapi_mount_has_no_default_token(start: Start) -> None:
+    command = "-m", "uvicorn", "--app-dir", str(EXAMPLES), "--port=0", "fastapi_mount:app"
+    process = start(sys.executable, *command)
+    until_said(process, "KeyError: 'QUEUE_TOKENS'")
+    assert process.wait(PATIENCE_S) != 0
+
+
+def lease_of_orders(path: Path) -> int:
+    with mqlite.open(path) as mq:
+        return next(
+            each for each in mq.list_queues() if each.name == "orders"
+        ).config.lock_duration_ms
 
 
 def test_the_fastapi_mount(start: Start, tmp_path: Path) -> None:
+    with mqlite.open(tmp_path / "shop.db") as mq:
+        mq.create_queue("orders", lock_duration="9m")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     process = start(
@@ -468,6 +438,7 @@ def test_the_fastapi_mount(start: Start, tmp_path: Path) -> None:
     assert stats["queue"] == "orders"
     process.send_signal(signal.SIGTERM)
     assert process.wait(PATIENCE_S) in (0, -signal.SIGTERM)
+    assert lease_of_orders(tmp_path / "shop.db") == 540_000
 
 
 @pytest.mark.skipif(
@@ -485,7 +456,7 @@ def test_the_curl_example_runs(mq: mqlite.Embedded) -> None:
     assert mq.stats("curl").total == 0
 
 
-def test_the_fastapi_routes() -> None:
+def test_the_fastapi_routes(monkeypatch: pytest.MonkeyPatch) -> None:
     from fastapi.testclient import TestClient
 
     file = EXAMPLES / "fastapi_jobs.py"
@@ -497,6 +468,14 @@ def test_the_fastapi_routes() -> None:
         mq.resume_queue("default")
         assert client.get(f"{job}?wait=20").json() == {"state": "completed", "result": 2}
         assert client.get(f"/jobs/{uuid4()}").status_code == 404
+
+        async def complete_just_too_late(*_, **__):
+            await testing.work_async(example["app"])
+            raise TimeoutError
+
+        monkeypatch.setattr(mqlite.TaskJob, "aresult", complete_just_too_late)
+        job = f"/jobs/{client.post('/jobs?text=a+b+c').json()['id']}"
+        assert client.get(job).json() == {"state": "completed", "result": 3}
     shown, *_ = re.findall(r"^```python\n(.*?)^```$", pages.text("docs/fastapi.md"), re.M | re.S)
     assert shown in file.read_text()
 

@@ -1,6 +1,7 @@
 """The guide to Flask runs as written, with Flask's server and a worker, on either database."""
 
 import re
+import subprocess
 import sys
 
 import pytest
@@ -30,8 +31,25 @@ def check_guide(folder, database, **settings):
         assert [job.state for job in mq.list_jobs()] == ["completed"]
 
 
+SLOW_CLIENT = """
+import io, sqlite3
+from wsgi import app
+
+class Body(io.BytesIO):
+    def readinto(self, buffer):
+        sqlite3.connect("instance/shop.db", timeout=0).execute("BEGIN IMMEDIATE").connection.close()
+        print("another writer got the lock")
+        return super().readinto(buffer)
+
+form = "application/x-www-form-urlencoded"
+print(app.test_client().post("/orders", input_stream=Body(b"card=visa"), content_type=form).status)
+"""
+
+
 def test_on_sqlite(tmp_path):
     check_guide(tmp_path / "site", tmp_path / "site/instance/shop.db")
+    said = subprocess.check_output([sys.executable, "-c", SLOW_CLIENT], cwd=tmp_path / "site")
+    assert said.decode().splitlines()[-2:] == ["another writer got the lock", "202 ACCEPTED"]
 
 
 def test_on_postgres(tmp_path):

@@ -79,3 +79,7 @@ def test_every_block_runs(python, tmp_path):
         "ok: action=replay subscription=review replayed=1 until=now",
     ]
     assert result.startswith("5\n")
+    events = ["-m", "mqlite", "jobs", "events", "order-7", "--app", "orders:app"]
+    assert (
+        sum("charged" in line for line in run([python, *events], folder, python).splitlines()) == 1
+    )

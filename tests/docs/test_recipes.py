@@ -1,0 +1,145 @@
+"""The guides' recipes, next to services that fail or respond at the same moment."""
+
+import asyncio
+import socket
+from collections import defaultdict
+from contextlib import suppress
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+import requests
+
+import mqlite
+from mqlite import testing
+from support import patience, postgres
+
+from . import pages
+
+
+def recipe(page, function, **names):
+    """Returns the task that a page's block declares, with `names` as the reader's own code."""
+    [code] = [each for each in pages.programs(page) if f"def {function}(" in each]
+    names |= {"__name__": "tasks", "mqlite": mqlite}
+    exec(compile(code, page, "exec"), names)
+    return names[function]
+
+
+@pytest.fixture
+def app():
+    app = mqlite.App()
+    with testing.open_app(app):
+        yield app
+
+
+@pytest.fixture
+def site(monkeypatch):
+    """Takes statuses, and makes a server respond with one after the other. 0 is a cut response, and
+    None a refused connection."""
+    statuses, real_get = [], requests.get
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            status = statuses.pop(0)
+            self.send_response_only(status or 200)
+            self.send_header("Content-Length", "3")
+            self.end_headers()
+            self.wfile.write(str(status).encode())
+
+    def get(url, **options):
+        if statuses[0] is None:
+            statuses.pop(0)
+            return real_get(f"http://127.0.0.1:{refusing.getsockname()[1]}", **options)
+        served = patience.start(server.handle_request)
+        try:
+            return real_get(f"http://127.0.0.1:{server.server_port}", **options)
+        finally:
+            served.result()
+
+    monkeypatch.setattr(requests, "get", get)
+    with HTTPServer(("127.0.0.1", 0), Handler) as server, socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        yield statuses.extend
+
+
+@pytest.mark.costly
+def test_fetch_retries_a_refused_connection_an_error_page_and_a_cut_response(app, site):
+    site([None, 500, 0, 200])
+    job = recipe("docs/retries.md", "fetch", app=app).enqueue("https://example.com")
+    assert (job.result(), job.status().attempts) == ("200", 4)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("statuses", [[202, 202, 202, 503, 200], [500, 200]])
+def test_download_export_returns_only_the_export(app, site, statuses):
+    site(statuses)
+    task = recipe("docs/retries.md", "download_export", app=app, requests=requests)
+    assert task.enqueue("https://example.com").result() == "200"
+
+
+def test_a_workflow_passes_on_a_book_of_a_realistic_size(app, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    download = recipe("docs/workflows.md", "download", app=app, read_book=lambda _: "be " * 60_000)
+    count_words = download.__wrapped__.__globals__["count_words"]
+    _, last = app.enqueue_batch(mqlite.chain(download.job("hamlet"), count_words.job()))
+    assert last.result() == 60_000
+
+
+def declare_buy(app, get_quote):
+    """Returns the task, and the quotes that each job has reserved and paid."""
+    taken = defaultdict(list)
+
+    async def take(quote, key):
+        taken[key].append(quote)
+
+    names = {"get_quote": get_quote, "reserve_quote": take, "pay_quote": take}
+    return recipe("docs/steps.md", "buy", app=app, **names), taken
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("database", ["file", "postgres"])
+def test_in_near_ties_the_vendor_that_reserved_is_paid(database, tmp_path):
+    async def get_quote(vendor):
+        await asyncio.sleep(0.01)
+        return vendor
+
+    async def buy_all():
+        running = asyncio.create_task(app.arun())
+        try:
+            jobs = [await buy.aenqueue([*"abcd"]) for _ in range(40)]
+            for job in jobs:
+                await asyncio.to_thread(
+                    patience.eventually, lambda j=job: j.status().state == "blocked"
+                )
+                await job.asignal("approved")
+                await job.aresult(timeout=patience.PATIENCE_S)
+        finally:
+            app.stop()
+            await running
+
+    location = postgres.fresh_schema() if database == "postgres" else tmp_path / "jobs.db"
+    app = mqlite.App(location, concurrency=8)
+    buy, taken = declare_buy(app, get_quote)
+    try:
+        asyncio.run(buy_all())
+    finally:
+        app.close()
+    assert [reserved == paid for reserved, paid in taken.values()] == [True] * 40
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("order", [("down", "up"), ("up", "down")])
+@pytest.mark.parametrize("attempts_without_quotes", [0, 2])
+def test_vendors_that_are_down_do_not_stop_the_purchase(app, order, attempts_without_quotes):
+    async def get_quote(vendor):
+        await asyncio.sleep(0.02 * order.index(vendor))
+        if vendor == "down" or mqlite.current_task().attempt <= attempts_without_quotes:
+            raise OSError("no quotes today")
+        return vendor
+
+    buy, taken = declare_buy(app, get_quote)
+    job = buy.enqueue(["down", "up"])
+    with suppress(TimeoutError):
+        job.result("1h")
+    job.signal("approved")
+    job.result()
+    assert taken == {job.id: ["up", "up"]}
