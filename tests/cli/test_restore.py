@@ -473,6 +473,7 @@ def test_a_checksum_in_the_format_of_bsd_is_accepted(snapshot, cli):
         checksum.write_text(text)
         result = cli("restore", str(snapshot))
         assert (result.code, result.err.endswith(error)) == (bool(error), True)
+        assert ("which holds no SHA-256" in result.err) == (not text)
 
 
 def test_the_refusal_of_an_opened_snapshot_names_that_cause(snapshot, cli, ok):

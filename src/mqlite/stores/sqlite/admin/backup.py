@@ -90,8 +90,9 @@ def verify_snapshot(location: SqliteLocation, *, for_restore: bool = False) -> S
     digest = compute_sha256(path)
     checksum_path = _checksum_path_of(path)
     has_checksum = not for_restore or os.path.lexists(checksum_path)
-    if has_checksum and _read_recorded_sha256(checksum_path) != digest:
-        advice = _MISMATCH_ADVICE if for_restore else ""
+    if has_checksum and (recorded := _read_recorded_sha256(checksum_path)) != digest:
+        advice = "" if recorded else ", which holds no SHA-256"
+        advice += _MISMATCH_ADVICE if for_restore else ""
         raise Unavailable(f"{path} does not match {checksum_path}{advice}", reason="storage")
     check_file(location)
     size_bytes = path.stat().st_size

@@ -88,7 +88,9 @@ def restore_snapshot(
         _require_space(database, snapshot, interrupted)
         create_file(staging / "empty", BytesIO(), database)  # This refuses the wrong user early.
         show_progress(f"checking {target}")
-        old_contents = _prepare_old_file(database, interrupted, now)
+        old_contents = None if interrupted else _examine_old_file(database, now)
+        if old_contents is not None:
+            _checkpoint(database)
         show_progress(f"copying {source}")
         kept: Path | None
         try:
@@ -97,6 +99,8 @@ def restore_snapshot(
                 kept, reason = overwrite(database, snapshot, staging, now), ""
         except CannotOverwriteError as error:
             kept, reason = _replace(database, snapshot, staging, now), str(error)
+    if kept:
+        old_contents = _contents_of_kept_file(kept / database.name, old_contents, now)
     return RestoreResult(database, snapshot, contents, old_contents, kept, earlier, reason)
 
 
@@ -228,16 +232,10 @@ def _require_overwritable(
         raise CannotOverwriteError("the interrupted run could not overwrite it" if had_file else "")
 
 
-def _prepare_old_file(database: Path, interrupted: Path | None, now: int) -> FileContents | None:
-    """Returns what `RestoreResult.old_contents` holds, and checkpoints a healthy file."""
-    if interrupted:
-        kept_file = interrupted / database.name
-        # A log is kept only with a damaged file, which SQLite must leave as it was found.
-        return None if logs_of(kept_file) else _examine_old_file(kept_file, now)
-    contents = _examine_old_file(database, now)
-    if contents is not None:
-        _checkpoint(database)
-    return contents
+def _contents_of_kept_file(file: Path, known: FileContents | None, now: int) -> FileContents | None:
+    """Returns what `RestoreResult.old_contents` holds. `known` may be None for a healthy file: an
+    interrupted run has kept it, or a forgotten program wrote to it while it was being checked."""
+    return None if logs_of(file) else known or _examine_old_file(file, now)
 
 
 def _examine_old_file(database: Path, now: int) -> FileContents | None:
