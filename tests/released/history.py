@@ -16,9 +16,10 @@ COMMITS = {
     "0.6.0": "338cd04d",
     "0.7.0": "10ff6388",
     "0.8.0": "895c9e1d",
+    "0.9.0": "39e11976",
 }
-PREVIOUS = "0.8.0"
-COMPATIBLE = (PREVIOUS, "0.7.0", "0.6.0", "0.5.0")
+PREVIOUS = "0.9.0"
+COMPATIBLE = (PREVIOUS, "0.8.0", "0.7.0", "0.6.0", "0.5.0")
 """The releases that can share a database with this version."""
 
 
