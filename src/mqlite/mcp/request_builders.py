@@ -11,6 +11,7 @@ import base64
 from mqlite.errors import InvalidArgument
 from mqlite.mcp.arguments import ToolArguments
 from mqlite.mcp.shortening import JsonObject
+from mqlite.requests.bulk import refuse_empty_ids
 from mqlite.requests.checks import parse_json, parse_json_or_text
 
 
@@ -76,3 +77,9 @@ def build_purge_request(arguments: ToolArguments) -> JsonObject:
             "max must be 1 or more; to delete every dead letter of the queue, give all: true"
         )
     return {name: value for name, value in arguments.items() if name != "all"}
+
+
+def build_bulk_request(arguments: ToolArguments) -> JsonObject:
+    """Builds the request of the `bulk_step` tool. The broker would read an empty id as no filter."""
+    refuse_empty_ids(arguments["action"], arguments)
+    return dict(arguments)

@@ -23,6 +23,7 @@ from mqlite.mcp.common_arguments import (
 )
 from mqlite.mcp.job_tools import JOB_TOOLS
 from mqlite.mcp.request_builders import (
+    build_bulk_request,
     build_purge_request,
     build_send_request,
     decode_result_argument,
@@ -237,8 +238,8 @@ TOOLS: Final = (
         deadletters.Redrive,
         "Make dead letters of a queue active again, oldest first. Use it after the cause "
         "of their failure is fixed. If the response has complete: false, call again to "
-        "continue. For a failed job prefer retry_job, which also restores its dependents; "
-        "this tool only lists them as still_canceled.",
+        "continue, with the seq_numbers of the rest if messages can fail again. For a failed job "
+        "prefer retry_job, which also restores its dependents; this tool only lists them as still_canceled.",
         required=QUEUE_ARGUMENT,
         optional={
             "max": "At most this many; by default all of them.",
@@ -333,6 +334,7 @@ TOOLS: Final = (
             "cursor": "From the previous response.",
         },
         hints=DESTRUCTIVE_NOT_IDEMPOTENT,
+        build_request=build_bulk_request,
         argument_types={
             "action": one_of(("retry", "cancel", "delete")),
             "states": array_of(one_of(JOB_STATES)),
