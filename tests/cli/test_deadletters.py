@@ -99,10 +99,15 @@ def test_messages_that_die_again_do_not_make_it_endless() -> None:
     assert process_in_chunks("moving", lambda count: MoveResult(count), limit=7) == 7
 
 
-def test_redrive_sends_only_documented_fields_and_the_remaining_count(
-    cli: Run, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("refused", ["newest_first", "seq_numbers"])
+def test_the_go_broker_gets_only_its_fields_and_the_remaining_count(
+    cli: Run, monkeypatch: pytest.MonkeyPatch, refused: str
 ) -> None:
     def behaviour(method: str, body: dict[str, object]) -> stub.Answer:
+        if refused in body:
+            return 400, {"code": "invalid_argument", "message": f'json: unknown field "{refused}"'}
+        if method == "Peek":
+            return 200, {"messages": [{"seq_number": 1, "state": "dead_lettered"}]}
         if method == "Stats":
             return 200, {"queue": "q", "dead_lettered": 5}
         return 200, {"moved": 2, "complete": body["max"] != 5}
@@ -110,6 +115,6 @@ def test_redrive_sends_only_documented_fields_and_the_remaining_count(
     with stub.serving(behaviour) as broker:
         monkeypatch.setenv("MQLITE_ENDPOINT", broker.url)
         assert cli("redrive", "q", "--older-than", "1h").out == "ok: action=redrive moved=4\n"
-    first, second = (request.body for request in broker.requests[1:])
+    first, second = (request.body for request in broker.requests[-2:])
     assert first == {"queue": "q", "max": 5, "older_than_ms": 3_600_000}
     assert second == {"queue": "q", "max": 3, "older_than_ms": 3_600_000}

@@ -21,10 +21,14 @@ from mqlite.cli.parsing.parameter_types import (
     parse_seq_numbers,
 )
 from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
+from mqlite.cli.redrive_pages import redrive_in_pages
 from mqlite.cli.streams import CommandError
-from mqlite.durations import format_rfc3339, parse_duration
-from mqlite.errors import MqliteError, NotFound
+from mqlite.durations import format_rfc3339, parse_duration, to_ms
+from mqlite.errors import MqliteError, NotFound, Unsupported
 from mqlite.queue import MQ
+from mqlite.requests.base import run_requests
+from mqlite.requests.deadletters import Redrive
+from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.quoting import join_first
 from mqlite.types.messages import Failure, MoveResult
 
@@ -72,9 +76,30 @@ def redrive(
         if dry_run:
             fields = {"would_move": redrive_up_to(limit, dry_run=True).count}
         else:
-            # The call explains why chosen messages are not redriven, so make it in any case.
-            limit = max(_effective_limit(mq, queue, limit), 1 if seq_numbers else 0)
-            fields = {"moved": process_in_chunks("redriving", redrive_up_to, limit=limit)}
+            expected = _effective_limit(mq, queue, limit)
+            older_than_ms = to_ms(older_than, "older_than")
+            request = Redrive(
+                queue=queue,
+                target=target,
+                max=limit,
+                older_than_ms=older_than_ms,
+                seq_numbers=seq_numbers,
+            )
+            moved = 0
+            try:
+                with ProgressLine() as progress:
+                    for result in redrive_in_pages(mq, request, MESSAGES_PER_CHUNK):
+                        moved += result.count
+                        still_canceled_ids.update(dict.fromkeys(result.still_canceled))
+                        progress.show(f"redriving {moved:,} of {max(moved, expected):,}")
+            except Unsupported:
+                if moved or seq_numbers:
+                    raise
+                # The Go broker refuses sequence numbers, so its chunks can repeat a message.
+                moved = process_in_chunks("redriving", redrive_up_to, limit=expected)
+            if seq_numbers and not moved:
+                log_hint(run_requests(mq, get_hint("redrive", queue)))
+            fields = {"moved": moved}
     session.out.print_confirmation(
         action="redrive",
         **fields,

@@ -1,0 +1,90 @@
+"""Splits a redrive into requests that name their dead letters by sequence number.
+
+A redriven message keeps its number. If it fails again immediately, it is again among the oldest dead
+letters, and a request for "the next thousand" would move it instead of one that is still waiting.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from mqlite.cli.streams import CommandError
+from mqlite.queue import MQ
+from mqlite.requests.deadletters import Redrive
+from mqlite.requests.receiving import Peek
+from mqlite.types.messages import MoveResult
+
+_Page = dict[int, int]
+"""The time at which each message became a dead letter, by ascending sequence number."""
+
+
+def redrive_in_pages(mq: MQ, request: Redrive, page_size: int) -> Iterator[MoveResult]:
+    """Does what `request` asks, moves no message twice, and yields the result of each call. Raises
+    Unsupported for a broker that refuses sequence numbers."""
+    moved = 0
+    for page in _list_pages(mq, request, page_size):
+        while page:
+            remaining = request.max - moved if request.max else 0
+            result = mq.do(replace(request, max=remaining, seq_numbers=[*page]))
+            moved += result.count
+            yield result
+            if request.max and moved >= request.max:
+                return
+            if result.complete:
+                break
+            rest = _find_unmoved(mq, request.queue, page, result.count)
+            if len(rest) == len(page):
+                raise CommandError(f"the redrive stopped early, after {moved:,} messages")
+            page = rest
+
+
+def _list_pages(mq: MQ, request: Redrive, page_size: int) -> Iterator[_Page]:
+    """Yields the dead letters that the request selects by number, up to the newest at the start."""
+    last = max(_peek(mq, request.queue, count=1, newest_first=True), default=0)
+    chosen = {*(request.seq_numbers or ())}
+    ordered = sorted(chosen)
+    first = 1
+    while True:
+        if chosen:
+            # The chosen numbers can be far apart, so skip to the next one.
+            index = bisect_left(ordered, first)
+            first = ordered[index] if index < len(ordered) else last + 1
+        # Large bodies also end a page, so only an empty one is known to be the last.
+        if first > last or not (page := _peek(mq, request.queue, page_size, from_seq=first)):
+            return
+        yield {seq: at for seq, at in page.items() if seq <= last and (not chosen or seq in chosen)}
+        first = max(page) + 1
+
+
+def _find_unmoved(mq: MQ, queue: str, page: _Page, moved: int) -> _Page:
+    """Returns what is left of a page after a call that stopped early.
+
+    The call worked from the lowest number upwards. It may have passed more than `moved` messages,
+    because it does not count those that another operator has removed. So a message stays only if it
+    has not become a dead letter again.
+    """
+    rest = dict([*page.items()][moved:])
+    current: _Page = {}
+    first = min(rest, default=1)
+    while first <= max(rest, default=0) and (found := _peek(mq, queue, len(rest), from_seq=first)):
+        current |= found
+        first = max(found) + 1
+    return {seq: at for seq, at in rest.items() if current.get(seq) == at}
+
+
+def _peek(
+    mq: MQ, queue: str, count: int, *, from_seq: int = 0, newest_first: bool = False
+) -> _Page:
+    request = Peek(
+        queue=queue,
+        state="dead_lettered",
+        max=count,
+        from_seq=from_seq,
+        newest_first=newest_first,
+        explain=True,
+        body_bytes=1,
+    )
+    return {message.seq_number: message.dead_lettered_at_ms for message in mq.do(request)}
