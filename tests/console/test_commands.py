@@ -83,6 +83,11 @@ STEPS: list[tuple[str, dict[str, Any]]] = [
     ("AdminService/PauseProperty", {"name": "-region", "value": "it's = $HOME"}),
     ("QueueService/CancelJob", {"id": "-a job", "reason": "it's late"}),
     ("AdminService/BulkStep", {"action": "cancel", "task": "--orders", "states": ["active"]}),
+    ("AdminService/BulkStep", {"action": "delete", "job": "old", "states": ["queued", "canceled"]}),
+    (
+        "AdminService/UpdateQueue",
+        {"name": "billing", "config": {"kind": "subscription", "keep_leases": True}},
+    ),
     (
         "QueueService/FindJobs",
         {"queue": "q", "state": "canceled", "workflow": "-a job", "before_seq": 9, "limit": 50},
@@ -95,6 +100,7 @@ def prepare(mq: Embedded) -> None:
     """What the console cannot make."""
     mq.create_queue("q", dead_letter_on_expire=False, keep_leases=True)
     mq.enqueue("q", id="-a job")
+    mq.enqueue("q", id="old")
     mq.pause_property("-tenant", "it's = $HOME")
 
 
@@ -168,7 +174,6 @@ def test_no_command_is_offered_that_would_send_another_message(tab: Tab) -> None
         scheduled(job={"retain_ms": 5}),
         scheduled(clock_change="once"),
         ("AdminService/BulkStep", {"action": "delete", "properties": {"a": "b,c=d"}}),
-        ("AdminService/BulkStep", {"action": "delete", "states": ["failed", "queued"]}),
     ]
     offered = [sent(properties={"a b": " c=d "}), scheduled()]
     large = sent(body=b64encode(b"x" * 140_000).decode())

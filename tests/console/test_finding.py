@@ -28,7 +28,7 @@ def search(tab: Tab, text: str) -> None:
 
 
 def lists(tab: Tab, *ids: str) -> None:
-    expect(tab.page.locator("tbody td:first-child")).to_contain_text([*ids])
+    expect(tab.page.locator("tbody td.choose + td")).to_contain_text([*ids])
     expect(tab.page.locator("tbody tr")).to_have_count(len(ids))
 
 

@@ -9,11 +9,11 @@ import { redraw, refresh } from "./page.js";
 import { copies, notice, notify } from "./parts.js";
 
 const MAX_NAMED = 5;
-const ACTIONS = {
+export const ACTIONS = {
   retry: { verb: "Retry", done: "retried", effect: "will be retried now" },
   cancel: { verb: "Cancel", done: "canceled", effect: "will be canceled, with every job that depends on them" },
   update: { verb: "Prioritize", done: "updated", effect: "will get this priority" },
-  delete: { verb: "Delete", done: "deleted", effect: "will be deleted permanently" },
+  delete: { verb: "Delete", done: "deleted", effect: "will be deleted permanently, and every job that depends on them is canceled" },
 };
 
 /** Returns the actions that apply to jobs or messages in a state, or all actions if no state is given. */
@@ -33,7 +33,7 @@ export const bulkButtons = (actions, filter, noun, suffix = " matching") =>
 /** Repeats a BulkStep request until it is finished or `shouldContinue` returns false, and returns whether it
  * finished. After each response it calls `report` with the totals of changed items, restored workflow steps,
  * and steps that stay canceled. */
-async function run({ method, body }, shouldContinue, report, onStep) {
+export async function run({ method, body }, shouldContinue, report, onStep) {
   let cursor, total = 0, restored = 0;
   const canceled = new Set();
   do {
@@ -47,27 +47,66 @@ async function run({ method, body }, shouldContinue, report, onStep) {
   return !cursor;
 }
 
-/** Counts the matches, shows a confirmation dialog, and runs the action. The user can confirm before the
- * count has finished. */
+/** Returns the sequence number of the newest match, or 0 if a bounded search finds none. */
+async function newestMatch({ queue, group, task, states: [state] = [], jobs_only, workflow, error, properties, ...ofMessages }) {
+  const shared = { queue, state, error, properties };
+  const { jobs, messages } = await call(
+    jobs_only
+      ? request("QueueService/FindJobs", { ...shared, task, workflow, limit: 1 })
+      : request("QueueService/Peek", { ...shared, ...ofMessages, subject: task, failure_group: group, newest_first: true, max: 1, body_bytes: 1 }),
+  );
+  return (jobs ?? messages)[0]?.seq_number ?? 0;
+}
+
+/** Counts the matches, shows a confirmation dialog, and runs the action.
+ *
+ * BulkStep cannot name a list of messages. So if the user has confirmed a number, the dialog counts again, and
+ * asks again if others match now. That second confirmation is for all that match, as is one that comes before
+ * the first count has finished. */
 async function confirm(action, filter, noun) {
   const { verb, done, effect } = ACTIONS[action];
-  const state = { open: true, rerun: [], found: 0, counted: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
+  const state = { open: true, rerun: [], found: 0, newest: 0, counted: false, hasGrown: false, busy: false, changed: 0, problem: "", stopped: 0, restore: action === "retry", outcome: "" };
   const buildRequest = (more) => request("AdminService/BulkStep", { action, ...filter, ...(action === "update" && { priority: state.priority ?? 0 }), ...(state.restore && { restore: true }), ...(state.reason && { reason: state.reason }), ...more });
   const update = (changes) => (Object.assign(state, changes), redraw());
   const fail = (problem) => update({ busy: false, problem: problem.message });
   const noteOmissions = ({ warning, spared = [], already_rerun = [] }) => update({ rerun: [...new Set([...state.rerun, ...already_rerun])], warning: state.warning || warning, spared: (state.spared ?? 0) + spared.length });
-  const preview = (restore, report, onStep) => run(buildRequest({ dry_run: true, restore }), () => state.open && !state.busy, report, onStep);
   // Only a dry run without `restore` lists the canceled steps, and only one with it counts the children of waiting parents.
   const mayMatchParents = action === "retry" && !filter.group && !filter.error && !filter.states?.length;
-  preview(undefined, (found, _, stopped) => update({ found, stopped }), noteOmissions)
-    .then((ended) => (ended && mayMatchParents ? preview(true, (found) => update({ found: Math.max(found, state.found) })) : ended))
-    .then((ended) => update({ counted: ended }), fail);
+
+  /** Returns the number of matches, or null if `shouldContinue` has ended the count. */
+  async function countMatches(shouldContinue, report, onStep) {
+    let found = 0;
+    const pass = (restore, ...callbacks) => run(buildRequest({ dry_run: true, restore }), shouldContinue, ...callbacks);
+    let ended = await pass(undefined, (total, _, stopped) => report({ found: (found = total), stopped }), onStep);
+    if (ended && mayMatchParents) ended = await pass(true, (total) => report({ found: (found = Math.max(found, total)) }));
+    return ended && shouldContinue() ? found : null;
+  }
+  async function countFirst() {
+    state.newest = await newestMatch(filter);
+    update({ counted: (await countMatches(() => state.open && !state.busy, update, noteOmissions)) !== null });
+  }
+  /** Returns whether the action may start. */
+  async function review() {
+    if (!state.counted || state.hasGrown) return true;
+    let latest;
+    const found = await countMatches(() => state.open, (totals) => (latest = { ...latest, ...totals }));
+    if (found === null) return false;
+    // As many may have left as have arrived, which the number does not show.
+    const hasArrivals = found > 0 && (await newestMatch(filter)) > state.newest;
+    if (found <= state.found && !hasArrivals) return state.open;
+    const change = found > state.found ? `${count(found)} match now, not ${count(state.found)}` : `newer ${noun}s match now`;
+    update({ ...latest, busy: false, hasGrown: true, problem: `Nothing was ${done}: ${change}. Confirm again to include all that match by then.` });
+    return false;
+  }
+  countFirst().catch(fail);
 
   const submit = (close) => async (event) => {
     event.preventDefault();
     if (action === "delete" && event.target.elements.typed.value !== "delete") return update({ problem: "Type delete to confirm." });
+    if (state.busy) return;
     update({ busy: true, problem: "", changed: 0 });
     try {
+      if (!(await review())) return;
       let warning;
       const ended = await run(buildRequest(), () => state.open, (changed, ...steps) => update({ changed, outcome: outcomeOfRetry(...steps) }), (step) => (warning = step.warning || warning));
       notify(`${count(state.changed)} ${done}${state.outcome}${ended ? "" : ", then stopped"}`);
@@ -107,7 +146,7 @@ async function confirm(action, filter, noun) {
         "footer",
         state.busy ? h("span.quiet", `${count(state.changed)} so far`) : copies(buildRequest),
         h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Close"),
-        h("button", { class: ["retry", "update"].includes(action) ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.counted ? count(state.found) : "all"}`),
+        h("button", { class: ["retry", "update"].includes(action) ? "primary" : "danger", disabled: state.busy || !state.found }, `${verb} ${state.hasGrown ? "all that match now" : state.counted ? count(state.found) : "all"}`),
       ),
     ),
   );

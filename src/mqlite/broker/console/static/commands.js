@@ -160,6 +160,7 @@ const COMMANDS = {
   Abandon: settled("abandon", ({ delay_ms, snooze, error }) => ({ delay: durationFlag(delay_ms), snooze, error })),
   Reject: settled("reject", (body) => ({ reason: body.dead_letter_reason, detail: body.dead_letter_description })),
   CreateQueue: ({ name, config = {} }) => ["create-queue", [name], settings(config)],
+  UpdateQueue: ({ name, config }) => ["create-queue", [name], settings(config)],
   DeleteQueue: ({ name, generation, discard_messages }) =>
     ["delete-queue", [name], { generation, "discard-messages": discard_messages }],
   PauseQueue: ({ name }) => ["pause", [name]],
@@ -171,8 +172,8 @@ const COMMANDS = {
     ["purge-dlq", [body.queue], Object.values(moved(body)).some(Boolean) ? moved(body) : { all: true }],
   CreateTopic: ({ name, retain_ms }) => ["topics create", [name], { retain: retain_ms === 0 ? "0" : durationFlag(retain_ms) }],
   CancelReplay: ({ queue }) => ["replay", [queue], { cancel: true }],
-  Replay: ({ queue, since_ago_ms, until_ago_ms, dry_run }) =>
-    ["replay", [queue], { since: durationFlag(since_ago_ms) || "0", until: durationFlag(until_ago_ms), "dry-run": dry_run }],
+  Replay: ({ queue, since_ms, since_ago_ms, until_ms, until_ago_ms, dry_run }) =>
+    ["replay", [queue], { since: since_ms >= 0 ? new Date(since_ms).toISOString() : durationFlag(since_ago_ms) || "0", until: moment(until_ms) || durationFlag(until_ago_ms), "dry-run": dry_run }],
   DeleteTopic: ({ name }) => ["topics delete", [name]],
   PauseTopic: ({ name }) => ["topics pause", [name]],
   ResumeTopic: ({ name }) => ["topics resume", [name]],
@@ -181,10 +182,10 @@ const COMMANDS = {
     ["unsubscribe", [topic, name], { "discard-messages": discard_messages }],
   FindJobs: ({ queue, state, workflow, task, error, arguments: text, properties, before_seq, limit, ...others }) =>
     !Object.keys(others).length && ["jobs list", [], { queue, state, workflow, task, error, arguments: text, prop: pairs(properties), before: before_seq, limit }],
-  BulkStep: ({ action, queue, group, task, error, states = [], jobs_only, workflow, message_id, group_id, properties, expr, restore, reason, priority }) => [
+  BulkStep: ({ action, queue, group, task, error, states, jobs_only, job, workflow, message_id, group_id, properties, expr, restore, reason, priority }) => [
     `bulk ${action}`,
     [],
-    { queue, group, task, error, state: states.length > 1 ? IMPOSSIBLE : states[0], "jobs-only": jobs_only, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore, reason, priority },
+    { queue, group, task, error, state: states, "jobs-only": jobs_only, job, workflow, "message-id": message_id, "group-id": group_id, prop: pairs(properties), expr, restore, reason, priority },
   ],
   DrainWorker: ({ id }) => ["workers drain", [id]],
   PauseTask: ({ name }) => ["tasks pause", [name]],

@@ -54,88 +54,97 @@ export async function perform(request, done) {
   refresh();
 }
 
-const STEP = 1000; // messages per request
-
-/** Sends a request, and repeats it until the broker reports that it is complete. A request with a `max` is
- * split into small ones, so that its progress is visible. */
-async function complete({ method, body }, shouldContinue, progress) {
-  const { max, rate_per_sec } = body;
-  let rest = max ?? Infinity, response, moved;
-  const canceled = [];
-  do {
-    const step = max && { max: Math.min(rest, 2 * rate_per_sec || STEP) };
-    response = await call({ method, body: { ...body, ...step } });
-    if (canceled.push(...(response.still_canceled ?? []))) response.still_canceled = [...new Set(canceled)];
-    moved = response.moved ?? response.purged ?? 1;
-    rest -= moved;
-    progress(moved);
-  } while (rest > 0 && shouldContinue() && (response.complete === false || (max && moved)));
-  return response;
-}
-
-/** Runs requests in sequence. If any fails, it throws after trying all of them. Returns the last response,
- * with `moved` or `purged` summed over all. */
-async function finish(requests, shouldContinue, progress) {
-  let sum = 0, failed = 0, response, problem;
-  for (const each of requests) {
+/** Sends `requests` in sequence, removes each from the list once it has succeeded, and adds its response to
+ * `responses`. If any fails, it throws after trying all of them. */
+async function sendAll(requests, responses, send, shouldContinue) {
+  let problem;
+  for (const each of [...requests]) {
     if (!shouldContinue()) break;
     try {
-      response = await complete(each, shouldContinue, (number) => progress((sum += number)));
+      responses.push(await send(each));
+      requests.splice(requests.indexOf(each), 1);
     } catch (refusal) {
       problem = refusal;
-      failed += 1;
     }
   }
-  if (problem && requests.length > 1) problem.message = `${count(failed)} of ${count(requests.length)} failed. ${problem.message}`;
+  const total = requests.length + responses.length;
+  if (problem && total > 1) problem.message = `${count(requests.length)} of ${count(total)} failed. ${problem.message}`;
   if (problem) throw problem;
-  for (const name of ["moved", "purged"]) if (name in response) response[name] = sum;
-  return response;
 }
 
 /**
- * Shows a confirmation dialog, runs the request and reports the result. Resolves to the broker's response, or
- * to undefined if the user canceled. A long action shows its progress and can be stopped between requests.
+ * Shows a confirmation dialog, runs the request and reports the result. Resolves to the broker's last response,
+ * or to undefined if the user canceled. A long action shows its progress and can be stopped between requests.
  *
  * - text: describes what will happen.
  * - type: a name that the user must type to confirm.
- * - request: one request, or a list.
- * - done: the success message, or a function that builds it from the response.
+ * - request: one request, or a list. After an error, the next confirmation sends only those that have failed.
+ * - review(): runs after each confirmation, before the first request. If the dialog is out of date, it returns
+ *   the options that replace these, with a `problem` that says why, and the user must confirm again.
+ * - explain(error): may turn a request's error into such options.
+ * - send(request, {shouldContinue, progress}): sends a request that takes several calls.
+ * - done: the success message, or a function that builds it from the last response and all responses.
  */
-export function act({ title, text, button, danger = false, type, request, done }) {
-  return dialog(title, (self) => {
-    const part = self.part("act");
-    const run = async (event) => {
-      event.preventDefault();
-      const { target } = event;
-      if (type && target.elements.typed.value !== type) {
-        part.problem = `Type ${type} to confirm.`;
-        return redraw();
-      }
-      Object.assign(part, { busy: true, problem: "", progress: 0 });
-      redraw();
-      try {
-        const shouldContinue = () => document.contains(target);
-        const response = await finish([request].flat(), shouldContinue, (number) => ((part.progress = number), redraw()));
-        notify(typeof done === "function" ? done(response) : done);
-        self.close(response);
-      } catch (problem) {
-        Object.assign(part, { busy: false, problem: problem.message });
-        redraw();
-      }
-      refresh();
-    };
+export function act(given) {
+  const options = { ...given };
+  const state = { busy: false, progress: 0, responses: [], unsent: [given.request].flat() };
+  const askAgain = (changes) => {
+    Object.assign(options, changes);
+    if (changes.request) state.unsent = [changes.request].flat();
+  };
+  const progress = (number) => ((state.progress = number), redraw());
+
+  async function confirm(shouldContinue, close) {
+    const { review, send = (request) => call(request), done } = options;
+    const changes = await review?.();
+    if (changes) return askAgain(changes);
+    const { unsent, responses } = state;
+    await sendAll(unsent, responses, (request) => (progress(responses.length), send(request, { shouldContinue, progress })), shouldContinue);
+    if (!responses.length) return; // The user has closed the dialog during the review.
+    const text = typeof done === "function" ? done(responses.at(-1), responses) : done;
+    notify(unsent.length ? `Stopped after ${count(responses.length)} of ${count(responses.length + unsent.length)}` : text);
+    close(responses.at(-1));
+  }
+
+  const submit = (close) => async (event) => {
+    event.preventDefault();
+    const { target } = event;
+    if (options.type && target.elements.typed.value !== options.type) {
+      options.problem = `Type ${options.type} to confirm.`;
+      return redraw();
+    }
+    if (state.busy) return;
+    state.busy = true;
+    options.problem = "";
+    redraw();
+    try {
+      await confirm(() => document.contains(target), close);
+    } catch (problem) {
+      askAgain((await options.explain?.(problem)?.catch(() => null)) ?? { problem: problem.message });
+    }
+    Object.assign(state, { busy: false, progress: 0 });
+    redraw();
+    refresh();
+  };
+
+  return dialog(options.title, ({ close }) => {
+    const { text, type, problem, danger, button } = options;
     return h(
       "form",
-      { onsubmit: run },
+      { onsubmit: submit(close) },
       h("p", text),
       type && h("label.field", h("span", "Type ", h("b", type), " to confirm"), h("input", { name: "typed", autocomplete: "off" })),
-      part.problem && notice("bad", part.problem),
+      problem && notice("bad", problem),
       h(
         "footer",
-        part.busy && part.progress ? h("span.quiet", `${count(part.progress)} so far`) : copies(() => request),
-        h("button", { type: "button", onclick: () => self.close() }, part.busy ? "Stop" : "Cancel"),
-        h("button", { class: danger ? "danger" : "primary", disabled: part.busy }, button),
+        { key: "footer" },
+        state.progress ? h("span.quiet", `${count(state.progress)} so far`) : copies(() => state.unsent),
+        h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Cancel"),
+        h("button", { class: danger ? "danger" : "primary", disabled: state.busy }, button),
       ),
     );
   });
 }
+
+/** Formats how many of the confirmed items an action has reached: "5", or "3 of 5". */
+export const outOf = (number, confirmed) => (number === confirmed ? count(number) : `${count(number)} of ${count(confirmed)}`);

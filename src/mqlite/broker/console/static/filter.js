@@ -4,15 +4,33 @@ import { call, request } from "./api.js";
 import { bodyOf, textOf } from "./body.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form, readJson, debounced } from "./form.js";
+import { form, formError, readJson, debounced } from "./form.js";
 import { redraw } from "./page.js";
 import { badge, withWarning } from "./parts.js";
-import { checkUnused } from "./settings.js";
+import { currentTopic } from "./replay.js";
+import { checkNotDeleted, checkUnused, queueInfo } from "./settings.js";
 
-export const subscribe = (topic, retain_ms) => edit(`Subscribe to ${topic}`, { topic, expr: "", retain_ms });
-export const editFilter = (subscription) => edit(`Filter of ${subscription.name}`, subscription);
+/** Opens the dialog for a new subscription. `topic` is an item of ListTopics. */
+export const subscribe = (topic) =>
+  edit(`Subscribe to ${topic.name}`, { topic: topic.name, expr: "", retain_ms: topic.retain_ms }, (values) => Promise.all([currentTopic(topic), checkUnused(values)]));
 
-function edit(title, { topic, name, expr, retain_ms }) {
+export async function editFilter(subscription) {
+  const queue = await queueInfo(subscription.name);
+  let shown = subscription.expr;
+  // Subscribe would create a deleted subscription again, and replaces whatever filter it finds.
+  return edit(`Filter of ${subscription.name}`, subscription, async (_, edited) => {
+    await checkNotDeleted(queue);
+    const { subscriptions } = await call(request("AdminService/ListSubscriptions"));
+    const found = subscriptions.find(({ topic, name }) => topic === subscription.topic && name === subscription.name);
+    if (!found) throw formError(`${subscription.name} was deleted meanwhile, so nothing was saved.`);
+    const { expr = "" } = found;
+    if (!("expr" in edited) || expr === shown) return;
+    shown = expr;
+    throw formError(`The filter was changed meanwhile, to: ${expr || "(everything)"}. Save again to replace that.`);
+  });
+}
+
+function edit(title, { topic, name, expr, retain_ms }, check) {
   const trial = {};
   let samples = [];
   runTrial(trial, { expr });
@@ -37,9 +55,9 @@ function edit(title, { topic, name, expr, retain_ms }) {
         { name: "properties", label: "Properties", half: true, attributes: { oninput, placeholder: '{"region": "eu"}' } },
         { name: "body", label: "Body", kind: "area", attributes: { oninput, rows: 4 } },
       ],
-      check: name ? undefined : checkUnused,
-      request: (values) =>
-        request("AdminService/Subscribe", { topic, name: name ?? values.name, filter: { expr: values.expr }, since_ago_ms: values.since_ago_ms || undefined }),
+      check,
+      request: (values, edited) =>
+        name && !("expr" in edited) ? null : request("AdminService/Subscribe", { topic, name: name ?? values.name, filter: { expr: values.expr }, since_ago_ms: values.since_ago_ms || undefined }),
       submit: name ? "Save filter" : "Subscribe",
       done(response) {
         close();

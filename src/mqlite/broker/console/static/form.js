@@ -37,11 +37,11 @@ const KINDS = {
 };
 
 /** Parses JSON. On invalid input it throws an error, which the form shows at `field` with `advice` appended. */
-export function readJson(text, field, advice = "") {
+export function readJson(text, field, advice = "", remedy = undefined) {
   try {
     return JSON.parse(text);
   } catch (problem) {
-    throw Object.assign(new Error(`This is not valid JSON: ${problem.message}${advice}`), { field });
+    throw Object.assign(new Error(`This is not valid JSON: ${problem.message}${advice}`), { field, remedy });
   }
 }
 
@@ -73,6 +73,24 @@ function read(element, fields) {
   return values;
 }
 
+/** Returns the values that the user has changed. A textarea turns every line end into a line feed. */
+function editedOf(values, fields) {
+  const initial = ({ kind, value = "" }) => (kind === "check" ? Boolean(value) : kind === "area" ? value.replace(/\r\n?/g, "\n") : value);
+  return Object.fromEntries(fields.filter((field) => values[field.name] !== initial(field)).map(({ name }) => [name, values[name]]));
+}
+
+function remedyButton(remedy) {
+  const apply = ({ target: { form } }) => {
+    for (const [name, value] of Object.entries(remedy.values)) form.elements[name].value = value;
+    form.requestSubmit();
+  };
+  return remedy && h("div", h("button", { type: "button", onclick: apply }, remedy.label));
+}
+
+/** Returns an error for the whole form. Its empty `field` keeps the form from attaching it to a field that its
+ * text mentions. */
+export const formError = (text) => Object.assign(new Error(text), { field: "" });
+
 /** Returns an input handler that calls `then` with the form's raw values once the user stops typing. */
 export const debounced = (part, then) => ({ target }) => {
   clearTimeout(part.timer);
@@ -88,12 +106,15 @@ let forms = 0;
  * - fields: a list of {name, label, kind, value, hint, options, half, more, attributes}; null and false are
  *   skipped. `kind` is text, number, duration (ms), time (epoch ms), check, choice (from `options`) or area.
  *   A `half` field takes half a row, and `more` fields are collapsed at the bottom.
- * - check(values): throws to prevent the request.
- * - request(values): builds the request.
+ * - check(values, edited): throws to prevent the request. `edited` has the values that differ from their
+ *   field's `value`.
+ * - request(values, edited): builds the request, or returns null if there is nothing to save.
  * - submit: the label of the button.
- * - done(response, values): runs on success, and returns the message to show.
+ * - done(response, values): runs on success, and returns the message to show. It may be async.
  * - explain(error): returns a more helpful error.
  * - cancel(): if given, the handler of a Cancel button.
+ *
+ * An error with a `remedy` of {label, values} gets a button that fills in those values and submits again.
  */
 export function form(part, { fields, check, request, submit, done, explain, cancel, danger }) {
   part.id ??= `form${++forms}`;
@@ -102,7 +123,7 @@ export function form(part, { fields, check, request, submit, done, explain, canc
   const blame = (problem) => {
     // The broker's error message names the invalid field.
     const named = shown.find(({ name }) => new RegExp(`(^|[^\\w])${name}([^\\w]|$)`).test(problem.message));
-    part.problem = { text: problem.message, field: problem.field ?? named?.name };
+    part.problem = { text: problem.message, field: problem.field ?? named?.name, remedy: problem.remedy };
     part.busy = false;
     redraw();
     const blamed = document.getElementById(`${part.id}-${part.problem.field}`);
@@ -111,15 +132,17 @@ export function form(part, { fields, check, request, submit, done, explain, canc
   };
   const run = async (event) => {
     event.preventDefault();
+    if (part.busy) return;
     const element = event.target;
     try {
       const values = read(element, shown);
       Object.assign(part, { busy: true, problem: null });
       redraw();
-      await check?.(values);
-      const response = await call(request(values));
+      await check?.(values, editedOf(values, shown));
+      const built = request(values, editedOf(values, shown));
+      const confirmation = await done(built ? await call(built) : {}, values);
       part.busy = false;
-      const confirmation = done(response, values);
+      redraw();
       if (confirmation) notify(confirmation);
       refresh();
     } catch (problem) {
@@ -132,14 +155,14 @@ export function form(part, { fields, check, request, submit, done, explain, canc
     const problem = part.problem?.field === name && part.problem.text;
     const below = (problem || hint) && h("small", { id: `${part.id}-${name}-hint`, class: problem ? "bad" : "" }, problem || hint);
     const classes = [half && "half", kind === "check" && "check"].filter(Boolean).join(" ");
-    return h("div.field", { key: name, class: classes }, h("label", { for: `${part.id}-${name}` }, label), control(field, part), below, field.extra);
+    return h("div.field", { key: name, class: classes }, h("label", { for: `${part.id}-${name}` }, label), control(field, part), below, problem && remedyButton(part.problem.remedy), field.extra);
   };
   const current = () => {
     try {
       const values = read(document.getElementById(part.id), shown);
       part.problem = null;
       redraw();
-      return request(values);
+      return request(values, editedOf(values, shown));
     } catch (problem) {
       return blame(problem);
     }

@@ -165,6 +165,11 @@ addEventListener("redraw", () => {
   fallback = setTimeout(draw, 200);
 });
 addEventListener("hashchange", go);
+// By the second click of a double click, "Pause" may have become "Resume", or a dialog may be asking again. The
+// same goes for a key that is held down. The excluded buttons only change what the page shows.
+const ignore = (event) => (event.preventDefault(), event.stopPropagation());
+addEventListener("click", (event) => event.detail > 1 && event.target.closest("button:not(.copy, .more, th *, .choice *)") && ignore(event), { capture: true });
+addEventListener("keydown", (event) => event.repeat && event.key === "Enter" && !event.target.matches("textarea") && ignore(event), { capture: true });
 // Show the errors of requests that no form or dialog handles.
 addEventListener("unhandledrejection", (event) => {
   if (!(event.reason instanceof RequestError)) return;

@@ -3,14 +3,13 @@
 import { request } from "./api.js";
 import { loadAttempts } from "./attempts.js";
 import { bytesOf } from "./body.js";
-import { act, dialog } from "./dialog.js";
+import { purging, redriving } from "./deadletters.js";
+import { act } from "./dialog.js";
 import { h } from "./dom.js";
-import { form } from "./form.js";
 import { count, counted, time } from "./format.js";
-import { jobLink, outcomeOfRetry } from "./jobs.js";
+import { jobLink } from "./jobs.js";
 import { href } from "./page.js";
-import { badge, notify } from "./parts.js";
-import { filled } from "./send.js";
+import { badge } from "./parts.js";
 
 /** Returns a body, which may be truncated, as one line of text. */
 export const preview = ({ body, sensitive }) => (sensitive ? "(hidden)" : new TextDecoder().decode(bytesOf(body)).replace(/\s+/g, " "));
@@ -76,7 +75,8 @@ export function why(queue, { hold, job_id, failure_count, dead_letter_reason, de
 export function messageActions(queue, messages) {
   const those = (...states) => messages.filter(({ state }) => states.includes(state)).map((message) => message.seq_number);
   const ofJobs = (text) => (messages.some(({ job_id }) => job_id) ? text : "");
-  const onlyFailedJobs = messages.every(({ state, job_id }) => state !== "dead_lettered" || job_id);
+  const deadLetters = messages.filter(({ state }) => state === "dead_lettered");
+  const onlyFailedJobs = deadLetters.every(({ job_id }) => job_id);
   const actionButton = (word, numbers, describe) => {
     const many = messages.length > 1 ? ` ${count(numbers.length)}` : "";
     const subject = numbers.length > 1 ? counted(numbers.length, "message") : `Message ${numbers[0]}`;
@@ -96,80 +96,19 @@ export function messageActions(queue, messages) {
       request: numbers.map((seq_number) => request("AdminService/ForceCancel", { queue, seq_number })),
       done: "Canceled",
     })),
-    actionButton(onlyFailedJobs ? "Retry" : "Redrive", those("dead_lettered"), (seq_numbers, subject) => ({
-      text: `${subject} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
-      request: request("AdminService/Redrive", { queue, seq_numbers }),
-      done: redriven,
-      ...(onlyFailedJobs && {
-        text: `${subject} will be retried, with any failed children. The steps that a failure canceled are restored.`,
-        request: messages.filter(({ state }) => state === "dead_lettered").map(({ job_id }) => request("AdminService/RetryJob", { id: job_id })),
-        done: `${count(seq_numbers.length)} retried`,
-      }),
-    })),
-    actionButton("Purge", those("dead_lettered"), (seq_numbers, subject) => ({
-      text: `${subject} will be deleted permanently.`,
-      danger: true,
-      request: request("AdminService/Purge", { queue, seq_numbers }),
-      done: ({ purged }) => `${count(purged)} purged`,
+    onlyFailedJobs
+      ? actionButton("Retry", those("dead_lettered"), (_, subject) => ({
+          text: `${subject} will be retried, with any failed children. The steps that a failure canceled are restored.`,
+          request: deadLetters.map(({ job_id }) => request("AdminService/RetryJob", { id: job_id })),
+          done: `${count(deadLetters.length)} retried`,
+        }))
+      : actionButton("Redrive", those("dead_lettered"), (_, subject) => ({
+          text: `${subject} will be delivered again.${ofJobs(" Jobs that were canceled by its failure stay canceled; Retry on the job's page restores them.")}`,
+          ...redriving({ queue }, deadLetters),
+        })),
+    actionButton("Purge", those("dead_lettered"), (_, subject) => ({
+      text: `${subject} will be deleted permanently.${ofJobs(" A failed job can then no longer be retried.")}`,
+      ...purging(queue, deadLetters),
     })),
   ];
-}
-
-/** Opens the dialogs to redrive some or all of a queue's dead letters. */
-export async function redrive(queue) {
-  const found = await selectDeadLetters("AdminService/Redrive", queue, "Redrive dead letters", [
-    { name: "target", label: "To", hint: "empty: back to this queue" },
-    { name: "rate_per_sec", label: "Messages a second", kind: "number", value: 0, hint: "0: unlimited" },
-  ]);
-  if (!found) return;
-  const { number, pending } = found;
-  await act({
-    title: "Redrive dead letters",
-    text: `${counted(number, "dead letter")} will be delivered again, from ${pending.body.target ?? queue}.`,
-    button: `Redrive ${count(number)}`,
-    request: pending,
-    done: redriven,
-  });
-}
-
-const redriven = ({ moved, still_canceled = [] }) => `${count(moved)} redriven${outcomeOfRetry(0, still_canceled.length)}`;
-
-/** Opens the dialogs to delete some or all of a queue's dead letters. */
-export async function purge(queue) {
-  const found = await selectDeadLetters("AdminService/Purge", queue, "Purge dead letters", []);
-  if (!found) return;
-  const { number, pending } = found;
-  await act({
-    title: "Purge dead letters",
-    text: `${counted(number, "dead letter")} of ${queue} will be deleted permanently.`,
-    button: `Purge ${count(number)}`,
-    danger: true,
-    type: queue,
-    request: pending,
-    done: ({ purged }) => `${count(purged)} purged`,
-  });
-}
-
-/** Lets the user select dead letters, and counts them with a dry run. Resolves to their number and the real
- * request, or to undefined if there are none or the user cancels. */
-async function selectDeadLetters(method, queue, title, more) {
-  const found = await dialog(title, ({ part, close }) =>
-    form(part("which"), {
-      fields: [
-        { name: "older_than_ms", label: "Older than", kind: "duration", value: 0, half: true, hint: "since it was sent, such as 7d; 0: all" },
-        { name: "max", label: "At most", kind: "number", value: 0, half: true, hint: "the oldest first; 0: all" },
-        ...more.map((field) => ({ ...field, half: true })),
-      ],
-      request: (values) => request(method, { queue, ...filled(values), dry_run: true }),
-      submit: "Continue",
-      done({ moved, purged }, values) {
-        const number = moved ?? purged;
-        // Limit it to the counted number, so that it excludes messages that fail again meanwhile.
-        close({ number, pending: request(method, { queue, ...filled(values), max: number }) });
-      },
-      cancel: () => close(),
-    }),
-  );
-  if (found?.number !== 0) return found;
-  notify("There are none");
 }

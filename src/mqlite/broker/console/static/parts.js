@@ -37,8 +37,14 @@ export function deferredLabel(stats) {
 
 export const badge = (state, text = STATES[state] ?? state) => h(`span.badge.${state}`, text);
 
-/** Renders a dotted name on one line. A long name is clipped at the start, which similar names share. */
-export const clipStart = (name, content = name, tag = "div") => h(`${tag}.clip.start`, { title: name }, h("bdi", content));
+/** Renders a dotted name on one line. A long name is clipped at the start, which similar names share. On a
+ * phone it wraps instead, after a dot or an underscore. `content` is the name, or a link with it. */
+export function clipStart(name, content = name, tag = "div") {
+  const isolated = h("bdi", content);
+  const holder = isolated.firstElementChild ?? isolated;
+  holder.replaceChildren(...holder.textContent.split(/(?<=[._])/).flatMap((part, at) => (at ? [h("wbr"), part] : part)));
+  return h(`${tag}.clip.start`, { title: name }, isolated);
+}
 
 /** Renders a page's title and its action buttons. */
 export const heading = (title, ...actions) =>

@@ -71,7 +71,7 @@ export function charts(page, latest) {
       name: "Throughput",
       at: minute,
       format: (number) => `${brief(number)}/min`,
-      series: [line("sent", "active", rate("enqueued")), line("completed", "good", rate("completed")), { ...line("failed", "bad", rate("failed")), apart: true }],
+      series: [line("sent", "active", rate("enqueued")), line("completed", "good", rate("completed")), { ...line("failed attempts", "bad", rate("failed")), apart: true }],
     }),
     chart(page, {
       ...span,

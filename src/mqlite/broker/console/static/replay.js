@@ -3,8 +3,8 @@
 import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form } from "./form.js";
-import { count, counted, time } from "./format.js";
+import { form, formError } from "./form.js";
+import { count, counted, duration, time } from "./format.js";
 import { redraw, refresh } from "./page.js";
 import { preview } from "./messages.js";
 import { card, copies, notice, notify, withWarning } from "./parts.js";
@@ -12,16 +12,34 @@ import { card, copies, notice, notify, withWarning } from "./parts.js";
 const WAIT_MS = 200;
 export const SHOWN_EVENTS = 20;
 
-export const editRetain = ({ name, retain_ms = 0 }) =>
-  dialog(`History of ${name}`, ({ part, close }) =>
+/** Returns the current state of an item of ListTopics. Throws if the topic was deleted, because the requests
+ * that change a topic would create it again. */
+export async function currentTopic({ name, id }) {
+  const { topics } = await call(request("AdminService/ListTopics"));
+  const found = topics.find((each) => each.name === name && each.id === id);
+  if (!found) throw formError(`${name} was deleted meanwhile, so nothing was changed.`);
+  return found;
+}
+
+export function editRetain(topic) {
+  const { name, retain_ms = 0 } = topic;
+  let shown = retain_ms;
+  return dialog(`History of ${name}`, ({ part, close }) =>
     form(part("form"), {
       fields: [{ name: "retain_ms", label: "Keep messages for", kind: "duration", value: retain_ms, hint: "Lowering it deletes older messages. 0: keep none" }],
-      request: (values) => request("AdminService/CreateTopic", { name, ...values }),
+      async check(_, edited) {
+        const { retain_ms: current = 0 } = await currentTopic(topic);
+        if (!("retain_ms" in edited) || current <= Math.max(shown, edited.retain_ms)) return;
+        shown = current;
+        throw formError(`The topic now keeps messages for ${duration(current)}. Save again to lower that, and delete the older ones.`);
+      },
+      request: (_, edited) => ("retain_ms" in edited ? request("AdminService/CreateTopic", { name, ...edited }) : null),
       submit: "Save",
       done: (response) => (close(), withWarning(response, "Saved")),
       cancel: () => close(),
     }),
   );
+}
 
 /** Renders a page of a history, and the box that searches it. */
 export function history(page, { messages = [], problem }) {
@@ -86,8 +104,17 @@ export async function replay(queue) {
   const fail = (problem) => (Object.assign(state, { problem: problem.message, running: false }), redraw());
   await dialog(`Replay to ${queue}`, ({ part, close }) => {
     const run = async () => {
-      state.running = true;
+      Object.assign(state, { running: true, problem: "" });
       redraw();
+      // More can match by now, if the period is open or the filter has changed. The second confirmation covers
+      // all that match, because on a busy topic the number never stands still.
+      if (!state.hasGrown) {
+        const shown = state.result.count;
+        const { count: matches } = await follow(state, await call(start({ dry_run: true })), (cursor) => start({ dry_run: true, cursor }));
+        if (!state.open) return;
+        state.hasGrown = matches > shown;
+        if (state.hasGrown) throw new Error(`Nothing was replayed: ${count(matches)} match now, not ${count(shown)}. Confirm again to replay all that match by then.`);
+      }
       const next = (cursor) => request("AdminService/ContinueReplay", { queue, cursor });
       const result = await follow(state, await call(start()), next);
       notify(result.cursor ? "The replay continues in the background" : withWarning(result, `${counted(result.count, "message")} replayed`));
@@ -103,8 +130,10 @@ export async function replay(queue) {
         request: ({ since_ago_ms, until_ago_ms }) =>
           request("AdminService/Replay", { queue, since_ago_ms, until_ago_ms: until_ago_ms || undefined, dry_run: true }),
         submit: "Preview",
-        done(first, { since_ago_ms, until_ago_ms }) {
-          state.period = { since_ago_ms, until_ago_ms: until_ago_ms || undefined };
+        done(first) {
+          // Durations would move the period while the user reads the preview. An open end stays open, so that
+          // each FIFO group's newest message is delivered last.
+          state.period = { since_ms: first.since_ms ?? 0, until_ms: first.until_ms ?? undefined };
           follow(state, first, (cursor) => start({ dry_run: true, cursor })).catch(fail);
         },
         cancel: () => close(),

@@ -3,7 +3,7 @@
 import { call, request } from "./api.js";
 import { dialog } from "./dialog.js";
 import { h } from "./dom.js";
-import { form, debounced } from "./form.js";
+import { form, formError, debounced } from "./form.js";
 import { inZone } from "./format.js";
 import { href, redraw } from "./page.js";
 import { contentFields, readContent } from "./send.js";
@@ -16,32 +16,50 @@ const ZONES = Intl.supportedValuesOf("timeZone");
 export const createSchedule = (queue) => edit("New schedule", { queue, cron: "0 * * * *", message: {} });
 export const editSchedule = (schedule) => edit(`Edit ${schedule.name}`, schedule);
 
+/** Returns the current state of a listed schedule. Throws if it was deleted or renamed, because requests find a
+ * schedule by its name, which may be another's by now. */
+export async function currentSchedule({ id, name }) {
+  const { schedules } = await call(request("AdminService/ListSchedules"));
+  const latest = schedules.find((each) => each.id === id && each.name === name);
+  if (!latest) throw formError("This schedule was deleted or renamed meanwhile.");
+  return latest;
+}
+
 function edit(title, present) {
-  const known = { schedule: present }; // the version that a save will replace
+  // `schedule` is the version that a save will replace, and `edited` has the user's changes at the last save.
+  const known = { schedule: present, edited: {} };
   const trial = {};
   runTrial(trial, present);
   const oninput = debounced(trial, (values) => runTrial(trial, values));
+  const fieldsOf = ({ id, name, queue, cron, timezone, message, misfire_policy, misfire_grace_ms, overlap_policy }) => [
+    { name: "name", label: "Name", value: name, half: !id },
+    !id && { name: "queue", label: "Queue or topic", value: queue, half: true },
+    { name: "cron", label: "Cron expression", value: cron, half: true, attributes: { oninput, placeholder: "minute hour day month weekday" }, hint: upcoming(trial) },
+    {
+      name: "timezone",
+      label: "Time zone",
+      value: timezone ?? "UTC",
+      half: true,
+      attributes: { oninput, list: "zones" },
+      extra: h("datalist", { id: "zones" }, ZONES.map((zone) => h("option", { value: zone }))),
+    },
+    ...contentFields(message),
+    { name: "misfire_policy", label: "Missed times", kind: "choice", value: misfire_policy ?? "fire_once", options: MISFIRES, half: true, more: true },
+    { name: "misfire_grace_ms", label: "Grace period", kind: "duration", value: misfire_grace_ms ?? 0, half: true, more: true },
+    { name: "overlap_policy", label: "If the previous run is unfinished", kind: "choice", value: overlap_policy ?? "skip", options: OVERLAPS, more: true },
+  ];
   return dialog(title, ({ part, close }) => {
     const { id, name, queue, version, message, clock_change, job } = known.schedule;
     const limitOptions = Object.fromEntries(Object.entries(known.schedule).filter(([field]) => field.startsWith("limit_")));
+    // After a conflict, the fields that the user has not edited take the other operator's values.
+    const original = fieldsOf(present);
+    const fields = fieldsOf(known.schedule).map((field, at) => (original[at]?.name in known.edited ? original[at] : field));
     return form(part("form"), {
-      fields: [
-        { name: "name", label: "Name", value: present.name, half: !id },
-        !id && { name: "queue", label: "Queue or topic", value: queue, half: true },
-        { name: "cron", label: "Cron expression", value: present.cron, half: true, attributes: { oninput, placeholder: "minute hour day month weekday" }, hint: upcoming(trial) },
-        {
-          name: "timezone",
-          label: "Time zone",
-          value: present.timezone ?? "UTC",
-          half: true,
-          attributes: { oninput, list: "zones" },
-          extra: h("datalist", { id: "zones" }, ZONES.map((zone) => h("option", { value: zone }))),
-        },
-        ...contentFields(present.message),
-        { name: "misfire_policy", label: "Missed times", kind: "choice", value: present.misfire_policy ?? "fire_once", options: MISFIRES, half: true, more: true },
-        { name: "misfire_grace_ms", label: "Grace period", kind: "duration", value: present.misfire_grace_ms ?? 0, half: true, more: true },
-        { name: "overlap_policy", label: "If the previous run is unfinished", kind: "choice", value: present.overlap_policy ?? "skip", options: OVERLAPS, more: true },
-      ],
+      fields,
+      async check(_, edited) {
+        known.edited = edited;
+        if (id) checkUnchanged(known, await currentSchedule(known.schedule));
+      },
       request({ queue: target, name: called, cron, timezone, misfire_policy, misfire_grace_ms, overlap_policy, ...content }) {
         const grace = misfire_policy === "within" ? misfire_grace_ms : 0;
         const schedule = { name: called, cron, timezone, misfire_policy, misfire_grace_ms: grace, overlap_policy, message: readContent(content, message), ...(clock_change && { clock_change }), ...(job && { job, ...limitOptions }) };
@@ -49,7 +67,6 @@ function edit(title, present) {
           ? request("AdminService/UpdateSchedule", { queue, name, version, schedule })
           : request("AdminService/CreateSchedule", { queue: target, schedule });
       },
-      explain: (problem) => (problem.code === "version_conflict" ? conflict(known) : problem),
       submit: id ? "Save" : "Create schedule",
       done(saved) {
         close();
@@ -75,22 +92,16 @@ function upcoming({ response, timezone }) {
   return response.at_ms.map((at) => h("div", inZone(at, timezone)));
 }
 
-/** Handles a concurrent edit: returns an error that lists the changes, and makes the next save replace the
- * new version. */
-async function conflict(known) {
+/** Handles a concurrent edit: throws an error that lists its changes, and makes the next save build on the
+ * `latest` version. The request's `version` catches an edit after this check. */
+function checkUnchanged(known, latest) {
   const before = known.schedule;
-  const { schedules } = await call(request("AdminService/ListSchedules"));
-  const latest = schedules.find(({ id }) => id === before.id);
-  if (!latest) return problemOf("This schedule was deleted meanwhile.");
+  if (latest.version === before.version) return;
   const own = ["version", "updated_at_ms", "next_run_at_ms"];
   const differs = (field) => !own.includes(field) && JSON.stringify(latest[field]) !== JSON.stringify(before[field]);
   const describe = (field) => (field === "message" ? "its message has changed" : `${field} is now ${JSON.stringify(latest[field])}`);
   const changes = Object.keys({ ...before, ...latest }).filter(differs).map(describe);
   known.schedule = latest;
   const what = changes.length ? `: ${changes.join(", ")}` : "";
-  return problemOf(`This schedule has changed since you opened it${what}. Save again to replace that.`);
+  throw formError(`This schedule has changed since you opened it${what}. Save again to apply your changes on top of that.`);
 }
-
-// An error for the whole form. The empty `field` keeps the form from attaching it to a field that its text
-// mentions.
-const problemOf = (text) => Object.assign(new Error(text), { field: "" });

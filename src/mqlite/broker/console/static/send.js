@@ -8,6 +8,7 @@ import { form, readJson } from "./form.js";
 import { notice } from "./parts.js";
 
 const JSON_TYPE = "application/json";
+const AS_TEXT = { label: "Send as text", values: { content_type: "text/plain" } };
 
 const format = ({ target }) => {
   const area = target.form.elements.body;
@@ -34,7 +35,7 @@ export function contentFields(message = { content_type: JSON_TYPE }) {
  * `message`. */
 export function readContent(values, message = {}) {
   const { body, content_type, subject, group_id, priority, properties, correlation_id, reply_to } = values;
-  if (body !== undefined && /\bjson\b/.test(content_type)) readJson(body, "body", ". With another content type it may be any text.");
+  if (body !== undefined && /\bjson\b/.test(content_type)) readJson(body, "body", "", AS_TEXT);
   // A textarea turns every line end into a line feed.
   const untouched = body === undefined || body === textOf(message.body)?.replace(/\r\n?/g, "\n");
   return filled({

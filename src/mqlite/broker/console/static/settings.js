@@ -2,7 +2,7 @@
 
 import { call, RequestError, request } from "./api.js";
 import { act, dialog } from "./dialog.js";
-import { form } from "./form.js";
+import { form, formError } from "./form.js";
 import { count } from "./format.js";
 import { href } from "./page.js";
 import { withWarning } from "./parts.js";
@@ -66,6 +66,11 @@ export async function queueInfo(name) {
   return found;
 }
 
+/** Throws if a queue, given as the result of `queueInfo`, was deleted, even if its name is in use again. */
+export async function checkNotDeleted({ name, generation }) {
+  if ((await find(name))?.generation !== generation) throw formError(`${name} was deleted meanwhile, so nothing was saved.`);
+}
+
 /** Throws if the name is in use. Creating it again would silently replace the existing settings or filter. */
 export async function checkUnused({ name }) {
   if (await find(name)) throw Object.assign(new Error(`${name} exists already.`), { field: "name" });
@@ -76,8 +81,7 @@ export const createQueue = () =>
     form(part("create"), {
       fields: [{ name: "name", label: "Name" }, ...fields(DEFAULTS)],
       check: checkUnused,
-      request: ({ name, ...values }) =>
-        request("AdminService/CreateQueue", { name, config: changes(DEFAULTS, values) }),
+      request: ({ name }, { name: _, ...config }) => request("AdminService/CreateQueue", { name, config }),
       submit: "Create",
       done(response, { name }) {
         close();
@@ -93,9 +97,8 @@ export const editQueue = ({ name, generation, paused, ...config }) =>
   dialog(`Settings of ${name}`, ({ part, close }) =>
     form(part("edit"), {
       fields: fields(config),
-      // Send all settings, including those that this console does not know, because omitted ones would be
-      // reset.
-      request: (values) => request("AdminService/CreateQueue", { name, config: { ...config, ...values } }),
+      check: () => checkNotDeleted({ name, generation }),
+      request: (_, edited) => request("AdminService/UpdateQueue", { name, config: { kind: config.kind, ...edited } }),
       submit: "Save",
       done: (response) => (close(), withWarning(response, "Saved")),
       cancel: () => close(),
@@ -115,6 +118,3 @@ export function pause(names, resume = false) {
     done: (response) => withWarning(response, resume ? "Resumed" : "Paused"),
   });
 }
-
-const changes = (before, after) =>
-  Object.fromEntries(Object.entries(after).filter(([name, value]) => value !== before[name]));

@@ -65,7 +65,7 @@ export const job = {
         job.finished_at_ms && h("button.changes", { type: "button", onclick: () => rerun(page.data) }, "Rerun"),
         job.state === "running" && h("button", { type: "button", onclick: () => showStack(job) }, "Show stack"),
         job.state !== "completed" && job.state !== "canceled" && saved.steps && h("button.changes", { type: "button", onclick: () => signal(job, saved.waiting) }, "Send signal"),
-        !job.finished_at_ms && h("button.changes", { type: "button", onclick: () => cancel(job, workflow) }, "Cancel job"),
+        !job.finished_at_ms && h("button.changes", { type: "button", onclick: () => cancel(job) }, "Cancel job"),
       ),
       h("div.identity", h("div", h("span.quiet", "Job id "), copyable(job.id)), Object.entries(job.properties ?? {}).map((pair) => property(pair, paused))),
       h("p", jobBadge(job), " ", waiting ? waitsFor(waiting, job) : held ? why(job.queue, message) : statusText(job, workflow)),
@@ -172,14 +172,20 @@ function retry({ job: { id, step = 0, reruns }, workflow, rerunSteps }) {
     title: "Retry this job",
     text: [rerunAs({ reruns }), effect],
     button: "Retry",
+    // A retry repeats the work of a rerun, so the user must have seen each one.
+    async review() {
+      const job = await call(request("QueueService/GetJob", { id }));
+      if (!job.reruns || job.reruns.at(-1) === reruns?.at(-1)) return;
+      reruns = job.reruns;
+      return { text: [rerunAs(job), effect], problem: "Nothing was retried, because the job was rerun meanwhile. Confirm again to retry it anyway." };
+    },
     request: request("AdminService/RetryJob", { id }),
     done: ({ restored = [], still_canceled = [] }) => `Retried${outcomeOfRetry(restored.length, still_canceled.length)}`,
   });
 }
 
-function cancel({ id, step = 0 }, workflow) {
-  const followed = workflow.some((each) => each.step > step && !each.finished_at_ms);
-  const hint = `This cannot be undone, unless the job has keep_workflow. A worker that is running it is notified.${followed ? " Every job that depends on it is canceled, too." : ""}`;
+function cancel({ id }) {
+  const hint = "This cannot be undone, unless the job has keep_workflow. A worker that is running it is notified. Every job that depends on it is canceled, too. So are the child jobs that only it waits for.";
   return dialog("Cancel this job", ({ part, close }) =>
     form(part("cancel"), {
       fields: [{ name: "reason", label: "Reason", hint }],

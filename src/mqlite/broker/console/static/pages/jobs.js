@@ -12,6 +12,7 @@ import { searchBox } from "../search.js";
 import { filled } from "../send.js";
 import { differences } from "../siblings.js";
 import { table } from "../table.js";
+import { tickedButtons } from "../ticked.js";
 
 const PAGE = 50;
 const MAX_PROPERTIES = 3;
@@ -68,6 +69,8 @@ export const jobs = {
     const narrowed = Boolean(state) || Object.keys(filter).length > 0;
     const allowsBulk = narrowed && Object.keys(filter).every((name) => BULK_FILTERS.includes(name));
     const tools = allowsBulk && (found?.length || next) && bulkButtons([...actionsFor(state), ...(["running", "completed", "failed", "canceled"].includes(state) ? [] : ["update"])], { ...filter, jobs_only: true, states: state ? [state] : [] }, "job");
+    const chosen = (page.part("chosen").jobs ??= new Set());
+    const ticked = found?.filter(({ id }) => chosen.has(id));
     const nothing =
       narrowed || before
         ? empty("Nothing found", next ? "There are older jobs to search." : "No job matches. Finished jobs are kept for a day, by default.")
@@ -81,7 +84,7 @@ export const jobs = {
         page.query.property && !problem && pauseButton(page),
         tabs("State", state, ["", ...Object.keys(TONES)].map((each) => [each, each || "All", counts && (counts[each] ?? 0), other({ state: each })])),
         warning && notice("warn", warning),
-        problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(page.data, other), tools: tools || undefined, empty: nothing, label: "Jobs" }),
+        problem ? notice("bad", problem) : table(page, { rows: found, key: ({ id }) => id, columns: columns(page.data, other), chosen, tools: ticked.length ? tickedButtons(ticked, chosen) : tools || undefined, empty: nothing, label: "Jobs" }),
         h(
           "div.actions",
           before && h("a.button", { href: other({}) }, "First page"),

@@ -1,6 +1,6 @@
 // The page for a published message, with its status in each subscription.
 
-import { request } from "../api.js";
+import { call, request } from "../api.js";
 import { loadAttempts, timeline } from "../attempts.js";
 import { body, labels } from "../content.js";
 import { act } from "../dialog.js";
@@ -41,12 +41,11 @@ export const published = {
       const why = "No filter matched it, or it has finished and was not retained.";
       return [heading("Message"), card("", empty("No subscription has this message", why, back))];
     }
-    const open = deliveries.filter(isOpen).length;
     return [
       heading(
         "Message",
         h("button.changes", { type: "button", onclick: () => publish(topic, message) }, "Publish again"),
-        open > 0 && h("button.changes", { type: "button", onclick: () => cancelAll(topic, id, open) }, "Cancel message"),
+        deliveries.some(isOpen) && h("button.changes", { type: "button", onclick: () => cancelAll(topic, id, deliveries) }, "Cancel message"),
       ),
       page.data.conflicts > 0 && notice("warn", `A different message was published under its idempotency key, ${count(page.data.conflicts)} times.`),
       card(
@@ -83,15 +82,25 @@ const COLUMNS = [
   { name: "deeds", label: "Change", plain: true, cell: (each) => h("div.actions", messageActions(each.queue, [each])) },
 ];
 
-const cancelAll = (topic, id, open) =>
-  act({
+function cancelAll(topic, id, deliveries) {
+  let shown = deliveries.filter(isOpen);
+  const text = () => `${count(shown.length)} of its deliveries are unfinished and will be canceled, even if they are locked. It is also removed from any history of ${topic}.`;
+  return act({
     title: "Cancel this message",
-    text: `${count(open)} of its deliveries are unfinished and will be canceled, even if they are locked.`,
+    text: text(),
     button: "Cancel message",
     danger: true,
+    // A redrive or a replay can add an unfinished delivery.
+    async review() {
+      const open = (await call(request("QueueService/GetMessage", { topic, message_id: id }))).deliveries.filter(isOpen);
+      if (open.every(({ seq_number }) => shown.some((each) => each.seq_number === seq_number))) return;
+      shown = open;
+      return { text: text(), problem: "Nothing was canceled, because other deliveries are unfinished now. Confirm again to cancel those too." };
+    },
     request: request("AdminService/CancelMessage", { topic, message_id: id }),
     done: "Canceled",
   });
+}
 
 const about = ({ message, published_at_ms, scheduled_at_ms, idempotency_key }, id) =>
   facts({

@@ -2,14 +2,15 @@
 
 import { can, request } from "../api.js";
 import { actionsFor, bulkButtons } from "../bulk.js";
-import { act } from "../dialog.js";
+import { purge, redrive } from "../deadletters.js";
+import { deleteQueue } from "../deleting.js";
 import { h } from "../dom.js";
 import { count, counted, time } from "../format.js";
 import { TONES } from "../jobs.js";
 import { href } from "../page.js";
 import { badge, card, clipStart, copies, countsByState, deferredLabel, empty, heading, notice, STATES, switcher, tabs } from "../parts.js";
 import { charts, ranges, loadHistory } from "../past.js";
-import { deadLetterLink, messageActions, messageBadge, preview, purge, redrive, why } from "../messages.js";
+import { deadLetterLink, messageActions, messageBadge, preview, why } from "../messages.js";
 import { receive } from "../receive.js";
 import { cancelReplay, replay } from "../replay.js";
 import { filled, sendTo } from "../send.js";
@@ -60,7 +61,7 @@ function blocked({ queue, blocked_groups, blocked_messages, first_blocked }) {
   ]);
 }
 
-function actions({ queue, kind, topic, paused, total }) {
+function actions({ queue, kind, topic, paused }) {
   const button = (text, onclick, tone = "") => h("button.changes", { type: "button", key: text, class: tone, onclick }, text);
   return [
     button("Send", () => sendTo(queue), "primary"),
@@ -69,21 +70,12 @@ function actions({ queue, kind, topic, paused, total }) {
     topic && button("Replay", () => replay(queue)),
     kind === "subscription" && button("Cancel replay", () => cancelReplay(queue)),
     button("Settings", async () => editQueue(await queueInfo(queue))),
-    button("Delete", async () => remove(await queueInfo(queue), topic, total)),
+    button("Delete", () => remove(queue, topic)),
   ];
 }
 
-async function remove({ name, generation }, topic, total) {
-  const body = { name, generation, discard_messages: true };
-  const gone = await act({
-    title: topic ? "Unsubscribe" : "Delete queue",
-    text: `${name} will be deleted with its contents: ${counted(total, "message")} at present.`,
-    button: topic ? "Unsubscribe" : "Delete",
-    danger: true,
-    type: name,
-    request: topic ? request("AdminService/Unsubscribe", { topic, ...body }) : request("AdminService/DeleteQueue", body),
-    done: `${name} was deleted`,
-  });
+async function remove(name, topic) {
+  const gone = await deleteQueue(name, topic, { title: topic ? "Unsubscribe" : "Delete queue", done: `${name} was deleted`, alwaysType: true });
   if (gone) location.hash = href("queues");
 }
 

@@ -6,7 +6,7 @@ import { h } from "../dom.js";
 import { duration, inZone, time } from "../format.js";
 import { href, redraw } from "../page.js";
 import { badge, card, empty, facts, heading } from "../parts.js";
-import { createSchedule, editSchedule } from "../schedule.js";
+import { createSchedule, currentSchedule, editSchedule } from "../schedule.js";
 import { table } from "../table.js";
 
 export const schedules = {
@@ -173,7 +173,7 @@ function actions(found) {
     h("button.changes", { type: "button", onclick: () => runNow(queue, name) }, "Run now"),
     h("button.changes", { type: "button", onclick: () => perform(request(method, { queue, name }), done) }, verb),
     h("button.changes", { type: "button", onclick: () => editSchedule(found) }, "Edit"),
-    h("button.changes", { type: "button", onclick: () => remove(queue, name) }, "Delete"),
+    h("button.changes", { type: "button", onclick: () => remove(found) }, "Delete"),
   ];
 }
 
@@ -187,13 +187,15 @@ async function runNow(queue, name) {
   await act({ ...options, text: `It was skipped: ${made.error}. Run it anyway?`, request: run(true), done: describe });
 }
 
-async function remove(queue, name) {
+async function remove(found) {
+  const { queue, name } = found;
   const gone = await act({
     title: `Delete ${name}`,
     text: "The schedule and its past runs are deleted. Messages that it has sent stay.",
     button: "Delete schedule",
     danger: true,
     type: name,
+    review: async () => void (await currentSchedule(found)),
     request: request("AdminService/DeleteSchedule", { queue, name }),
     done: "Deleted",
   });

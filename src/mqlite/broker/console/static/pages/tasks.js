@@ -23,15 +23,18 @@ export const tasks = {
     const { tasks, paused } = page.data;
     const shared = { rows: tasks, key: ({ queue, task }) => `${queue}\n${task}`, sort: "task" };
     if (!tasks.length) return [heading("Tasks"), pausedCards(page.data), card(null, empty("No tasks", "Jobs and messages are counted here by their subject."))];
+    const attempts = card(
+      `Attempts in the last ${chosen(page)}`,
+      table(page, { ...shared, columns: can("manage") ? [...ATTEMPTS, pauseColumn(paused)] : ATTEMPTS, filter: "Find a task", label: "Attempts by task" }),
+      h("small.wide", "Workers report these. Times are the 50th, 95th and 99th percentile."),
+    );
+    const states = card("Jobs by state", table(page, { ...shared, id: "states", columns: STATES, filter: "Find a task's jobs", label: "Jobs by task and state" }), countedAt(tasks[0]));
+    // Without attempts, their table has only zeros. The order then stays, so that no button moves under the pointer.
+    const hasAttempts = (page.part("order").hasAttempts ??= tasks.some(({ succeeded, failed, snoozed }) => succeeded || failed || snoozed));
     return [
       heading("Tasks", switcher("Window", chosen(page), WINDOWS.map((window) => [window, page.href({ window })]))),
       pausedCards(page.data),
-      card(
-        `Attempts in the last ${chosen(page)}`,
-        table(page, { ...shared, columns: can("manage") ? [...ATTEMPTS, pauseColumn(paused)] : ATTEMPTS, filter: "Find a task", label: "Attempts by task" }),
-        h("small.wide", "Times are the 50th, 95th and 99th percentile."),
-      ),
-      card("Jobs by state", table(page, { ...shared, id: "states", columns: STATES, filter: "Find a task's jobs", label: "Jobs by task and state" }), countedAt(tasks[0])),
+      hasAttempts ? [attempts, states] : [states, attempts],
     ];
   },
 };

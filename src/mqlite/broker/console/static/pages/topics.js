@@ -1,7 +1,8 @@
 // The pages for topics, each shown as a diagram of its filters and subscriptions.
 
 import { can, request, session } from "../api.js";
-import { act, dialog, perform } from "../dialog.js";
+import { deleteQueue, deleteTopic } from "../deleting.js";
+import { dialog, perform } from "../dialog.js";
 import { h } from "../dom.js";
 import { editFilter, subscribe } from "../filter.js";
 import { form } from "../form.js";
@@ -10,7 +11,6 @@ import { href, redraw } from "../page.js";
 import { badge, card, empty, figure, heading, spread } from "../parts.js";
 import { publish } from "../publish.js";
 import { editRetain, history, SHOWN_EVENTS } from "../replay.js";
-import { queueInfo } from "../settings.js";
 
 const MAX_SHOWN = 8;
 
@@ -175,47 +175,24 @@ const changes = (subscription, topicPaused) => {
   ];
 };
 
-async function unsubscribe({ topic, name, stats }) {
-  const { generation } = await queueInfo(name);
-  const total = stats?.total ?? 0;
-  await act({
-    title: `Unsubscribe ${name}`,
-    text: total
-      ? `${name} gets nothing more from ${topic}, and the ${count(total)} messages that it holds are deleted.`
-      : `${name} gets nothing more from ${topic}. It holds no messages.`,
-    button: "Unsubscribe",
-    danger: true,
-    type: total ? name : undefined,
-    request: request("AdminService/Unsubscribe", { topic, name, generation, discard_messages: total > 0 }),
-    done: "Unsubscribed",
-  });
-}
+const unsubscribe = ({ topic, name }) => deleteQueue(name, topic, { title: `Unsubscribe ${name}`, done: "Unsubscribed" });
 
-function actions({ name, paused, subscriptions, retain_ms }) {
+function actions(topic) {
+  const { name, paused } = topic;
   const toggle = paused
     ? () => perform(request("AdminService/ResumeTopic", { name }), "Resumed")
     : () => perform(request("AdminService/PauseTopic", { name }), "Paused: its subscriptions deliver nothing");
   return [
     h("button.changes.primary", { type: "button", onclick: () => publish(name) }, "Publish"),
-    h("button.changes", { type: "button", onclick: () => subscribe(name, retain_ms) }, "Subscribe"),
-    h("button.changes", { type: "button", onclick: () => editRetain({ name, retain_ms }) }, "Retain"),
+    h("button.changes", { type: "button", onclick: () => subscribe(topic) }, "Subscribe"),
+    h("button.changes", { type: "button", onclick: () => editRetain(topic) }, "Retain"),
     h("button.changes", { type: "button", onclick: toggle }, paused ? "Resume" : "Pause"),
-    h("button.changes", { type: "button", onclick: () => remove(name, subscriptions) }, "Delete"),
+    h("button.changes", { type: "button", onclick: () => remove(topic) }, "Delete"),
   ];
 }
 
-async function remove(name, subscriptions) {
-  const total = subscriptions.reduce((sum, { stats }) => sum + (stats?.total ?? 0), 0);
-  const gone = await act({
-    title: `Delete ${name}`,
-    text: `The topic, ${counted(subscriptions.length, "subscription")}, ${counted(total, "message")} and its schedules are deleted.`,
-    button: "Delete topic",
-    danger: true,
-    type: name,
-    request: request("AdminService/DeleteTopic", { name }),
-    done: "Deleted",
-  });
-  if (gone) location.hash = href("topics");
+async function remove(topic) {
+  if (await deleteTopic(topic)) location.hash = href("topics");
 }
 
 const create = () =>

@@ -1,0 +1,155 @@
+// Redriving and purging dead letters. Every request names its messages by sequence number. A number of
+// messages would also reach those that fail after the dialog has opened, or that fail again after their redrive.
+
+import { call, request } from "./api.js";
+import { act, dialog, outOf } from "./dialog.js";
+import { form } from "./form.js";
+import { count, counted } from "./format.js";
+import { outcomeOfRetry } from "./jobs.js";
+import { redraw } from "./page.js";
+import { notify } from "./parts.js";
+import { filled } from "./send.js";
+
+const PAGE = 1000;
+
+const numbersOf = (letters) => letters.map(({ seq_number }) => seq_number);
+const bySeq = (one, other) => one.seq_number - other.seq_number;
+const peek = async (queue, more) =>
+  (await call(request("QueueService/Peek", { queue, state: "dead_lettered", explain: true, body_bytes: 1, max: PAGE, ...more }))).messages;
+
+/** Yields pages of the dead letters whose numbers are from `first` to `last`. Large bodies also end a page, so
+ * only an empty one is known to be the last. */
+async function* pagesOf(queue, first, last) {
+  for (let from_seq = first; from_seq <= last; ) {
+    const page = await peek(queue, { from_seq });
+    if (!page.length) return;
+    yield page.filter(({ seq_number }) => seq_number <= last);
+    from_seq = page.at(-1).seq_number + 1;
+  }
+}
+
+/** Returns those of `letters` that are dead letters now, and have not failed again since they were listed. */
+async function unchanged(queue, letters) {
+  if (!letters.length) return [];
+  const times = new Map();
+  for await (const page of pagesOf(queue, letters[0].seq_number, letters.at(-1).seq_number)) {
+    for (const each of page) times.set(each.seq_number, each.dead_lettered_at_ms);
+  }
+  return letters.filter(({ seq_number, dead_lettered_at_ms: at }) => times.has(seq_number) && (!at || times.get(seq_number) === at));
+}
+
+/** Returns the `request` and `send` of an `act` that redrives or purges these dead letters, a page at a time.
+ * Its response is {total, canceled}. After an error, the next `send` continues with the rest. */
+function inPages(method, body, letters) {
+  const waiting = letters.toSorted(bySeq);
+  const size = Math.min(2 * body.rate_per_sec || PAGE, PAGE);
+  const result = { total: 0, canceled: new Set() };
+  let page = [], isPartlyDone = false;
+
+  async function send(_, { shouldContinue, progress }) {
+    while ((page.length || waiting.length) && shouldContinue()) {
+      // A call that stopped early, or lost its response, may have moved more messages than we know of.
+      page = isPartlyDone ? await unchanged(body.queue, page) : waiting.splice(0, size);
+      isPartlyDone = page.length > 0;
+      if (!page.length) continue;
+      const response = await call(request(method, { ...body, seq_numbers: numbersOf(page) }));
+      const handled = response.moved ?? response.purged;
+      progress((result.total += handled));
+      for (const id of response.still_canceled ?? []) result.canceled.add(id);
+      isPartlyDone = response.complete === false;
+      page = isPartlyDone ? page.slice(handled) : [];
+      if (isPartlyDone && !handled) throw new Error(`The broker stopped after ${count(result.total)}. Confirm again to continue.`);
+      isPartlyDone &&= page.length > 0;
+    }
+    return result;
+  }
+  return { request: request(method, { ...body, seq_numbers: numbersOf(waiting) }), send };
+}
+
+/** Returns the options of an `act` that redrives these dead letters. `body` has further fields of Redrive. */
+export const redriving = (body, letters) => ({
+  ...inPages("AdminService/Redrive", body, letters),
+  done: ({ total, canceled }) => `${outOf(total, letters.length)} redriven${outcomeOfRetry(0, canceled.size)}`,
+});
+
+/** Returns the options of an `act` that purges these dead letters. */
+export const purging = (queue, letters) => ({
+  ...inPages("AdminService/Purge", { queue }, letters),
+  danger: true,
+  done: ({ total }) => `${outOf(total, letters.length)} purged`,
+});
+
+/** Opens the dialogs to redrive some or all of a queue's dead letters. */
+export async function redrive(queue) {
+  const found = await select("AdminService/Redrive", queue, "Redrive dead letters", [
+    { name: "target", label: "To", hint: "empty: back to this queue" },
+    { name: "rate_per_sec", label: "Messages a second", kind: "number", value: 0, hint: "0: unlimited" },
+  ]);
+  if (!found) return;
+  const { letters, values: { target, rate_per_sec } } = found;
+  await act({
+    title: "Redrive dead letters",
+    text: `${counted(letters.length, "dead letter")} will be delivered again, from ${target || queue}.`,
+    button: `Redrive ${count(letters.length)}`,
+    ...redriving(filled({ queue, target, rate_per_sec }), letters),
+  });
+}
+
+/** Opens the dialogs to delete some or all of a queue's dead letters. */
+export async function purge(queue) {
+  const found = await select("AdminService/Purge", queue, "Purge dead letters", []);
+  if (!found) return;
+  const { letters } = found;
+  const jobs = letters.filter(({ job_id }) => job_id).length;
+  await act({
+    title: "Purge dead letters",
+    text: `${counted(letters.length, "dead letter")} of ${queue} will be deleted permanently.${jobs ? ` ${counted(jobs, "failed job")} can then no longer be retried.` : ""}`,
+    button: `Purge ${count(letters.length)}`,
+    type: queue,
+    ...purging(queue, letters),
+  });
+}
+
+/** Lets the user select dead letters. Resolves to {letters, values}, or to undefined if there are none or the
+ * user cancels. */
+async function select(method, queue, title, more) {
+  const state = { open: true, listed: 0 };
+  const found = await dialog(title, ({ part, close }) =>
+    form(part("which"), {
+      fields: [
+        { name: "older_than_ms", label: "Older than", kind: "duration", value: 0, half: true, hint: "since it was sent, such as 7d; 0: all" },
+        { name: "max", label: "At most", kind: "number", value: 0, half: true, hint: "the oldest first; 0: all" },
+        ...more.map((field) => ({ ...field, half: true })),
+      ],
+      // The dry run checks the fields, and says when the list is complete.
+      request: (values) => request(method, { queue, ...filled(values), dry_run: true }),
+      submit: part("which").busy && state.listed ? `Counting: ${count(state.listed)}` : "Continue",
+      done: async ({ moved, purged }, values) => close({ letters: await list(queue, values.older_than_ms, moved ?? purged, state), values }),
+      cancel: () => close(),
+    }),
+  );
+  state.open = false;
+  if (found?.letters.length !== 0) return found;
+  notify("There are none");
+}
+
+/** Returns the first `wanted` dead letters that are old enough, with only the fields that an action needs. */
+async function list(queue, older_than_ms, wanted, state) {
+  const letters = [];
+  const [newest] = wanted ? await peek(queue, { newest_first: true, max: 1 }) : [];
+  for await (const page of pagesOf(queue, 1, newest?.seq_number ?? 0)) {
+    for (const { seq_number, job_id, dead_lettered_at_ms } of older_than_ms ? await oldEnough(queue, older_than_ms, page) : page) {
+      letters.push({ seq_number, job_id, dead_lettered_at_ms });
+    }
+    state.listed = letters.length;
+    redraw();
+    if (letters.length >= wanted || !state.open) break;
+  }
+  return letters.slice(0, wanted);
+}
+
+/** The browser's clock may be wrong, so the broker counts how many of a page are old enough. */
+async function oldEnough(queue, older_than_ms, page) {
+  const { purged } = await call(request("AdminService/Purge", { queue, older_than_ms, seq_numbers: numbersOf(page), dry_run: true }));
+  return page.toSorted((one, other) => one.enqueued_at_ms - other.enqueued_at_ms).slice(0, purged).sort(bySeq);
+}

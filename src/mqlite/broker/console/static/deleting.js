@@ -1,0 +1,88 @@
+// Deleting a queue, a subscription or a topic. Each dialog shows what goes with it, and asks again if that has
+// grown by the time of the confirmation.
+
+import { call, request } from "./api.js";
+import { act } from "./dialog.js";
+import { counted } from "./format.js";
+import { currentTopic } from "./replay.js";
+import { queueInfo } from "./settings.js";
+
+const list = (items) => new Intl.ListFormat("en-GB").format(items.filter(Boolean));
+
+/**
+ * Runs such a dialog, and resolves to a truthy value if the deletion was done.
+ *
+ * - survey(): returns what would be deleted now, as {messages, ...}. `messages` is a number, and the other
+ *   fields are lists of names or ids.
+ * - describe(contents): returns the options of `act` that depend on a survey, or on an `anyMessages` in it.
+ */
+async function confirmDeletion(options, survey, describe) {
+  let shown = await survey();
+  // On a busy queue the number never stands still, so the second confirmation covers any number.
+  const askAgain = (found, anyMessages) => {
+    shown = { ...found, anyMessages };
+    const problem = anyMessages
+      ? `Nothing was deleted, because messages have arrived: it holds ${counted(found.messages, "message")} now. Confirm again to delete all that it holds by then.`
+      : "Nothing was deleted, because there is more to delete now. Check it, and confirm again.";
+    return { ...describe(shown), problem };
+  };
+  return act({
+    ...options,
+    ...describe(shown),
+    danger: true,
+    async review() {
+      const found = await survey();
+      const hasMoreMessages = !shown.anyMessages && found.messages > shown.messages;
+      const hasOtherAdditions = Object.entries(found).some(([name, items]) => Array.isArray(items) && items.some((item) => !shown[name].includes(item)));
+      if (hasMoreMessages || hasOtherAdditions) return askAgain(found, shown.anyMessages || hasMoreMessages);
+    },
+    // The broker itself refuses if a message has arrived in an empty queue after the review.
+    explain: async ({ code }) => (code === "queue_not_empty" ? askAgain(await survey(), true) : null),
+  });
+}
+
+async function schedulesOf(...targets) {
+  const { schedules } = await call(request("AdminService/ListSchedules"));
+  return schedules.filter(({ queue }) => targets.includes(queue)).map(({ id }) => id);
+}
+
+const JOBS = " Jobs among the messages are canceled, with every job that depends on them.";
+
+/** Deletes a queue, or the subscription of `topic` that has this name. An empty one needs its name typed only
+ * if `alwaysType` is set. */
+export async function deleteQueue(name, topic, { title, done, alwaysType }) {
+  const { generation } = await queueInfo(name);
+  async function survey() {
+    const [{ total: messages }, schedules] = await Promise.all([call(request("QueueService/Stats", { queue: name })), schedulesOf(name)]);
+    return { messages, schedules };
+  }
+  function describe({ messages, schedules, anyMessages }) {
+    const discard_messages = Boolean(messages || anyMessages);
+    const contents = list([counted(messages, "message"), schedules.length && counted(schedules.length, "schedule"), "the records of its finished messages"]);
+    const body = { name, generation, discard_messages };
+    return {
+      text: `${topic ? `${name} gets nothing more from ${topic}. It` : name} will be deleted with ${contents}.${discard_messages ? JOBS : ""}`,
+      type: alwaysType || discard_messages ? name : undefined,
+      request: topic ? request("AdminService/Unsubscribe", { topic, ...body }) : request("AdminService/DeleteQueue", body),
+    };
+  }
+  return confirmDeletion({ title, button: topic ? "Unsubscribe" : "Delete", done }, survey, describe);
+}
+
+/** Deletes an item of ListTopics. */
+export function deleteTopic(topic) {
+  const { name } = topic;
+  async function survey() {
+    const [{ retain_ms }, { queues }] = await Promise.all([currentTopic(topic), call(request("AdminService/ListStats"))]);
+    const own = queues.filter((each) => each.topic === name);
+    const subscriptions = own.map(({ queue }) => queue);
+    const messages = own.reduce((sum, { total }) => sum + total, 0);
+    return { messages, subscriptions, histories: retain_ms ? [name] : [], schedules: await schedulesOf(name, ...subscriptions) };
+  }
+  function describe({ messages, subscriptions, histories, schedules }) {
+    const contents = list([counted(subscriptions.length, "subscription"), counted(messages, "message"), histories.length && "its history", schedules.length && counted(schedules.length, "schedule")]);
+    return { text: `${name} will be deleted with ${contents}.${messages ? JOBS : ""}` };
+  }
+  const options = { title: `Delete ${name}`, button: "Delete topic", type: name, request: request("AdminService/DeleteTopic", { name }), done: "Deleted" };
+  return confirmDeletion(options, survey, describe);
+}
