@@ -83,9 +83,10 @@ def test_a_contact_is_fetched_after_odd_refusals_and_an_error_page(limits, caplo
         return response
 
     waits = [{}, {"Retry-After": "Fri, 31 Dec 2027 23:59:59 GMT"}, {"Retry-After": "0"}]
+    waits.append({"Retry-After": "1799033000"})
     refusals = [response(429, headers) for headers in waits]
     limits.http.get.side_effect = [*refusals, response(500, {}), response(200, {})]
-    assert limits.fetch_contact.enqueue("/1").result() == "200"
+    assert limits.fetch_contact.enqueue("/1").result("1h") == "200"
     assert caplog.text.count("handler failed") == 1
 
 
@@ -111,6 +112,7 @@ from {tasks} import task
 def document():
     task = mqlite.current_task()
     task.emit("parsed")
+    task.emit(dict(step=2))
     task.step("speak", task.emit, dict(text="Hello"))
 
 {view}
@@ -145,18 +147,18 @@ def test_djangos_stream_names_each_events_run_and_resumes(start, tmp_path):
             return response.read().decode().split("\n\n")
 
     events = read({})
-    assert [json.loads(event.partition("data: ")[2]) for event in events[:2]] == [
+    assert [json.loads(event.partition("data: ")[2]) for event in events[:3]] == [
         {"value": "parsed", "job_id": id, "step": "", "run": 1},
+        {"job_id": id, "step": 2, "run": 1},
         {"text": "Hello", "job_id": id, "step": "speak", "run": 1},
     ]
-    assert events[2:] == ["event: end\ndata: completed", ""]
+    assert events[3:] == ["event: end\ndata: completed", ""]
     assert read({"Last-Event-ID": events[0].split()[1]}) == events[1:]
 
 
 ROOMS = """
-import asyncio, mqlite
-from contextlib import suppress
-from fastapi import FastAPI, WebSocket, WebSocketDisconnect
+import mqlite
+from fastapi import FastAPI
 
 app, api = mqlite.App("rooms.db"), FastAPI()
 """
@@ -179,6 +181,7 @@ def test_a_room_loses_neither_a_members_first_messages_nor_its_last(start, tmp_p
         with connect(there, proxy=None, max_queue=None) as visitor:
             for text in texts:
                 visitor.send(text)
+            visitor.send(b"binary")
         assert received(listener, len(texts)) == texts
     for server, _ in servers:
         server.terminate()
@@ -242,12 +245,11 @@ def first_commands(file):
 
 @pytest.fixture
 def shell(start, tmp_path):
-    """Types commands in a clone, on free ports. Like a person, it waits for a server before curl."""
+    """Types commands in a clone, on free ports."""
 
     def type_in(commands):
         script = "\n".join(commands).replace("mock_api", f"mock_api {api_port}")
         script = script.replace(":8000", f":{port}")
-        script = script.replace("curl ", "curl -fs --retry 60 --retry-delay 1 --retry-all-errors ")
         path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
         settings = {"UVICORN_PORT": str(port), "TRANSLATOR_API": f"http://127.0.0.1:{api_port}"}
         assert start("sh", "-ec", script, PATH=path, **settings).wait(PATIENCE_S) == 0

@@ -196,7 +196,7 @@ with transaction.atomic():
 print(next(loop).value, next(loop).kind)
 
 async def read():
-    async with mqlite.App("shop.db").amq as amq:
+    async with mqlite.App(lambda: default_task_backend.open()).amq as amq:
         await sync_to_async(announce)(8)
         items = amq.follow("prices", after=position)
         return (await anext(items)).value, (await anext(items)).value

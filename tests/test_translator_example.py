@@ -162,3 +162,21 @@ def test_an_upload_outlasts_a_pause_of_days_and_is_then_removed(site, tmp_path, 
     assert site.outcome(document) == ["ONE"]
     site.work(2, "1h")
     assert list((tmp_path / "uploads").iterdir()) == []
+
+
+def test_a_failed_document_keeps_its_upload_for_a_retry(site, api, tmp_path):
+    api.responses += [b"HTTP/1.1 503 Down\r\n\r\n"] * 10
+    document = site.post("/acme/documents", ["one"])
+    site.work(20, "1d")
+    assert site.client.get(document).json()["state"] == "failed"
+    site.app.mq.retry_job(document.rpartition("/")[2])
+    assert site.outcome(document) == ["ONE"]
+    site.work(2, "1h")
+    assert list((tmp_path / "uploads").iterdir()) == []
+
+
+def test_a_timestamp_in_retry_after_delays_a_page_by_hours(site, api):
+    api.responses.append(REFUSED + b"Retry-After: 1799033000\r\n\r\n")
+    document = site.post("/acme/documents", ["one"])
+    site.work(3, "1h")
+    assert site.outcome(document) == ["ONE"]

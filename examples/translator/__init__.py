@@ -5,7 +5,7 @@ In the root of a clone:
 python -m examples.translator.mock_api &
 uvicorn examples.translator.web:api &
 mqlite worker examples.translator.jobs:app &
-curl --json '["one", "two"]' localhost:8000/acme/documents
+curl --retry 6 --retry-connrefused --json '["one", "two"]' localhost:8000/acme/documents
 curl localhost:8000/acme/documents/ID
 curl -N localhost:8000/acme/documents/ID/events    # or open .../ID/view in a browser
 curl -X POST localhost:8000/acme/documents/ID/cancel

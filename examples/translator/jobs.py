@@ -5,7 +5,7 @@ In the root of a clone:
 python -m examples.translator.mock_api &
 uvicorn examples.translator.web:api &
 mqlite worker examples.translator.jobs:app &
-curl --json '["one", "two"]' localhost:8000/acme/documents
+curl --retry 6 --retry-connrefused --json '["one", "two"]' localhost:8000/acme/documents
 """
 
 import codecs
@@ -81,7 +81,7 @@ def back_off(document_id: str, seconds: int) -> mqlite.Snooze | mqlite.Reject:
         return reject(document_id, "the API keeps refusing a page")
     if refusals <= 2:
         task.pause_limit(seconds)
-    return mqlite.Snooze(max(seconds, 2**refusals))
+    return mqlite.Snooze(min(max(seconds, 2**refusals), 7200))  # The header may be a timestamp.
 
 
 def reject(document_id: str, reason: str) -> mqlite.Reject:
@@ -108,8 +108,8 @@ def document(tenant: str, upload_id: str) -> None:
 @app.task(priority=1)
 def remove_upload(upload_id: str) -> None:
     documents = app.mq.list_jobs(task=document, properties={"upload": upload_id})  # with reruns
-    if not all(job.finished for job in documents):
-        raise mqlite.Snooze("1h")  # A pause or a backlog can outlast the delay.
+    if any(job.state not in ("completed", "canceled") for job in documents):
+        raise mqlite.Snooze("1h")  # It may be paused, or wait for a retry.
     (UPLOADS / upload_id).unlink(missing_ok=True)
 
 

@@ -1,4 +1,7 @@
-"""Stands in for a translation API. It is slow, rejects empty pages, and limits calls and tokens."""
+"""Stands in for a translation API. It is slow, rejects empty pages, and limits calls and tokens.
+
+python -m examples.translator.mock_api
+"""
 
 import random
 import sys

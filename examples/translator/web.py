@@ -1,5 +1,8 @@
 """The routes. A real service takes the tenant from the user's credentials, not from the path, and
-lets only its operators pause a tenant."""
+lets only its operators pause a tenant. In the root of a clone:
+
+uvicorn examples.translator.web:api
+"""
 
 import json
 from collections.abc import AsyncIterator
