@@ -286,7 +286,9 @@ def test_a_web_service_through_an_outage_and_a_rolling_deploy(start, tmp_path):
         eventually(lambda: expected <= {*handled()})
 
     with mqlite.open(tmp_path / "broker.db") as mq, mqlite.open(tmp_path / "shop.db") as shop:
-        python("mqlite", "worker", "orders.relay", "--db", "shop.db")
+        # On a busy machine, the relay logs more than fits into a pipe that the test does not read.
+        with (tmp_path / "relay.log").open("w") as log:
+            python("mqlite", "worker", "orders.relay", "--db", "shop.db", log=log)
         eventually(shop.list_subscriptions)
         with mq.serving(address, tokens=[token]):
             old, _ = serve("old")

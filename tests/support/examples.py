@@ -26,12 +26,12 @@ def processes_in(folder: Path) -> Iterator[Start]:
     """Yields a function that starts a command. The end of the block kills what still runs."""
     processes: list[subprocess.Popen[str]] = []
 
-    def run(*command: str, **environment: str) -> subprocess.Popen[str]:
+    def run(*command: str, log: Any = subprocess.PIPE, **environment: str) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             command,
             env=os.environ | environment,
             cwd=folder,
-            stdout=subprocess.PIPE,
+            stdout=log,
             stderr=subprocess.STDOUT,
             text=True,
             start_new_session=True,
