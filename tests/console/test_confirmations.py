@@ -12,7 +12,11 @@ import msgspec
 import pytest
 from playwright.sync_api import expect
 
+import mqlite
 from console.conftest import ADMINISTRATOR
+from console.tab import Tab
+from mqlite import testing
+from support import patience
 from support.redrives import fail_all
 
 GONE = None
@@ -119,6 +123,12 @@ def fail_slow(mq, slow):
 
 def fail_another_job(mq, _):
     mq.enqueue("work", "f3", id="f3", subject="mail", priority=9)
+    mq.receive("work")[0].reject("still broken")
+
+
+def reuse_f1(mq, _):
+    mq.delete_matching(job="f1")
+    mq.enqueue("work", "other", id="f1", priority=9)
     mq.receive("work")[0].reject("still broken")
 
 
@@ -252,6 +262,12 @@ CASES = {
     "delete ticked jobs, one was retried": Case(
         "#/jobs", [*tick("f1", "f2", "q2"), "Delete 3 jobs"], lambda mq, _: mq.retry_job("f1"),
         {"job f2": GONE, "job q2": GONE},
+    ),
+    "delete ticked jobs, one is another job by now": Case(
+        "#/jobs", [*tick("f1", "f2"), "Delete 2 jobs"], reuse_f1, {"job f2": GONE}
+    ),
+    "delete ticked jobs, one was canceled": Case(
+        "#/jobs", [*tick("q1", "q2"), "Delete 2 jobs"], lambda mq, _: mq.cancel_job("q1"), {"job q2": GONE}
     ),
     "delete a ticked chain": Case(
         "#/jobs", [*tick("q1", "next"), "Delete 2 jobs"], enqueue("q3"),
@@ -430,3 +446,41 @@ def test_an_action_touches_only_what_its_dialog_showed(guarded, mq, case):
     if not case.refuses:
         expect(dialog).to_have_count(0)
     assert changes(before, snapshot(mq)) == case.touched
+
+
+def test_a_child_that_is_ticked_with_its_parent_is_retried_once(chromium):
+    app, runs = mqlite.App(retries=0), Counter()
+
+    @app.task
+    def child(number: int) -> None:
+        runs[number] += 1
+        raise OSError
+
+    @app.task
+    def parent() -> None:
+        mqlite.current_task().gather("children", [child.job(1), child.job(2)])
+
+    def run_all():
+        testing.later(app, "1s")
+        # Playwright's event loop runs in this thread.
+        patience.start(lambda: testing.work(app)).result(patience.PATIENCE_S)
+
+    def respond_after_work(route):
+        response = route.fetch()
+        run_all()
+        route.fulfill(response=response)
+
+    with (
+        testing.open_app(app),
+        app.mq.serving(tokens="off") as url,
+        Tab.opened(chromium, url) as tab,
+    ):
+        parent.enqueue()
+        run_all()
+        tab.page.route("**/*AdminService/BulkStep", respond_after_work)
+        tab.go("#/jobs?state=failed")
+        tab.page.get_by_label("Choose all").check()
+        tab.click("Retry 3 jobs")
+        tab.answer("Retry 3 jobs")
+        tab.see("3 retried")
+    assert runs == {1: 2, 2: 2}

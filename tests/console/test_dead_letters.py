@@ -1,7 +1,6 @@
 """A redrive moves each dead letter once, and a purge keeps to the messages that it counted."""
 
 import pytest
-from playwright.sync_api import expect
 
 import mqlite
 from mqlite.clock import ManualClock
@@ -67,7 +66,7 @@ def test_a_second_confirmation_continues_after_a_lost_response(tab, site):
     tab.answer("Redrive 25")
     tab.see("cannot be reached")
     tab.answer("Redrive 25")
-    expect(tab.page.get_by_role("dialog")).to_have_count(0)
+    tab.see("15 of 25 redriven, and up to 10 more by a call whose response was lost")
     assert site.delivered == [*range(1, 26)]
 
 

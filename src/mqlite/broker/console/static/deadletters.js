@@ -11,6 +11,7 @@ import { notify } from "./parts.js";
 import { filled } from "./send.js";
 
 const PAGE = 1000;
+const NUMBERS_PER_COMMAND = 5000;
 
 const numbersOf = (letters) => letters.map(({ seq_number }) => seq_number);
 const bySeq = (one, other) => one.seq_number - other.seq_number;
@@ -38,46 +39,54 @@ async function unchanged(queue, letters) {
   return letters.filter(({ seq_number, dead_lettered_at_ms: at }) => times.has(seq_number) && (!at || times.get(seq_number) === at));
 }
 
-/** Returns the `request` and `send` of an `act` that redrives or purges these dead letters, a page at a time.
- * Its response is {total, canceled}. After an error, the next `send` continues with the rest. */
-function inPages(method, body, letters) {
+/** Returns the options of an `act` that redrives or purges these dead letters, a page at a time. After an error,
+ * the next confirmation continues with the rest. `done` is the past participle for the result. */
+function inPages(method, body, letters, done) {
   const waiting = letters.toSorted(bySeq);
   const size = Math.min(2 * body.rate_per_sec || PAGE, PAGE);
-  const result = { total: 0, canceled: new Set() };
-  let page = [], isPartlyDone = false;
+  const requestFor = (some) => request(method, { ...body, seq_numbers: numbersOf(some) });
+  const canceled = new Set();
+  let total = 0, uncertain = 0, page = [], isResponseLost = false;
 
-  async function send(_, { shouldContinue, progress }) {
-    while ((page.length || waiting.length) && shouldContinue()) {
-      // A call that stopped early, or lost its response, may have moved more messages than we know of.
-      page = isPartlyDone ? await unchanged(body.queue, page) : waiting.splice(0, size);
-      isPartlyDone = page.length > 0;
-      if (!page.length) continue;
-      const response = await call(request(method, { ...body, seq_numbers: numbersOf(page) }));
-      const handled = response.moved ?? response.purged;
-      progress((result.total += handled));
-      for (const id of response.still_canceled ?? []) result.canceled.add(id);
-      isPartlyDone = response.complete === false;
-      page = isPartlyDone ? page.slice(handled) : [];
-      if (isPartlyDone && !handled) throw new Error(`The broker stopped after ${count(result.total)}. Confirm again to continue.`);
-      isPartlyDone &&= page.length > 0;
-    }
-    return result;
+  /** Sends the next page, or the rest of one whose call has stopped early or failed. */
+  async function sendPage() {
+    // Such a call may have moved more messages than we know of.
+    const rest = await unchanged(body.queue, page);
+    if (isResponseLost) uncertain += page.length - rest.length;
+    page = rest.length ? rest : waiting.splice(0, size);
+    if (!page.length) return;
+    isResponseLost = true;
+    const response = await call(requestFor(page));
+    isResponseLost = false;
+    const handled = response.moved ?? response.purged;
+    total += handled;
+    for (const id of response.still_canceled ?? []) canceled.add(id);
+    page = response.complete === false ? page.slice(handled) : [];
+    if (page.length && !handled) throw new Error("The broker has stopped early");
   }
-  return { request: request(method, { ...body, seq_numbers: numbersOf(waiting) }), send };
+
+  return {
+    request: requestFor(waiting),
+    // A command line has a limited length.
+    copied: () => Array.from({ length: Math.ceil(letters.length / NUMBERS_PER_COMMAND) }, (_, at) => requestFor(letters.slice(at * NUMBERS_PER_COMMAND, (at + 1) * NUMBERS_PER_COMMAND))),
+    async send(_, { shouldContinue, progress }) {
+      while ((page.length || waiting.length) && shouldContinue()) {
+        await sendPage();
+        progress(total);
+      }
+      return { total };
+    },
+    explain: async ({ message }) => ({ problem: `${message}. So far, ${count(total)} were ${done}. Confirm again to continue.` }),
+    done: () =>
+      `${outOf(total, letters.length)} ${done}${uncertain ? `, and up to ${count(uncertain)} more by a call whose response was lost` : ""}${outcomeOfRetry(0, canceled.size)}`,
+  };
 }
 
 /** Returns the options of an `act` that redrives these dead letters. `body` has further fields of Redrive. */
-export const redriving = (body, letters) => ({
-  ...inPages("AdminService/Redrive", body, letters),
-  done: ({ total, canceled }) => `${outOf(total, letters.length)} redriven${outcomeOfRetry(0, canceled.size)}`,
-});
+export const redriving = (body, letters) => inPages("AdminService/Redrive", body, letters, "redriven");
 
 /** Returns the options of an `act` that purges these dead letters. */
-export const purging = (queue, letters) => ({
-  ...inPages("AdminService/Purge", { queue }, letters),
-  danger: true,
-  done: ({ total }) => `${outOf(total, letters.length)} purged`,
-});
+export const purging = (queue, letters) => ({ ...inPages("AdminService/Purge", { queue }, letters, "purged"), danger: true });
 
 /** Opens the dialogs to redrive some or all of a queue's dead letters. */
 export async function redrive(queue) {

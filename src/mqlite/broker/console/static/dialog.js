@@ -83,6 +83,7 @@ async function sendAll(requests, responses, send, shouldContinue) {
  *   the options that replace these, with a `problem` that says why, and the user must confirm again.
  * - explain(error): may turn a request's error into such options.
  * - send(request, {shouldContinue, progress}): sends a request that takes several calls.
+ * - copied(): returns the requests to copy as commands instead.
  * - done: the success message, or a function that builds it from the last response and all responses.
  */
 export function act(given) {
@@ -138,7 +139,7 @@ export function act(given) {
       h(
         "footer",
         { key: "footer" },
-        state.progress ? h("span.quiet", `${count(state.progress)} so far`) : copies(() => state.unsent),
+        state.progress ? h("span.quiet", `${count(state.progress)} so far`) : copies(options.copied ?? (() => state.unsent)),
         h("button", { type: "button", onclick: () => close() }, state.busy ? "Stop" : "Cancel"),
         h("button", { class: danger ? "danger" : "primary", disabled: state.busy }, button),
       ),

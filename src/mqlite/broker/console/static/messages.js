@@ -91,7 +91,7 @@ export function messageActions(queue, messages) {
     })),
     actionButton("Cancel", those("scheduled", "active", "locked", "deferred"), (numbers, subject) => ({
       button: `Cancel ${counted(numbers.length, "message")}`, // "Cancel" alone closes the dialog
-      text: `${subject} will be deleted, even if a receiver has locked it.${ofJobs(" A job is canceled with every job that depends on it.")}`,
+      text: `${subject} will be deleted, even if locked by a receiver.${ofJobs(" A job is canceled with every job that depends on it.")}`,
       danger: true,
       request: numbers.map((seq_number) => request("AdminService/ForceCancel", { queue, seq_number })),
       done: "Canceled",

@@ -1,6 +1,6 @@
 // Retrying, canceling or deleting the jobs that the user has ticked in a list. Each request names one job.
 
-import { request } from "./api.js";
+import { call, request } from "./api.js";
 import { ACTIONS, actionsFor, run } from "./bulk.js";
 import { act, outOf } from "./dialog.js";
 import { h } from "./dom.js";
@@ -37,38 +37,66 @@ function outcome(action, changed, jobs, why) {
   return `${outOf(changed, jobs.length)} ${ACTIONS[action].done}`;
 }
 
+const SKIPPED = { changed: 0, restored: 0 };
+const countChanged = (responses) => responses.filter(({ changed }) => changed).length;
+
+/** Whether the stored job still has the list's values in these fields. Its id may be a new job's by now. */
+async function isUnchanged(job, fields = ["state", "attempts", "finished_at_ms"]) {
+  try {
+    const stored = await call(request("QueueService/GetJob", { id: job.id }));
+    return ["seq_number", ...fields].every((name) => stored[name] === job[name]);
+  } catch (problem) {
+    if (problem.status !== 404) throw problem;
+    return false;
+  }
+}
+
 /** Sends a BulkStep to its end, because a job with many children takes several calls. */
-async function send(step) {
+async function sendStep(step) {
   let totals;
-  await run(step, () => true, (changed, restored, canceled) => (totals = { changed, restored, canceled }));
+  await run(step, () => true, (changed, restored) => (totals = { changed, restored }));
   return totals;
 }
 
-const countChanged = (responses) => responses.filter(({ changed }) => changed).length;
-const sum = (responses, name) => responses.reduce((total, each) => total + each[name], 0);
-
-const retry = (jobs) => ({
-  text: `${namesOf(jobs)} will be retried now, with any failed children. The steps that a failure canceled are restored.`,
-  request: jobs.map(({ id, state }) => request("AdminService/BulkStep", { action: "retry", job: id, states: [state], restore: true })),
-  send,
-  done: (_, responses) => outcome("retry", countChanged(responses), jobs, "had changed meanwhile") + outcomeOfRetry(sum(responses, "restored"), 0),
-});
+function retry(jobs) {
+  const retried = new Set();
+  return {
+    text: `${namesOf(jobs)} will be retried now, with any failed children. The steps that a failure canceled are restored.`,
+    request: jobs.map(({ id, state }) => request("AdminService/BulkStep", { action: "retry", job: id, states: [state], restore: true })),
+    // Each job is checked at its turn, because its parent's retry may have run it, and it may have failed again.
+    async send(step) {
+      const job = jobs.find(({ id }) => id === step.body.job);
+      const totals = (await isUnchanged(job)) ? await sendStep(step) : { ...SKIPPED, changed: retried.has(job.parent_id) };
+      if (totals.changed) retried.add(job.id);
+      return totals;
+    },
+    done: (_, responses) => outcome("retry", retried.size, jobs, "had changed meanwhile") + outcomeOfRetry(responses.reduce((sum, { restored }) => sum + restored, 0), 0),
+  };
+}
 
 // The oldest job goes first, so that a parent is canceled before the cancel of its child can wake it.
 const cancel = (jobs) => ({
   request: jobs.map(({ id }) => request("QueueService/CancelJob", { id })),
-  done: (_, responses) => outcome("cancel", responses.filter(({ state }) => state === "canceled").length, jobs, "had finished meanwhile"),
+  async send(step) {
+    const job = jobs.find(({ id }) => id === step.body.id);
+    return { changed: (await isUnchanged(job, [])) && (await call(step)).state === "canceled" };
+  },
+  done: (_, responses) => outcome("cancel", countChanged(responses), jobs, "had finished meanwhile"),
 });
 
-/** The states keep the delete from reaching a job that has since been retried, has started or has got its
- * result. They include "canceled", because deleting one ticked job can cancel the next. Completed and canceled
- * jobs go last, newest first, because the broker spares them while a later job needs them. */
+/** Deleting one ticked job can cancel the next, so all are checked before the first delete, and each request also
+ * accepts the state "canceled". Completed and canceled jobs go last, newest first, because the broker spares them
+ * while a later job needs them. */
 function remove(jobs) {
   const hasEnded = ({ state }) => state === "completed" || state === "canceled";
   const ordered = [...jobs.filter((job) => !hasEnded(job)), ...jobs.filter(hasEnded).reverse()];
+  let unchanged;
   return {
+    async review() {
+      unchanged ??= new Set(await Promise.all(jobs.map(async (job) => (await isUnchanged(job)) && job.id)));
+    },
     request: ordered.map(({ id, state }) => request("AdminService/BulkStep", { action: "delete", job: id, states: [...new Set([state, "canceled"])] })),
-    send,
+    send: (step) => (unchanged.has(step.body.job) ? sendStep(step) : SKIPPED),
     done: (_, responses) => outcome("delete", countChanged(responses), jobs, "had changed meanwhile, or that another job needs"),
   };
 }
