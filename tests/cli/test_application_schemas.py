@@ -147,6 +147,7 @@ def test_orphans_in_the_queues_tables_still_fail(database, tmp_path, cli, ok):
     [
         *((kind, "mqlite_values") for kind in ("constraint", "virtual column", "collated key")),
         *((kind, "codes") for kind in ("constraint", "index", "collated index")),
+        *((kind, "codes") for kind in ("collated key", "virtual column")),
         ("index", "i"),
         ("collated index", "sqlite_autoindex_codes_1"),
     ],

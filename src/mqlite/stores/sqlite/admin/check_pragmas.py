@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -23,12 +23,12 @@ _SELECT_TABLES: Final = """
 """Selects each table, and whether it is virtual. Of the checks of single tables, only that of
 `sqlite_master` covers the list of free pages."""
 _SELECT_INDEX_COLLATIONS: Final = """
-    SELECT upper(coll) FROM sqlite_master AS entry, pragma_index_xinfo(entry.name)
-    WHERE upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM')
-    GROUP BY 1 HAVING NOT max(entry.type = 'table')
+    SELECT upper(coll), max(entry.type = 'table')
+    FROM sqlite_master AS entry, pragma_index_xinfo(entry.name)
+    WHERE upper(coll) NOT IN ('BINARY', 'NOCASE', 'RTRIM') GROUP BY 1
 """
-"""Selects the application's collations, except those in the key of a WITHOUT ROWID table. The quick
-check compares such keys, but not those of an index."""
+"""Selects the application's collations, and whether each is in the key of a WITHOUT ROWID table. The
+quick check compares such keys, but not those of an index."""
 
 
 class CheckResult(NamedTuple):
@@ -58,8 +58,15 @@ def find_damage(connection: sqlite3.Connection) -> CheckResult:
             for table in left_out:
                 with suppress(_CannotCheckError):
                     rows += _run(connection, f"PRAGMA integrity_check({_quote(table)})")
-            with _stand_in_collations(connection):
-                rows += _check(connection, "quick_check").rows
+            collations = dict(connection.execute(_SELECT_INDEX_COLLATIONS))
+            of_indexes = [name for name, is_in_key in collations.items() if not is_in_key]
+            with _stand_in_collations(connection, of_indexes):
+                quick_rows, unchecked = _check(connection, "quick_check")
+            rows += quick_rows
+            with _stand_in_collations(connection, collations):
+                for table in unchecked:  # Counting compares no keys, and raises at a damaged page.
+                    with suppress(_CannotCheckError):
+                        _run(connection, f"SELECT count(*) FROM {_quote(table)} NOT INDEXED")
     problems = dict.fromkeys(" ".join(text.split()) for (text,) in rows if text != "ok")
     return CheckResult(list(problems)[:_MAX_PROBLEMS], left_out)
 
@@ -117,9 +124,8 @@ def _ignoring_check_constraints(connection: sqlite3.Connection) -> Iterator[None
 
 
 @contextmanager
-def _stand_in_collations(connection: sqlite3.Connection) -> Iterator[None]:
-    """Lets the quick check open indexes with the application's collations. It never calls them."""
-    names = [name for (name,) in connection.execute(_SELECT_INDEX_COLLATIONS)]
+def _stand_in_collations(connection: sqlite3.Connection, names: Collection[str]) -> Iterator[None]:
+    """Lets a statement that compares no keys open indexes with the application's collations."""
     for name in names:
         connection.create_collation(name, lambda _left, _right: 0)
     try:

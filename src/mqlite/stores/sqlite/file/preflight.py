@@ -95,7 +95,7 @@ def check_file(
         if getattr(error, "sqlite_errorcode", None) == sqlite3.SQLITE_NOTADB:
             raise SchemaMismatch(
                 f"{path} is not an SQLite database, or is encrypted or damaged: give another path,"
-                " or restore it from a backup"
+                " or restore it from a backup; if a restore was interrupted, run it again"
             ) from None
         raise_if_database_failure(error, str(path))
         raise
