@@ -74,6 +74,7 @@ def test_an_unknown_queue(cli: Run) -> None:
     assert cli("redrive", "nowhere").code == 1
     assert cli("purge-dlq", "nowhere", "--all").code == 1
     assert cli("redrive", "q", "--to", "nowhere").code == 1
+    assert cli("redrive", "q", "--to", "nowhere", "--seq", "99").code == 1
 
 
 def test_a_long_run_goes_in_chunks() -> None:

@@ -26,9 +26,7 @@ from mqlite.cli.streams import CommandError
 from mqlite.durations import format_rfc3339, parse_duration, to_ms
 from mqlite.errors import MqliteError, NotFound, Unsupported
 from mqlite.queue import MQ
-from mqlite.requests.base import run_requests
 from mqlite.requests.deadletters import Redrive
-from mqlite.requests.name_checks import get_hint, log_hint
 from mqlite.runtime.quoting import join_first
 from mqlite.types.messages import Failure, MoveResult
 
@@ -98,7 +96,7 @@ def redrive(
                 # The Go broker refuses sequence numbers, so its chunks can repeat a message.
                 moved = process_in_chunks("redriving", redrive_up_to, limit=expected)
             if seq_numbers and not moved:
-                log_hint(run_requests(mq, get_hint("redrive", queue)))
+                redrive_up_to(limit, dry_run=True)  # This checks the target, and logs any hint.
             fields = {"moved": moved}
     session.out.print_confirmation(
         action="redrive",
