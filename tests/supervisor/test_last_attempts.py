@@ -13,8 +13,6 @@ workers = mqlite.Workers()
 def handle(messages):
     with open("seen", "a") as file:
         print(*sorted(f"{each.text}{each.delivery_count}" for each in messages), file=file)
-    if messages[0].text == "a" and messages[0].delivery_count == 1:
-        raise ConnectionError("the service is down")
 """
 
 
@@ -23,6 +21,9 @@ def test_a_child_gets_last_attempts_as_it_has_declared(site, alone, retries):
     (site.folder / "shop.py").write_text(PROGRAM.replace("ALONE", str(alone)))
     site.mq.create_queue("q", max_delivery_count=2)
     site.mq.send_batch("q", [mqlite.message(text, group_id=text) for text in "ab"])
+    # A running worker could receive the first message again before the second is abandoned.
+    for message in site.mq.receive("q", max_messages=2):
+        message.abandon()
     site.start(app="shop:workers")
     eventually(lambda: not site.mq.stats("q").total)
-    assert lines(site.folder / "seen") == ["a1 b1", *retries]
+    assert lines(site.folder / "seen") == retries
