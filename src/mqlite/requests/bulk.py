@@ -304,8 +304,8 @@ def refuse_empty_ids(
     """Raises InvalidArgument if a delete or cancel has an empty id among its filters. `spell`
     returns the name by which the user knows a filter.
 
-    An empty id usually comes from a variable that was not set. A request cannot tell it from an
-    omitted filter, so the caller's side must check it.
+    An empty id usually comes from a variable that was not set. In a request it looks like an
+    omitted filter, so the check must run before the request is built.
     """
     empty = [name for name in _ID_FILTERS if filters.get(name) == ""]
     if empty and action in ("delete", "cancel"):

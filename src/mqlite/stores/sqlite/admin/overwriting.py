@@ -34,7 +34,7 @@ _VERSION_VALID_FOR: Final = slice(92, 96)
 
 
 class CannotOverwriteError(Exception):
-    """The file is unchanged, and must be replaced by a rename. Any text tells the operator why."""
+    """The file is unchanged, and must be replaced by a rename. Any text is the reason to report."""
 
 
 def overwrite(database: Path, snapshot: Snapshot, staging: Path, now: int) -> Path:
