@@ -23,10 +23,10 @@ nested tasks and `asyncio.wait`."""
 
 def current_caller() -> Any:
     """Returns the running asyncio task, or else the thread."""
-    return (_running_loop() and asyncio.current_task()) or threading.current_thread()
+    return (running_loop() and asyncio.current_task()) or threading.current_thread()
 
 
-def _running_loop() -> Any:
+def running_loop() -> Any:
     return asyncio._get_running_loop() if "asyncio" in sys.modules else None
 
 
@@ -45,7 +45,7 @@ class RunConcurrency:
     @contextmanager
     def step_in_progress(self) -> Generator[None]:
         step = object()
-        self._loop_by_step[step] = _running_loop()
+        self._loop_by_step[step] = running_loop()
         try:
             yield
         finally:
@@ -54,13 +54,13 @@ class RunConcurrency:
     async def shield_step(self, step: Coroutine[Any, Any, Any]) -> Any:
         """Awaits a step that stays in progress if its caller is canceled."""
         task = asyncio.ensure_future(step)
-        self._loop_by_step[task] = _running_loop()
+        self._loop_by_step[task] = running_loop()
         task.add_done_callback(self._loop_by_step.pop)
         return await asyncio.shield(task)
 
     def finish_steps(self) -> None:
         """Waits for the steps in progress. The task's timeout ends the wait, as the lease does."""
-        while self.has_steps(blocked_loop=_running_loop()):
+        while self.has_steps(blocked_loop=running_loop()):
             time.sleep(POLL_INTERVAL_S)
 
     async def finish_steps_async(self) -> None:
@@ -76,7 +76,7 @@ class RunConcurrency:
 
     async def wait_for_result_turn(self, number: int) -> None:
         """Makes concurrent steps return their results in the order in which they were stored."""
-        loop, task = _running_loop(), current_caller()
+        loop, task = running_loop(), current_caller()
         if loop not in self._results_by_loop:
             if task is self._last_replayed_by:
                 return
@@ -111,7 +111,7 @@ class RunConcurrency:
             while idle_iterations < _ITERATIONS_PER_TURN:
                 await asyncio.sleep(0)
                 idle_iterations += 1
-                while results := self._results_by_loop.get(_running_loop()):
+                while results := self._results_by_loop.get(running_loop()):
                     await asyncio.wait([results[-1][-1]])
                     idle_iterations = 0
             while min(self._turns) < number:
@@ -149,7 +149,7 @@ def _cancel_again(task: Any) -> None:
 def _has_asyncio_timeout(task: Any) -> bool:
     """Whether a timeout would cancel the task. asyncio has no public way to find that out, so this
     is false on other event loops."""
-    for timer in getattr(_running_loop(), "_scheduled", ()):
+    for timer in getattr(running_loop(), "_scheduled", ()):
         owner = getattr(getattr(timer, "_callback", None), "__self__", None)
         if isinstance(owner, asyncio.Timeout) and getattr(owner, "_task", None) is task:
             return True

@@ -21,6 +21,7 @@ from mqlite.errors import InTransaction, InvalidArgument, LockLost, MqliteError
 from mqlite.receiver.outcomes import Parked, ParkOutcome, Reject
 from mqlite.requests import checks
 from mqlite.requests.base import (
+    AsyncRequestRunner,
     RequestGenerator,
     RequestOrGenerator,
     run_requests,
@@ -99,7 +100,8 @@ class JobRecordCache:
         assert self._records is not None
         return self._records.get((kind, name))
 
-    def load(self) -> RequestGenerator[None]:
+    def load(self, *, with_signals: bool = True) -> RequestGenerator[None]:
+        """Reads the records once. `wait_signal` reads a signal again if the cache lacks it."""
         if self.is_loaded:
             return
         if not self._job_id:
@@ -108,6 +110,8 @@ class JobRecordCache:
         while after := pages[-1].next_after:
             pages.append((yield self.history_request(after=after)))
         records = {(record.kind, record.name): record for page in pages for record in page.steps}
+        if not with_signals:
+            records = {key: record for key, record in records.items() if key[0] != "signal"}
         with self._lock:
             if self._records is None:  # another thread may have loaded them meanwhile
                 for page in pages:
@@ -203,7 +207,29 @@ class JobRun:
     def is_loading(self) -> bool:
         return bool(self._loading_by_loop)
 
-    async def load_async(self) -> None:
+    def load_in_own_transaction(self, on: Any) -> None:
+        """If the caller is inside `mq.transaction()`, loads the records through that transaction,
+        because the worker's handle refuses every request there."""
+        if (transaction := self._transaction_to_load_in(on)) is not None:
+            transactions.refuse_async(transaction)
+            run_requests(transaction, self._load_committed())
+
+    async def load_in_own_transaction_async(self, on: Any) -> None:
+        if (transaction := self._transaction_to_load_in(on)) is None:
+            return
+        if transactions.is_async_connection(transaction):
+            await self.load_async(transaction)
+        else:
+            self.load_in_own_transaction(on)
+
+    def _transaction_to_load_in(self, on: Any) -> Any:
+        return None if self.records.is_loaded else transactions.own_transaction(self.message.mq, on)
+
+    def _load_committed(self) -> RequestGenerator[None]:
+        # Signals are the only records that the transaction may have written, and may roll back.
+        return self.records.load(with_signals=False)
+
+    async def load_async(self, transaction: AsyncRequestRunner | None = None) -> None:
         """Loads the records once for concurrent callers, which then continue in their order."""
         loop = asyncio.get_running_loop()
         while not self.records.is_loaded:
@@ -212,7 +238,10 @@ class JobRun:
                 continue
             loading = self._loading_by_loop[loop] = asyncio.Event()
             try:
-                await self.execute_async(self.records.load())
+                if transaction is None:
+                    await self.execute_async(self.records.load())
+                else:
+                    await run_requests_async(transaction, self._load_committed())
             finally:
                 del self._loading_by_loop[loop]
                 loading.set()

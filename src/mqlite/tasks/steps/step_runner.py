@@ -51,6 +51,7 @@ class StepCall:
     def run(self) -> Any:
         run = self._run
         with run.concurrency.step_in_progress(), run.noting_failures():
+            run.load_in_own_transaction(self._transaction)
             record = run.execute(run.begin("step", self._name))
             with run.freeing_name_on_error(self._name):
                 while error := self._errors.next_to_replay(self._name, self._position):
@@ -61,6 +62,7 @@ class StepCall:
     async def run_async(self) -> Any:
         run = self._run
         with run.concurrency.step_in_progress(), run.noting_failures():
+            await run.load_in_own_transaction_async(self._transaction)
             await run.load_async()
             record = await run.execute_async(run.begin("step", self._name))
             with run.freeing_name_on_error(self._name):

@@ -23,8 +23,8 @@ from mqlite.errors import InvalidArgument, LockLost, TransactionConflict
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint, SaveStepErrors
 from mqlite.stores.transactions import orm
-from mqlite.stores.transactions.lifecycle import get_context_transactions
-from mqlite.tasks.steps.concurrency import current_caller
+from mqlite.stores.transactions.lifecycle import HeldTransaction, get_context_transactions
+from mqlite.tasks.steps.concurrency import current_caller, running_loop
 
 
 class RequestHolder(Protocol):
@@ -120,7 +120,7 @@ def may_block_writes(worker_mq: Any, connection: Any) -> bool:
     if _sqlite_path(worker_mq):
         # Only a driver's connection has this as a plain attribute.
         return getattr(connection, "in_transaction", None) is not False
-    return _is_in_mqlite_transaction(worker_mq)
+    return _open_mqlite_transaction(worker_mq) is not None
 
 
 def caller_blocks_writes(worker_mq: Any, known: Iterable[StepTransaction]) -> bool:
@@ -130,7 +130,7 @@ def caller_blocks_writes(worker_mq: Any, known: Iterable[StepTransaction]) -> bo
     has_written = any(each.writer is current_caller() and each.is_open() for each in known)
     if (path := _sqlite_path(worker_mq)) and (has_written or _django_holds_lock(path)):
         return True
-    return _is_in_mqlite_transaction(worker_mq)
+    return _open_mqlite_transaction(worker_mq) is not None
 
 
 def _django_holds_lock(path: Any) -> bool:
@@ -148,10 +148,27 @@ def _django_holds_lock(path: Any) -> bool:
     )
 
 
-def _is_in_mqlite_transaction(worker_mq: Any) -> bool:
-    return any(
-        each.is_open and each.store is worker_mq.core.store for each in get_context_transactions()
-    )
+def own_transaction(worker_mq: Any, on: Any) -> Any:
+    """Returns a handle for the caller's open `mq.transaction()` on the worker's database, or None
+    if the caller has none that is safe to use."""
+    if worker_mq.remote or (opened := _open_mqlite_transaction(worker_mq)) is None:
+        return None
+    from mqlite.embedded.transaction import AsyncTransaction, Transaction  # A client needs neither.
+
+    if isinstance(on, Transaction | AsyncTransaction):
+        return on
+    # An async transaction must be used on its own thread, which only the task's handle can reach.
+    if running_loop() is not None:
+        return None
+    core = worker_mq.core
+    return Transaction(opened, worker_mq.clock, core.send_builder, core.store.name_cache)
+
+
+def _open_mqlite_transaction(worker_mq: Any) -> HeldTransaction | None:
+    for each in get_context_transactions():
+        if each.is_open and each.store is worker_mq.core.store:
+            return each
+    return None
 
 
 def prepare_save(
