@@ -44,8 +44,8 @@ def main() -> None:
     arguments = msgspec.convert(link.launch.arguments, WorkerArguments)
     _prepare_process(arguments)
     try:
-        with HangUpWatch():
-            _serve(link, arguments)
+        with HangUpWatch() as hang_up:
+            _serve(link, arguments, hang_up)
     except Unavailable as error:
         link.send(protocol.Failed(str(error), error.reason))
     except (CommandError, MqliteError) as error:
@@ -94,7 +94,7 @@ def _warn_and_debug(*_: Any, **__: Any) -> None:
     pdb.Pdb().set_trace(caller)
 
 
-def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
+def _serve(link: SupervisorLink, arguments: WorkerArguments, hang_up: HangUpWatch) -> None:
     # The reconciler writes the application's schedules to the database. Turn it off in a child that
     # joins an already running worker, or it could overwrite the schedules of a newer release.
     reconciler.set_suspended(link.launch.joins_running_worker)
@@ -111,6 +111,7 @@ def _serve(link: SupervisorLink, arguments: WorkerArguments) -> None:
     address = StoreAddress.from_handle(mq, from_environment=application.open_mq is None)
     run = workers._begin_run(False, is_command=True)
     child = Child(link, workers, address, run)
+    hang_up.has_supervisor_received = child.has_supervisor_hung_up
     start = workers._start(run, mq)
     if isinstance(mq, AsyncMQ):
         asyncio.run(_serve_async(child, workers, mq, start))

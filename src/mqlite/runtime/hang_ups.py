@@ -6,12 +6,20 @@ Without a watch that call does nothing, so a worker in the user's own program le
 
 from __future__ import annotations
 
+import errno
 import os
+import select
 import signal
 import sys
 import threading
+import time
 from collections.abc import Callable
 from types import FrameType
+from typing import Final
+
+_SIGNAL_DELAY_S: Final = 1.0
+"""How long after a terminal's end its SIGHUP may arrive, through a shell and the supervisor."""
+_SIGNAL_POLL_S: Final = 0.01
 
 _current_watch: HangUpWatch | None = None
 
@@ -21,6 +29,9 @@ class HangUpWatch:
 
     def __init__(self) -> None:
         self.received = False
+        self.has_supervisor_received: Callable[[], bool] = lambda: False
+        """A child process sets this, because the terminal's signal reaches only its supervisor."""
+        self._expected_by: float | None = None
         self._callbacks: list[Callable[[], object]] = []
         self._owner_pid = os.getpid()
         self._outer_watch: HangUpWatch | None = None
@@ -38,6 +49,16 @@ class HangUpWatch:
             # Both the shell and the system send SIGHUP. The later signal must not cut short the
             # exit that the first one started.
             _swap_handler(self._on_signal, signal.SIG_IGN if self.received else signal.SIG_DFL)
+
+    def _wait_for_signal(self) -> bool:
+        """Returns whether SIGHUP arrives soon after the output has closed. A detached worker never
+        gets the signal, so only the first calls wait."""
+        self._expected_by = self._expected_by or time.monotonic() + _SIGNAL_DELAY_S
+        while not (self.received or self.has_supervisor_received()):
+            if time.monotonic() >= self._expected_by:
+                return False
+            time.sleep(_SIGNAL_POLL_S)
+        return True
 
     def _add_callback(self, callback: Callable[[], object]) -> None:
         self._callbacks.append(callback)
@@ -66,6 +87,38 @@ def call_on_hang_up(callback: Callable[[], object]) -> None:
     """
     if _current_watch is not None and _is_main_thread():
         _current_watch._add_callback(callback)
+
+
+def has_received_hang_up() -> bool:
+    return _current_watch is not None and _current_watch.received
+
+
+def is_caused_by_hang_up(error: BaseException) -> bool:
+    """Whether a job got this error by printing, while its worker stops because of SIGHUP.
+
+    Another worker can then complete the job. A worker that outlives its terminal would instead take
+    the job again, and repeat its effects up to the same `print`.
+    """
+    watch = _current_watch
+    return watch is not None and _is_from_closed_output(error) and watch._wait_for_signal()
+
+
+def _is_from_closed_output(error: BaseException) -> bool:
+    """Whether writing to standard output or standard error would now raise the same error."""
+    if sys.platform == "win32" or not isinstance(error, OSError) or error.filename is not None:
+        return False
+    if error.errno == errno.EPIPE:  # The terminal's end has also ended a reader such as `tee`.
+        outputs = select.poll()
+        outputs.register(1, select.POLLOUT)
+        outputs.register(2, select.POLLOUT)
+        return any(events & (select.POLLERR | select.POLLHUP) for _, events in outputs.poll(0))
+    if error.errno == errno.EIO:
+        try:
+            os.write(1, b"")
+            os.write(2, b"")
+        except OSError as probe_error:
+            return probe_error.errno == errno.EIO
+    return False
 
 
 def _swap_handler(

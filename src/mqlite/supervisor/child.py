@@ -117,6 +117,9 @@ class Child:
                 self._start_serving(request_exit)
                 await exit_requested.wait()
 
+    def has_supervisor_hung_up(self) -> bool:
+        return self._shared_slots.is_draining_after_hang_up()
+
     def _create_executor(self, sync_mq: Any, async_mq: Any) -> None:
         # A job arrives only after the supervisor has reached the broker.
         sync_mq._serve_worker(has_reached_broker=True)

@@ -22,6 +22,7 @@ from mqlite.receiver.options import ReceiverSettings
 from mqlite.receiver.outcomes import RELEASE, Outcome, Reject, Release
 from mqlite.receiver.reports import log
 from mqlite.receiver.state import Batch, Claim, ClaimState, LaneGroup, QueueLane
+from mqlite.runtime.hang_ups import has_received_hang_up
 from mqlite.runtime.locks import new_rlock
 from mqlite.supervisor import protocol
 from mqlite.supervisor.children import Assignment, ChildHandle
@@ -226,7 +227,7 @@ class ChildPool:
     def announce_shutdown(self) -> None:
         with self.lock:
             for child in self.monitor.children:
-                child.shared_slots.mark_draining()
+                child.shared_slots.mark_draining(after_hang_up=has_received_hang_up())
 
     def interrupt_for_shutdown(self, batches: Collection[Batch]) -> bool:
         """Makes each child cancel all its async handlers, not only those of `batches`. Returns

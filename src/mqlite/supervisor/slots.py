@@ -51,7 +51,9 @@ _SLOT_INDEX_BITS: Final = 16
 _POLLING_FLAG_OFFSET: Final = _RING_OFFSET + SLOT_COUNT
 """This flag is set while the supervisor polls the ring buffer."""
 _DRAINING_FLAG_OFFSET: Final = _POLLING_FLAG_OFFSET + 1
-"""This flag is set once the worker is shutting down."""
+"""This flag is 0 until the worker shuts down, and then one of the two values below."""
+_DRAINING: Final = 1
+_DRAINING_AFTER_HANG_UP: Final = 2
 _SIZE_BYTES: Final = 8 * (_DRAINING_FLAG_OFFSET + 1)
 
 _WRITE_VISIBILITY_S: Final = 0.001
@@ -128,8 +130,10 @@ class SharedBatchSlots:
     def set_supervisor_polling(self, is_polling: bool) -> None:
         self._int64s[_POLLING_FLAG_OFFSET] = is_polling
 
-    def mark_draining(self) -> None:
-        self._int64s[_DRAINING_FLAG_OFFSET] = 1
+    def mark_draining(self, *, after_hang_up: bool) -> None:
+        self._int64s[_DRAINING_FLAG_OFFSET] = (
+            _DRAINING_AFTER_HANG_UP if after_hang_up else _DRAINING
+        )
 
     def pop_completions(self) -> Iterator[tuple[int, int]]:
         """Empties the ring buffer, and yields the slot index and end time of each entry."""
@@ -180,6 +184,9 @@ class SharedBatchSlots:
     @property
     def draining(self) -> bool:
         return bool(self._int64s[_DRAINING_FLAG_OFFSET])
+
+    def is_draining_after_hang_up(self) -> bool:
+        return self._int64s[_DRAINING_FLAG_OFFSET] == _DRAINING_AFTER_HANG_UP
 
     def started_at(self, slot_index: int) -> int:
         """Returns when the handler started, or 0 if it has not."""

@@ -23,6 +23,7 @@ from mqlite.receiver.outcomes import Abandon, Reject
 from mqlite.receiver.reports import error_type_name, log
 from mqlite.requests import checks
 from mqlite.runtime.backoff import backoff
+from mqlite.runtime.hang_ups import is_caused_by_hang_up
 from mqlite.runtime.quoting import quote_value
 from mqlite.tasks.exception_groups import leaves_of
 from mqlite.tasks.options import TaskDefaults
@@ -94,7 +95,8 @@ class RetryPolicy:
         """
         attempt = attempt_number_of(message)
         cause = leaves_of(error)[0]
-        if counts_as_crash or isinstance(error, WorkerCrashed):
+        is_lost_output = all(map(is_caused_by_hang_up, leaves_of(error)))
+        if counts_as_crash or isinstance(error, WorkerCrashed) or is_lost_output:
             should_retry = attempt < self.max_attempts_with_crashes
         elif attempt >= self.max_attempts:
             should_retry = False

@@ -84,6 +84,9 @@ class _DispatcherWaiter:
             running_count = self.dispatcher.running.total()
             log.info("stopping after SIGHUP: waiting for %d running handlers", running_count)
             self.dispatcher.stop()
+            # The children must learn of SIGHUP even if Ctrl-C has begun the stop earlier.
+            for group in self.dispatcher.groups:
+                group.executor.announce_shutdown()
         while self.dispatcher is not None and self._signals_processed < self._signals_received:
             self._signals_processed += 1
             running_count = self.dispatcher.running.total()
