@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from mqlite.types.jobs import Job
 
 GATHER_CYCLE = ("gather_cycle",)
+NOT_A_BROKER = ("not_a_broker",)
 TOKEN_REFUSAL_PHRASE = "refuses the token"
 """Identifies the `Unavailable` error for a token that a libSQL server has refused. Every release up
 to 0.8 writes and matches these words, also across a broker, so they must not change."""
@@ -28,7 +29,7 @@ class MqliteError(Exception):
     code: ClassVar[str] = "internal"
     status: ClassVar[int] = 500
     _reason: tuple[str, ...] = ()
-    """For mqlite's own decisions: `GATHER_CYCLE`, or "missing" with a kind and a name."""
+    """For mqlite's own decisions: one of the tuples above, or "missing" with a kind and a name."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # By default, unpickling calls the class with `args`. That fails for subclasses whose

@@ -20,7 +20,7 @@ import msgspec
 from mqlite.api.broadcast_feed import Feed, JoinOutcome, Seat
 from mqlite.clock import Clock
 from mqlite.durations import MAX_MS, to_ms
-from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
+from mqlite.errors import NOT_A_BROKER, Closed, MqliteError, OutcomeUnknown, Unavailable
 from mqlite.positions import parse_position
 from mqlite.requests import checks
 from mqlite.requests.base import AsyncRequestRunner, PollPause, RequestRunner
@@ -217,7 +217,8 @@ class _Follower:
         if isinstance(error, OutcomeUnknown):  # A store raises it for a lost read too.
             return True
         # An error without a class of its own is an internal error, or a proxy's page.
-        return type(error) is MqliteError and self._has_reached_database
+        is_unexplained = type(error) is MqliteError or error._reason == NOT_A_BROKER
+        return is_unexplained and self._has_reached_database
 
 
 class BroadcastIterator(_Follower, Generator[Broadcast, None, None]):

@@ -14,6 +14,7 @@ import msgspec
 
 from mqlite.client import older_brokers
 from mqlite.errors import (
+    NOT_A_BROKER,
     MessageTooLarge,
     MqliteError,
     Unavailable,
@@ -79,10 +80,12 @@ def error_from_response(operation_name: str, response: Response) -> MqliteError:
     code, message = error_body.code, error_body.message
     # A broker's errors have a code, so a 404 without one comes from some other server.
     if status == 404 and not code:
-        return Unsupported(
+        foreign_error = Unsupported(
             f"the endpoint does not know the operation {operation_name}, and its response is not "
             f"an mqlite broker's; is it the right address, with its prefix? {_LIBSQL_ADVICE}"
         )
+        foreign_error._reason = NOT_A_BROKER
+        return foreign_error
     if older_brokers.lacks_operation(status, message):
         return Unsupported(f"this broker does not know the operation {operation_name} ({message})")
     if code == Unavailable.code:
