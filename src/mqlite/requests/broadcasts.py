@@ -60,4 +60,5 @@ def encode_value(value: object) -> msgspec.Raw:
             f"the value has {len(encoded)} bytes of JSON, and the limit of a broadcast is"
             f" {MAX_BROADCAST_BYTES}; broadcast an id, and let the followers load the data"
         )
+    checks.check_stored_nesting(encoded, "the value")
     return encoded

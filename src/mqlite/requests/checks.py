@@ -52,6 +52,8 @@ T = TypeVar("T")
 M = TypeVar("M", bound=OutMessage)
 
 _VALID_TOKEN: Final = lazy_regex(r"[!-~]+")
+_SQUARE_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
+_NEITHER_BRACKET_NOR_QUOTE: Final = bytes(set(range(256)) - set(b'[]{}"'))
 _PAIR_TYPES: Final = tuple | list
 _JSON_HINT_FOR_BATCH: Final = "mqlite.message(json=...)"
 """What an error suggests for sending JSON in a batch, where there is no `json=` argument."""
@@ -317,7 +319,25 @@ def _check_nesting_depth(decoded_json: Any, field: str) -> None:
         ]
         if not values_at_depth:
             return
-    raise InvalidArgument(f"{field} must be nested less than {MAX_RESULT_DEPTH} deep")
+    raise _too_deep_error(field)
+
+
+def check_stored_nesting(valid_json: msgspec.Raw, field: str) -> None:
+    """Applies the limit on nesting to the bytes. `encode_result` checks the decoded value, which
+    lacks all but the last value of a repeated key. Raises InvalidArgument."""
+    if len(valid_json) <= 2 * MAX_RESULT_DEPTH:  # Each level takes two brackets.
+        return
+    unescaped = bytes(valid_json).replace(b"\\\\", b"").replace(b'\\"', b"")
+    marks = unescaped.translate(_SQUARE_BRACKETS, _NEITHER_BRACKET_NOR_QUOTE)
+    brackets = b"".join(marks.split(b'"')[::2])  # Every second part is inside a string.
+    for _ in range(MAX_RESULT_DEPTH):
+        if not (brackets := brackets.replace(b"[]", b"")):  # This removes the innermost level.
+            return
+    raise _too_deep_error(field)
+
+
+def _too_deep_error(field: str) -> InvalidArgument:
+    return InvalidArgument(f"{field} must be nested less than {MAX_RESULT_DEPTH} deep")
 
 
 def check_result_size(size: int, max_bytes: int, field: str = "result") -> None:

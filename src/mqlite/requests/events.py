@@ -56,13 +56,14 @@ class ReadEvents(WatchRequest[EventPage]):
 
 def encode_event(value: object) -> msgspec.Raw:
     """Raises InvalidArgument, MessageTooLarge."""
-    encoded = checks.encode_result(value, "an event", max_bytes=MAX_INT64)
-    if encoded is not None and len(encoded) > MAX_EVENT_BYTES:
+    encoded = checks.encode_result(value, "an event", max_bytes=MAX_INT64) or msgspec.Raw(b"null")
+    if len(encoded) > MAX_EVENT_BYTES:
         raise MessageTooLarge(
             f"an event has {len(encoded)} bytes of JSON, and the limit is {MAX_EVENT_BYTES}; emit"
             " it in parts, or emit a reference to it"
         )
-    return encoded or msgspec.Raw(b"null")
+    checks.check_stored_nesting(encoded, "an event")
+    return encoded
 
 
 class EventReader:
