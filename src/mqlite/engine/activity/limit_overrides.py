@@ -212,7 +212,7 @@ def pause_own_limit(queue_name: str, seq: int, token: str, pause_ms: int) -> Ope
     queue = yield from require_queue(queue_name)
     now: int = yield GET_TIME
     job_id, _ = yield from checkpoints.require_lease(seq, queue.id, token, now, lock=True)
-    [(_, key, _)] = yield Statement(standbys.SELECT_LIMIT_KEYS, (json.dumps([seq]),))
+    [(_, key, _, _)] = yield Statement(standbys.SELECT_LIMIT_KEYS, (json.dumps([seq]),))
     if not key:
         raise InvalidArgument(f"job {job_id!r} has no limit to pause")
     old = yield from _lock_override(key)
@@ -220,7 +220,8 @@ def pause_own_limit(queue_name: str, seq: int, token: str, pause_ms: int) -> Ope
     author = f"job {job_id}"
     # The numbers outlast the pause, so they keep their author.
     if any(old._replace(paused_until=0)):
-        [(*_, author)] = yield Statement(SELECT_OVERRIDE, (key,))
+        [row] = yield Statement(SELECT_OVERRIDE, (key,))
+        _quota, _cap, _concurrency, _rate, _per_ms, _paused_until, _changed_at, author = row
     yield from _replace_override(key, old, old._replace(paused_until=until), author)
     if until > now:
         yield from _note_pause(seq, key)

@@ -48,7 +48,7 @@ waiting job of higher priority can still take it.
 
 A share's turn is reserved too, as otherwise the queue that is claimed first would get all slots.
 """
-_TURN_UNUSED: Final = -1
+TURN_UNUSED: Final = -1
 """The `missed` of a share's job that has lost its slot to another queue. Its next slot is not
 reserved, so a queue without a free worker delays the others only once."""
 
@@ -90,6 +90,10 @@ def mark_waiting(seqs_json: str, *, reserve_next_slot: bool) -> ExecuteMany:
     return ExecuteMany(job_transitions.SET_PHASE, [("limited", int(reserve_next_slot), seqs_json)])
 
 
+def mark_turn_unused(seqs: Sequence[int]) -> ExecuteMany:
+    return ExecuteMany(job_transitions.SET_PHASE, [("limited", TURN_UNUSED, json.dumps(seqs))])
+
+
 def _lock_messages(seqs: Sequence[int]) -> OperationSteps[dict[int, _LockedMessage]]:
     """Locks the messages, and returns them by sequence number. Skips a message that another
     transaction has locked, or that is no longer deferred or active."""
@@ -121,7 +125,7 @@ def give_slots(
         if key.has_shares and not key.is_weighted:
             seqs_by_shared_key[key.name].append(job.seq)
         attempts = delivery_count_by_seq[job.seq]
-        is_reserved = job.missed_claim != _TURN_UNUSED and (job.missed_claim or key.has_shares)
+        is_reserved = job.missed_claim != TURN_UNUSED and (job.missed_claim or key.has_shares)
         reserved_ms = SLOT_RESERVATION_MS if is_reserved else 0
         if reservations_ms:
             reserved_ms = reservations_ms[job.seq]
@@ -243,9 +247,7 @@ def revoke_slots(
         shared_keys = {key.name for key, _ in holders if key.has_shares and not key.is_weighted}
         if shared_keys and make_standbys:
             unused = [job.seq for key, job in holders if key.has_shares and job.seq in revoked_seqs]
-            yield ExecuteMany(
-                job_transitions.SET_PHASE, [("limited", _TURN_UNUSED, json.dumps(unused))]
-            )
+            yield mark_turn_unused(unused)
         yield from shares.give_turns_back(shared_keys, sorted(revoked_seqs, reverse=True))
     return [*dict.fromkeys(key for key, job in holders if job.seq in revoked_seqs)]
 

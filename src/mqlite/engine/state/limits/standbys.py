@@ -32,6 +32,7 @@ from mqlite.engine.state.limits import (
     slot_queries,
     weighted_admission,
 )
+from mqlite.engine.state.limits.slot_changes import TURN_UNUSED
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.statements import Sql, in_list
 from mqlite.engine.steps import (
@@ -44,7 +45,7 @@ from mqlite.engine.steps import (
 )
 
 SELECT_LIMIT_KEYS: Final = Sql.no_lock(
-    f"SELECT seq, limit_key, phase FROM mqlite_jobs WHERE {in_list('seq')}"
+    f"SELECT seq, limit_key, phase, missed FROM mqlite_jobs WHERE {in_list('seq')}"
 )
 SELECT_KEYS_AND_EXPIRIES: Final = Sql.no_lock(f"""
     SELECT limit_key, phase, (SELECT s.free_at FROM mqlite_slots AS s
@@ -127,7 +128,9 @@ def reassign_slots(
 
     contested = [key for key in keys.plain if not _is_flagged_only_to_count_starts(key)]
     unstarted_by_key = yield from _move_plain_slots(contested, queue, max_messages, claimant, now)
-    key_names_still_waiting = yield from _clear_flags_and_defer_waiting(flagged_seqs, claimant)
+    key_names_still_waiting = yield from _clear_flags_and_defer_waiting(
+        flagged_seqs, claimant, {key.name for key in keys.weighted}
+    )
     yield from _schedule_later_assignments(unstarted_by_key, key_names_still_waiting, now)
 
 
@@ -302,19 +305,25 @@ def _give_slots_to_candidates(
 
 
 def _clear_flags_and_defer_waiting(
-    seqs: Sequence[int], claimant: Claimant
+    seqs: Sequence[int], claimant: Claimant, weighted_key_names: set[str]
 ) -> OperationSteps[set[str]]:
     """Clears the `standby` flag of these messages, and defers each message whose job got no slot.
     Returns the limit keys of the jobs without a slot."""
     rows = yield Statement(SELECT_LIMIT_KEYS, (json.dumps(seqs),))
     yield slot_changes.set_standby_flag(json.dumps(seqs), on=False)
     # The phase "limited" means that the job still waits for a slot.
-    key_by_waiting_seq = {seq: limit_key for seq, limit_key, phase in rows if phase == "limited"}
+    key_by_waiting_seq = {seq: key for seq, key, phase, _ in rows if phase == "limited"}
     if key_by_waiting_seq:
         seqs_json = json.dumps([*key_by_waiting_seq])
         yield ExecuteMany(message_transitions.DEFER_WAITING_JOBS, [(seqs_json,)])
         if claimant.is_worker:
             yield slot_changes.mark_waiting(seqs_json, reserve_next_slot=True)
+        elif unused := [
+            seq
+            for seq, key, phase, missed in rows
+            if (phase, missed) == ("limited", TURN_UNUSED) and key in weighted_key_names
+        ]:  # Their queue has a receiver after all, so their shares' turns are reserved again.
+            yield slot_changes.mark_waiting(json.dumps(unused), reserve_next_slot=False)
     return {*key_by_waiting_seq.values()}
 
 

@@ -52,7 +52,7 @@ from typing import Final, NamedTuple
 from mqlite.engine.state import follow_ups
 from mqlite.engine.state.limits import costs, shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.costs import Usage, WeightedHolder, WeightedJob
-from mqlite.engine.state.limits.slot_changes import SLOT_RESERVATION_MS
+from mqlite.engine.state.limits.slot_changes import SLOT_RESERVATION_MS, TURN_UNUSED
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.state.limits.weighted_turns import ReadAgain, Turns
 from mqlite.engine.statements import Sql, in_list, no_text_index
@@ -282,6 +282,21 @@ def _carry_out(
     yield from _move_slots(key, plan.admitted, plan.revoked, {*newly_due_seqs, *asked_for})
     if plan.revoked:
         yield from shares.give_turns_back([key.name], [each.seq for each in plan.revoked])
+        yield from _mark_unused_turns(plan)
+
+
+def _mark_unused_turns(plan: _Plan) -> OperationSteps[None]:
+    """Marks the shares' jobs that have lost their slots to other queues, so that a queue without a
+    worker delays the others only once.
+
+    With a rate or a quota, they keep their reservations. A slot that another share takes then comes
+    back only after a whole period, so a share whose worker is busy would lose most of its turns.
+    """
+    if any(each.per_ms for each in plan.admitted):
+        return
+    served = {each.job.queue_id for each in plan.admitted}
+    if seqs := [each.seq for each in plan.revoked if each.share and each.queue_id not in served]:
+        yield slot_changes.mark_turn_unused(seqs)
 
 
 def _lock(
@@ -326,7 +341,8 @@ def _reservation_ms(candidate: WeightedJob) -> int:
     seconds for half of a minute's quota.
     """
     if not candidate.job.was_asked_for:
-        return SLOT_RESERVATION_MS if candidate.share else 0
+        has_lost_turn = candidate.job.missed_claim == TURN_UNUSED and not candidate.per_ms
+        return SLOT_RESERVATION_MS if candidate.share and not has_lost_turn else 0
     saved_ms = candidate.per_ms * candidate.cost // candidate.quota if candidate.quota else 0
     return min(max(saved_ms, SLOT_RESERVATION_MS), _MAX_RESERVATION_MS)
 
