@@ -106,8 +106,10 @@ def _read_table_schema(
     connection: sqlite3.Connection, name: str, has_autoincrement: bool
 ) -> CopiedTable:
     columns = connection.execute(f"PRAGMA table_info({name})").fetchall()
-    # Each row starts with a column's index, name and type. It ends with the column's position in
-    # the primary key, which is 0 if it is not part of the key.
-    key = sorted((key_position, index) for index, *_, key_position in columns if key_position)
+    key = sorted(
+        (key_position, index)
+        for index, _name, _type, _not_null, _default, key_position in columns
+        if key_position  # It is 0 if the column is not part of the primary key.
+    )
     types = {column: type_ for _, column, type_, *_ in columns}
     return CopiedTable(name, types, tuple(index for _, index in key), has_autoincrement)

@@ -73,9 +73,10 @@ def read_timeline(job_id: str, related_ids: Sequence[str]) -> OperationSteps[Tim
 def _read_related(ids: Sequence[str]) -> OperationSteps[dict[str, RelatedJob]]:
     rows = yield Statement(SELECT_RELATED, (json.dumps(ids),))
     now: int = yield GET_TIME
-    running = (
-        (yield from workers.running_jobs()) if any(deliveries for *_, deliveries, _ in rows) else {}
+    was_delivered = any(
+        delivery_count for _id, _seq, _if_failed, _finished_at, delivery_count, _report in rows
     )
+    running = (yield from workers.running_jobs()) if was_delivered else {}
     related = {}
     for id_, seq, if_failed, finished_at, delivery_count, report_json in rows:
         if (seq, delivery_count) in running:

@@ -132,7 +132,7 @@ def update_job(
         warning = f"job {job_id!r} had no named argument {min(unknown)[:255]!r} to unset"
         job.warning = ". ".join(filter(None, (job.warning, warning)))
     if kwargs or unset:
-        job.kept_children = sum(children for *_, children in records)
+        job.kept_children = sum(children for _id, _kind, _name, children in records)
     return job
 
 

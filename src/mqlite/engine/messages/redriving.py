@@ -147,7 +147,7 @@ def move_to_queue(
         yield ExecuteMany(job_notes.MOVE_LASTING, moves)
         yield from job_notes.delete(old_seq for _, old_seq in moves)
         yield ExecuteMany(limit_options.MOVE, moves)
-        if any(has_cost for *_, has_cost in copies):
+        if any(has_cost for _job_id, _seq, has_cost in copies):
             yield ExecuteMany(limit_options.MOVE_COSTS, moves)
     yield from job_phases.reopen_failed_jobs(target, new_seq_by_job_id)
     if moves:

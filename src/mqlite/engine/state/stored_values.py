@@ -229,7 +229,7 @@ def list_items(key: str, offset: int) -> OperationSteps[list[bytes]]:
     value_rows = yield Statement(SELECT_SIZES, (_validated_keys_json([key]),))
     now: int = yield GET_TIME
     # A missing or expired key has no items.
-    if not any(expires_at > now for *_, expires_at in value_rows):
+    if not any(expires_at > now for _key, _version, _size, expires_at in value_rows):
         return []
     sizes = yield Statement(SELECT_ITEM_SIZES, (_encode_key(key), offset, PAGE_ITEMS))
     count = len(_first_page(enumerate(size for (size,) in sizes)))  # how many items fill the page

@@ -94,7 +94,7 @@ class RunConcurrency:
     def _give_turns(self, loop: Any, iterations_left: int) -> None:
         results = self._results_by_loop[loop]
         if not iterations_left:
-            *_, turn = heappop(results)
+            _number, _tie_breaker, turn = heappop(results)
             if not turn.done():
                 turn.set_result(None)
         if results:

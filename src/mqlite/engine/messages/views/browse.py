@@ -377,7 +377,8 @@ def _read_history(
 def _message_from_row(row: Row, queue: Queue, now: int, *, with_diagnostics: bool) -> PeekedMessage:
     message = PeekedMessage(*astuple(columns.message_from_row(row)))
     if with_diagnostics:
-        *_, job_phase, behind_seq, dead_lettered_at, keep_arguments = row
+        diagnostics = row[columns.MESSAGE_COLUMN_COUNT :]
+        job_phase, behind_seq, dead_lettered_at, keep_arguments = diagnostics
         message.sensitive = keep_arguments == 0 or has_marked_secret(message.body)
         message.dead_lettered_at_ms = dead_lettered_at
         # `hold` says why the message is not being delivered. A "blocked" job waits for other jobs

@@ -64,7 +64,7 @@ def list_deliveries(
     rows, seqs_in_page_count = yield from read_page(SELECT_LISTED, seqs[:limit], reserve_memory)
     entries = []
     for row in rows:
-        *_, token, dead_lettered_at = row
+        token, dead_lettered_at = row[columns.MESSAGE_COLUMN_COUNT :]
         entries.append(DeliveryListEntry(columns.message_from_row(row), token, dead_lettered_at))
     has_more = seqs_in_page_count < len(seqs)
     return entries, has_more

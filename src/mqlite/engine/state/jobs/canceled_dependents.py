@@ -138,7 +138,11 @@ def keep_messages_for_retry(seqs: Sequence[int]) -> OperationSteps[None]:
     # Suppose that A failed, and B and C of the chain A -> B -> C were canceled together. The query
     # flags only B, because B's message is not kept yet. Following the dependents finds C.
     flagged = [(seq, by_workflow) for seq, _, can_retry, by_workflow, _ in rows if can_retry]
-    private = {seq for seq, *_, keeps_arguments in rows if not keeps_arguments}
+    private = {
+        seq
+        for seq, _predecessor_seq, _can_retry, _by_workflow, keeps_arguments in rows
+        if not keeps_arguments
+    }
     to_keep = {
         *reachable(
             [seq for seq, by_workflow in flagged if not by_workflow],

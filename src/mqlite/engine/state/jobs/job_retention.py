@@ -139,7 +139,9 @@ def delete_finished(job_ids: Sequence[str]) -> OperationSteps[None]:
     finished_ids = {job_id for job_id, lease_until, *_ in rows if lease_until <= now}
     needed_ids = yield from _find_needed(finished_ids, keep_if_needed_for_retry=False)
     yield from _extend_retention(needed_ids, now)
-    yield from kept_workflows.release_descendants({job_id for job_id, *_, keeps in rows if keeps})
+    yield from kept_workflows.release_descendants(
+        {job_id for job_id, _lease_until, _has_call, keeps_workflow in rows if keeps_workflow}
+    )
     yield from _delete_traces((yield from _delete_jobs(finished_ids - needed_ids)))
 
 

@@ -187,7 +187,9 @@ def move_to_starts(seqs_json: str, start_rows: Sequence[Row]) -> OperationSteps[
     key and period are interchangeable, so sorting pairs them."""
     held = sorted((yield Statement(SELECT_HELD, (seqs_json,))))
     starts = sorted((key, free_at, id_) for free_at, id_, key, *_ in start_rows)
-    moves = [(new, old) for (*_, new), (*_, old) in zip(starts, held, strict=True)]
+    start_ids = [id_ for _key, _free_at, id_ in starts]
+    slot_ids = [id_ for _key, _per_ms, id_ in held]
+    moves = [*zip(start_ids, slot_ids, strict=True)]
     yield ExecuteMany(MOVE_CHARGE, moves)
 
 

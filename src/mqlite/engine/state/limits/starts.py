@@ -40,7 +40,7 @@ def record(met: Collection[int], claimed: Collection[int]) -> OperationSteps[Non
         return
     seqs_json = json.dumps(seqs)
     if rows := (yield Statement(INSERT_STARTS, ((yield GET_TIME), seqs_json))):
-        if any(is_weighted for *_, is_weighted in rows):
+        if any(is_weighted for _free_at, _id, _key, _per_ms, is_weighted in rows):
             yield from costs.move_to_starts(seqs_json, rows)
         yield ExecuteMany(CLEAR_PERIODS, [(seqs_json,)])
         yield ExecuteMany(MARK_STARTED, [(seqs_json,)])

@@ -43,7 +43,8 @@ def find_problems(connection: Connection, schema: str) -> list[str]:
 
 def find_unchecked(connection: Connection, schema: str) -> list[str]:
     """Returns a warning if the role may not read the sequences."""
-    if all(may_read for *_, may_read in connection.execute(_SELECT_SEQUENCES, (schema,))):
+    sequences = connection.execute(_SELECT_SEQUENCES, (schema,))
+    if all(may_read for _table, _column, _sequence, may_read in sequences):
         return []
     return ["this role may not read the sequences: run `mqlite doctor` as the owner to check them"]
 
