@@ -55,7 +55,7 @@ help:
 	@echo 'make coverage     report which lines the fast and landing tests run, in htmlcov/'
 	@echo 'make lock         renew the pinned versions of the development tools'
 	@echo 'make format       let ruff format and fix what it can'
-	@echo 'make sql          update docs/schema.sql, and the snapshot of the SQL that PostgreSQL gets'
+	@echo 'make sql          update docs/schema.sql, and the snapshots of query plans and of the SQL for PostgreSQL'
 	@echo 'make bench        run the benchmarks'
 	@echo 'make fuzz         throw a million mutated filters at the filter language'
 	@echo 'make chaos        kill brokers and programs on one PostgreSQL database for five minutes'

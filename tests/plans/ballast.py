@@ -39,13 +39,14 @@ _INSERT: Final = """
            :enqueued_at, 0, :expires_at, :line, '', '', '', '', '', 1, '', x'00'
       FROM n
 """
+# If all finished at the same time, SQLite 3.45 to 3.49 would walk their index after ANALYZE.
 _RETAINED: Final = """
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < :rows)
     INSERT INTO mqlite_finished (
         seq, queue_id, outcome, finished_at, delivery_count, failure_count, enqueued_at, priority,
         message_id, correlation_id, reply_to, content_type, subject, body_size, payload_id,
         properties, body)
-    SELECT :first + i, :queue, 'completed', :now, 1, 1, :now, 0, printf('%036d', i), '', '', '', '',
+    SELECT :first + i, :queue, 'completed', :now + i, 1, 1, :now, 0, printf('%036d', i), '', '', '', '',
            1, i, '', x''
       FROM n
 """

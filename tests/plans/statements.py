@@ -8,6 +8,7 @@ import pkgutil
 import re
 import sqlite3
 from collections.abc import Iterator
+from contextlib import closing
 from functools import cache
 from importlib import resources
 from typing import Any, Final
@@ -16,6 +17,9 @@ from msgspec.structs import replace
 
 import mqlite.engine
 from mqlite.engine.statements import Sql
+from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
+
+from .hot import COLD, COLD_MODULES
 
 _NO_TABLE: Final = ("(subquery", "CONSTANT ROW")
 _SUBQUERY: Final = ("CO-ROUTINE", "MATERIALIZE")
@@ -44,6 +48,19 @@ def declared() -> dict[str, Sql]:
 def statements() -> dict[str, str]:
     """The text that SQLite gets for each of them."""
     return {name: sql.text for name, sql in declared().items()}
+
+
+@cache
+def hot_plans() -> dict[str, list[str]]:
+    """The accesses of each hot statement in a new database. They are the same in every supported
+    SQLite, because `sort` is left out: newer versions know more often that rows are in order."""
+    with closing(sqlite3.connect(":memory:")) as connection:
+        connection.executescript(CREATE_LEDGER_TABLES + schema())
+        return {
+            name: [access for access in accesses(connection, sql) if access != "sort"]
+            for name, sql in sorted(statements().items())
+            if name not in COLD and name.partition(".")[0] not in COLD_MODULES
+        }
 
 
 def sources() -> dict[str, str]:
@@ -133,10 +150,11 @@ def _access(line: str) -> str:
     if verb not in ("SEARCH", "SCAN") or "VIRTUAL TABLE" in rest or rest.startswith(_NO_TABLE):
         return ""
     table, _, how = rest.partition(" USING ")
-    if not how:
+    if not how or how.startswith("AUTOMATIC"):  # SQLite builds such an index from a scan.
         return f"scan {table}"
     how = how.replace("INTEGER PRIMARY KEY", "rowid").replace("PRIMARY KEY", "key")
     how = how.removeprefix("INDEX ").replace(" AND rowid=?", "").removesuffix(" LEFT-JOIN")
-    if verb == "SCAN" or "ANY(" in how:  # over each value of the first column: no seek either
+    # A search is no seek if it has no condition, or tries each value of the first column.
+    if verb == "SCAN" or "(" not in how or "ANY(" in how:
         return f"walk {how.split()[0]}"
     return how

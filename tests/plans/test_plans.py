@@ -7,8 +7,8 @@ import hashlib
 import pytest
 
 from .ballast import Database
-from .hot import COLD, COLD_MODULES, HOT
-from .statements import accesses, migrations, statements
+from .hot import COLD, COLD_MODULES, MAY_SORT, MAY_WALK
+from .statements import accesses, hot_plans, migrations, statements
 
 DIGESTS = {
     "0001_queue.sql": "966ef38304b3a6f000a795ab646f399ae317e679e8a6eca5d0bd05cb5cb62072",
@@ -51,32 +51,46 @@ DIGESTS = {
 }
 
 
+def forbidden(name: str, found: list[str]) -> list[str]:
+    """The scans, walks and sorts among a statement's accesses that hot.py does not allow."""
+    allowed = {f"walk {index}" for index, names in MAY_WALK.items() if name in names}
+    allowed |= {"sort"} if name in MAY_SORT else set()
+    costly = [access for access in found if access.split()[0] in ("scan", "walk", "sort")]
+    return [access for access in costly if access not in allowed]
+
+
+def test_no_hot_statement_scans_walks_or_sorts_unless_it_may(nearly_empty: Database) -> None:
+    faults = {
+        name: found
+        for name in hot_plans()
+        if (found := forbidden(name, accesses(nearly_empty.connection, statements()[name])))
+    }
+    assert faults == {}, "give each an index, or list it in tests/plans/hot.py"
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize("name", HOT)
-def test_a_hot_statement_touches_only_what_it_may(name: str, beside_many: Database) -> None:
-    found = accesses(beside_many.connection, statements()[name])
-    # Given statistics, newer versions of SQLite scan the few queues instead of using their index.
-    if found[:1] in (["scan q"], ["scan mqlite_queues"]) and "mqlite_queues_name" in HOT[name][0]:
-        found[0] = HOT[name][0]
-    # They also know that all subscriptions here have one topic, so that a scan reads no others.
-    if name == "topics.COUNT_SUBSCRIPTIONS" and found == ["scan mqlite_subscriptions"]:
-        found = HOT[name]
-    # They also know that this statement's subquery is already in order.
-    if name == "blocked_groups.SELECT_FIRST_BLOCKED" and "sort" not in found:
-        found.append("sort")
-    assert found == HOT[name]
+def test_rows_and_statistics_change_no_hot_plan(beside_many: Database) -> None:
+    faults = {}
+    for name, expected in hot_plans().items():
+        found = accesses(beside_many.connection, statements()[name])
+        # Given statistics, newer versions of SQLite scan the few queues instead of their index.
+        if found[:1] in (["scan q"], ["scan mqlite_queues"]) and "queues_name" in expected[0]:
+            found[0] = expected[0]
+        # They also know that all subscriptions here have one topic, so that a scan reads no others.
+        if name == "topics.COUNT_SUBSCRIPTIONS" and found == ["scan mqlite_subscriptions"]:
+            found = expected
+        if forbidden(name, found) or [access for access in found if access != "sort"] != expected:
+            faults[name] = found
+    assert faults == {}
 
 
-def test_every_statement_of_the_engine_is_known_to_be_hot_or_cold() -> None:
-    known = {*HOT, *COLD}
-    found = {name for name in statements() if name.split(".")[0] not in COLD_MODULES}
-    assert found - known == set(), "add them to tests/plans/hot.py"
-    assert known - found == set(), "they are gone: take them out of tests/plans/hot.py"
-    assert not HOT.keys() & COLD.keys()
-
-
-def test_no_hot_statement_scans_a_table() -> None:
-    assert not [name for name, allowed in HOT.items() if any("scan" in way for way in allowed)]
+def test_no_exception_is_stale() -> None:
+    stale = COLD.keys() - statements().keys()
+    stale |= COLD_MODULES.keys() - {name.partition(".")[0] for name in statements()}
+    stale |= MAY_SORT - hot_plans().keys()
+    for index, names in MAY_WALK.items():
+        stale |= {name for name in names if f"walk {index}" not in hot_plans().get(name, [])}
+    assert stale == set(), "take them out of tests/plans/hot.py"
 
 
 def test_the_schema_is_the_one_that_was_released() -> None:

@@ -18,6 +18,11 @@ def test_the_snapshot_is_current() -> None:
     assert current, "run `make sql`, and review the changes in tests/plans/postgres.sql"
 
 
+def test_the_snapshot_of_the_plans_is_current() -> None:
+    current = snapshot.PLANS_FILE.read_text(encoding="utf-8") == snapshot.rendered_plans()
+    assert current, "run `make sql`, and review the changes in tests/plans/sqlite_plans.txt"
+
+
 def test_the_schema_file_is_current_and_builds_the_same_columns() -> None:
     text = schema.FILE.read_text(encoding="utf-8")
     assert text == schema.rendered(), "run `make sql`"

@@ -29,8 +29,7 @@ from mqlite.stores.postgres import store
 from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import render
-from plans.hot import HOT, ROWID
-from plans.statements import declared
+from plans.statements import declared, hot_plans
 from support import postgres
 from support.patience import PATIENCE_S, eventually, start
 
@@ -108,10 +107,10 @@ def test_hot_statements_scan_no_other_messages() -> None:
     with connect(location) as connection:
         connection.execute("ANALYZE")
         reading_more = {}
-        for name in [name for name in HOT if name.startswith(hot)]:
+        for name in [name for name in hot_plans() if name.startswith(hot)]:
             sql = declared()[name]
             others = r"Seq Scan on mqlite_messages"
-            if HOT[name] == [ROWID]:
+            if hot_plans()[name] == ["rowid (rowid=?)"]:
                 others += r"|using mqlite_messages_(?!pkey)"
             text = render(location.schema, sql).sql
             plan = _generic_plan(connection, text)
@@ -132,7 +131,7 @@ def test_a_selection_uses_its_index_although_all_jobs_share_one_value() -> None:
         for name, sql in declared().items():
             if name.startswith("job_windows.SELECT_BY_VALUE"):
                 plan = str(_generic_plan(connection, render(location.schema, sql).sql))
-                assert f"using {HOT[name][0].split()[0]} " in plan, name
+                assert f"using {hot_plans()[name][0].split()[0]} " in plan, name
                 assert "Sort" not in plan, name
 
 
