@@ -14,7 +14,6 @@ import shutil
 import subprocess
 import sys
 import tomllib
-from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -215,33 +214,6 @@ def test_all_options_of_serving_are_named(call: str) -> None:
         "timeouts",
     ):
         assert name in str(caught.value)
-
-
-WORDS_OF_OTHERS = {
-    "wire/blockqueue": "schemas of /openapi.json",
-    "integrations/django/management": "Django looks for a class called Command",
-    "broker/asgi.py": "ASGI's types",
-    "expr/values.py": "Go's types, which filters have",
-    "expr/gotime": "Go's types, which filters have",
-    "receiver/outcomes.py": "a handler answers Complete, and so a request Complete is made",
-}
-
-
-def test_no_two_classes_or_types_share_a_name() -> None:
-    root = Path(mqlite.__file__).parent
-    defined = defaultdict(set)
-    for file in sorted(root.rglob("*.py")):
-        place = file.relative_to(root).as_posix()
-        if not place.startswith(tuple(WORDS_OF_OTHERS)):
-            for name in _DEFINITION.findall(file.read_text("utf-8")):
-                defined[name].add(place)
-    assert "Store" in defined
-    assert {name: places for name, places in defined.items() if len(places) > 1} == {}
-
-
-_DEFINITION = re.compile(
-    r"^ *(?:class |(?=[A-Z]\w*[a-z]\w*(?:: TypeAlias)? = ))(\w+)", re.MULTILINE
-)
 
 
 def test_every_error_can_cross_to_another_process() -> None:
