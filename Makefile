@@ -1,6 +1,7 @@
 # From a fresh clone you need only make and Python 3.11 or newer; slow tests fetch their servers.
 # The virtual environment is made on first use, and again when its requirements change. `serve`
-# installs only the broker into it; the other targets add the development tools.
+# installs only the broker into it, and `dist` only the build tool. The other targets add the
+# development tools.
 
 ADDR ?= 127.0.0.1:6754
 DATA ?= data
@@ -196,7 +197,8 @@ docs: $(VENV)/docs
 	@echo 'site/index.html'
 
 # The wheel is built from the source archive, which so is known to be complete.
-dist: $(READY)
+dist:
+	$(MAKE_VENV)
 	$(INSTALL) 'build>=1.2'
 	rm -rf dist
 	$(BIN)/python -m build --outdir dist
