@@ -90,6 +90,9 @@ class AsyncDelivery(AsyncMessage):
         return _AsyncGuardedRunner(_require_claim(self.claim), super()._runner)
 
 
+AnyDelivery = Delivery | AsyncDelivery
+
+
 def _require_claim(claim: Claim | None) -> Claim:
     assert claim is not None
     return claim
@@ -230,7 +233,7 @@ def _record_if_renewal(
 
 
 def make_deliveries(
-    delivery_type: Callable[..., Delivery | AsyncDelivery],
+    delivery_type: Callable[..., AnyDelivery],
     mq: Any,
     messages: Iterable[BaseMessage],
     claim_type: type[Claim] = Claim,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -33,9 +33,15 @@ def error_type_name(error: BaseException) -> str:
     return name if module in ("builtins", "__main__") else f"{module}.{name}"
 
 
-def warn_once_in_worker(claim: Any, keys: list[str], text: str) -> None:
+class _WarningForwarder(Protocol):
+    """The part of a `Claim` that this module needs. That class's module imports this one."""
+
+    def forward_warning(self, keys: list[str], text: str) -> bool: ...
+
+
+def warn_once_in_worker(claim: _WarningForwarder | None, keys: list[str], text: str) -> None:
     """Logs a warning, unless a process of the claim's worker has done so for all of these keys."""
-    if process_warnings.is_first(*keys) and not claim.forward_warning(keys, text):
+    if process_warnings.is_first(*keys) and not (claim and claim.forward_warning(keys, text)):
         log.warning("%s", text)
 
 

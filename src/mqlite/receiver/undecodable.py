@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache
 from hashlib import blake2b
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from mqlite.errors import InvalidArgument
 from mqlite.receiver.backoff import postponement_ms
@@ -14,6 +14,9 @@ from mqlite.receiver.reports import log
 from mqlite.receiver.subscribers import DeclaredSubscription
 from mqlite.runtime.locks import new_lock
 from mqlite.runtime.single_warnings import SingleWarnings
+
+if TYPE_CHECKING:
+    from mqlite.api.messages import BaseMessage
 
 _MAX_DEADLINES: Final = 20_000
 _OVERDUE_MS: Final = 60_000
@@ -30,15 +33,15 @@ class Wait(NamedTuple):
     has_ended: bool = False
     """Whether that message has become a dead letter. After a redrive, it waits again."""
 
-    def applies_to(self, message: Any, wait_ms: int, now: int) -> bool:
+    def applies_to(self, message: BaseMessage, wait_ms: int, now: int) -> bool:
         if message.seq_number <= self.seq_number:
-            return bool(message.seq_number == self.seq_number and not self.has_ended)
+            return message.seq_number == self.seq_number and not self.has_ended
         # Another release may have handled that message, and can take this one too.
         if not self.has_ended:
             return False
         if message.replayed:  # Its time is that of its publication, and not of the replay.
             return now <= self.deadline + _OVERDUE_MS
-        return bool(message.enqueued_at_ms <= self.deadline - wait_ms)
+        return message.enqueued_at_ms <= self.deadline - wait_ms
 
 
 class UndecodableMessages:
@@ -52,8 +55,9 @@ class UndecodableMessages:
         self._warnings = SingleWarnings(_MAX_LOGGED_SUBJECTS)
 
     def postpone_or_reject(
-        self, subscription: DeclaredSubscription, message: Any, error: InvalidPayload
+        self, subscription: DeclaredSubscription, message: BaseMessage, error: InvalidPayload
     ) -> Release | InvalidPayload:
+        assert hasattr(message, "mq")  # A worker decodes only the messages that it has received.
         key = _key_of(subscription, message)
         now, wait_ms = message.mq.clock.now(), subscription.unknown_wait_ms
         known = self.waits.get(key)
@@ -104,7 +108,7 @@ class UndecodableMessages:
         return is_overdue
 
 
-def _key_of(subscription: DeclaredSubscription, message: Any) -> str:
+def _key_of(subscription: DeclaredSubscription, message: BaseMessage) -> str:
     is_strict = subscription.settings.get("ordering_mode") == "strict_fifo"
     if not (is_strict or message.group_id):
         return f"{message.seq_number}:{message.enqueued_at_ms}"
@@ -112,7 +116,7 @@ def _key_of(subscription: DeclaredSubscription, message: Any) -> str:
     return blake2b(group.encode(), digest_size=12).hexdigest()  # A group's name can be long.
 
 
-def check_filter(expr: str, message: Any) -> None:
+def check_filter(expr: str, message: BaseMessage) -> None:
     if not _passes(expr, message):
         raise InvalidPayload("the subscriber's own filter rejects it")
 
@@ -136,7 +140,7 @@ def _compile(expr: str) -> Any:
     return compile_filter(expr)
 
 
-def _passes(expr: str, message: Any) -> bool:
+def _passes(expr: str, message: BaseMessage) -> bool:
     """Whether a subscription with this filter would have received the message."""
     if not expr:
         return True

@@ -39,6 +39,10 @@ from mqlite.tasks.unawaited_calls import must_be_awaited
 from mqlite.types.jobs import DELETED_ERROR, MAX_JOBS_PER_PAGE, MAX_QUOTA, Job, OutJob, PreparedJob
 from mqlite.types.times import Duration
 
+if TYPE_CHECKING:
+    from mqlite.api.messages import BaseMessage
+    from mqlite.receiver.deliveries import AnyDelivery
+
 P = ParamSpec("P")
 T = TypeVar("T")
 D = TypeVar("D")
@@ -126,13 +130,13 @@ class TaskContext:
         Raises InvalidArgument for a bad `cost`, and LockLost once the task is `canceled`. Other
         failures are only logged, so that the task does not repeat a call that it has paid for.
         """
-        if request := self._cost_report(cost):
+        if (request := self._cost_report(cost)) and self.message is not None:
             cost_reporting.send(self.message, request)
 
     @must_be_awaited
     async def areport_cost(self, cost: float) -> None:
         """`report_cost` for async tasks."""
-        if request := self._cost_report(cost):
+        if (request := self._cost_report(cost)) and self.message is not None:
             await cost_reporting.send_async(self.message, request)
 
     def inputs(self) -> list[Any]:
@@ -354,6 +358,7 @@ class TaskContext:
         """The state of this run's steps and waits, which is created at first use."""
         if self._cached_job_run is not None:
             return self._cached_job_run
+        assert self.message is not None
         # If two threads get here at once, `setdefault` gives both the same object.
         job_run: JobRun = vars(self).setdefault("_cached_job_run", JobRun(self.message))
         return job_run
@@ -419,7 +424,7 @@ class TaskContext:
         task: Any = fn.func if isinstance(fn, partial) else fn
         # Asking the object itself could change it, as with a client that builds a path from names.
         if hasattr(type(task), "_has_limit") and task._has_limit:
-            warn_once([self.message], "limited step", name, task.name, about=task.name)
+            warn_once([self._job_run.message], "limited step", name, task.name, about=task.name)
 
     def _wait(self, name: str, requests: RequestGenerator[T]) -> T:
         if self.message is None:
@@ -577,7 +582,7 @@ class TaskScope:
 
     def __init__(
         self,
-        message: Any,
+        message: BaseMessage,
         max_attempts: int = 1,
         decode_result: DecodeResult = lambda job: job.result,
     ) -> None:
@@ -585,7 +590,9 @@ class TaskScope:
         if outer.message is message:
             self._context = outer
         else:
-            self._context = TaskContext(message, max_attempts, decode_result)
+            # A claim that has finished no longer has its delivery; see `Claim.clear_references`.
+            delivery = message if isinstance(message, (Delivery, AsyncDelivery)) else None
+            self._context = TaskContext(delivery, max_attempts, decode_result)
 
     def __enter__(self) -> TaskContext:
         self._token = _current_task_context.set(self._context)
@@ -597,12 +604,12 @@ class TaskScope:
         _current_task_context.reset(self._token)
 
 
-def messages_hidden_from_thread() -> list[Any]:
+def messages_hidden_from_thread() -> list[AnyDelivery]:
     """Returns the messages of the running tasks if the caller may be a thread that one of them has
     started without its context."""
     if threading.current_thread() is threading.main_thread() or current_task().message is not None:
         return []
-    return [context.message for context in [*_running_contexts]]
+    return [each.message for each in [*_running_contexts] if each.message is not None]
 
 
 def current_task() -> TaskContext:
@@ -619,9 +626,9 @@ def refuse_if_deleted() -> None:
     """Raises LockLost in a task whose job was deleted. A task that enqueues its own successor could
     otherwise never be erased."""
     context = _current_task_context.get(None)
-    if context and context.id and context.canceled:
+    if context and context.message is not None and context.id and context.canceled:
         error = ""
-        with suppress(MqliteError), cast(Any, context.message).mq.blocking() as mq:
+        with suppress(MqliteError), context.message.mq.blocking() as mq:
             error = mq.get_job(context.id).error
         if error == DELETED_ERROR:
             raise LockLost(f"job {context.id} was deleted, so it cannot enqueue other jobs")

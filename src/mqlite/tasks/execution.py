@@ -19,7 +19,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from inspect import isawaitable
 from types import CoroutineType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mqlite.api.messages import BaseMessage
 from mqlite.receiver.outcomes import Abandon, Complete, Handler, Outcome, Parked
@@ -30,6 +30,9 @@ from mqlite.serialization.encoders import to_json
 from mqlite.tasks.context import DecodeResult, TaskContext, TaskScope
 from mqlite.tasks.retries import RetryPolicy
 from mqlite.tasks.rules import TaskRules
+
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
 
 def build_task_route(
@@ -50,7 +53,7 @@ def build_task_route(
 
     may_skip_limit = rules.keys.has_limit
 
-    def begin_attempt(message: Any) -> None:
+    def begin_attempt(message: AnyDelivery) -> None:
         nonlocal may_skip_limit
         retry_policy.reject_if_no_attempts_left(message)
         if rules.source_file:
@@ -63,11 +66,11 @@ def build_task_route(
                 rules.name,
             )
 
-    def task_scope(message: Any) -> TaskScope:
+    def task_scope(message: BaseMessage) -> TaskScope:
         """Returns a context manager in which `current_task()` describes the message's job."""
         return TaskScope(message, retry_policy.max_attempts, decode_result)
 
-    def handler(message: Any) -> Any:
+    def handler(message: AnyDelivery) -> Any:
         begin_attempt(message)
         with task_scope(message) as context:
             try:
@@ -84,7 +87,7 @@ def build_task_route(
                 result = context._end_run(ending)
             return _apply_retry_policy(result, message, retry_policy)
 
-    async def async_handler(message: Any) -> Any:
+    async def async_handler(message: AnyDelivery) -> Any:
         """The same as `handler`, for an async task."""
         begin_attempt(message)
         with task_scope(message) as context:

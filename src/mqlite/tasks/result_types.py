@@ -7,7 +7,7 @@ the result gets an error.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -19,9 +19,12 @@ from mqlite.tasks.arguments import ArgumentCodec
 from mqlite.tasks.steps.resumable import JobRun
 from mqlite.types.jobs import WRONG_RESULT_CAUSE
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
+
 
 def check_result(
-    codec: ArgumentCodec, message: Any, returned: Any
+    codec: ArgumentCodec, message: AnyDelivery, returned: Any
 ) -> tuple[Any, RequestGenerator[None] | None]:
     """Returns the result, encoded if this has saved the worker that work. After a mismatch, it also
     returns the requests that store the warning."""
@@ -39,6 +42,6 @@ def check_result(
     return returned, _store_warning(message, mismatch) if mismatch else None
 
 
-def _store_warning(message: Any, mismatch: str) -> RequestGenerator[None]:
+def _store_warning(message: AnyDelivery, mismatch: str) -> RequestGenerator[None]:
     with suppress(MqliteError):  # A full disk, for example, must not repeat the task.
         yield from JobRun(message).store_warning(WRONG_RESULT_CAUSE, mismatch)

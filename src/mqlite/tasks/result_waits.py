@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from mqlite.errors import MqliteError, NotFound, PermissionDenied, Unavailable
 from mqlite.receiver.reports import log
@@ -25,6 +25,9 @@ from mqlite.tasks.context import current_task
 from mqlite.types.activity import WorkerInfo, served_queues
 from mqlite.types.jobs import Job
 from mqlite.types.values import RESULT_WAIT_PREFIX
+
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
 _CHECK_INTERVAL_S: Final = 1
 _MARKER_TTL_S: Final = 5
@@ -43,7 +46,7 @@ def deadlock_detecting_wait(
     If the caller is a job, this also logs a warning, once per run, that waiting occupies a slot.
     """
     context = current_task()
-    message: Any = context.message
+    message = context.message
     if message is None:  # the caller is not a job
         return None
     if not context._has_warned_of_blocking_result:
@@ -59,9 +62,9 @@ def deadlock_detecting_wait(
     return None
 
 
-def _heartbeat_worker_id(message: Any) -> str:
+def _heartbeat_worker_id(message: AnyDelivery) -> str:
     """Returns the id of the worker that runs this message, or "" if it sends no heartbeats."""
-    batch = message.claim.batch
+    batch = message.claim and message.claim.batch
     return batch.lane.worker_stamp.id if batch else ""
 
 

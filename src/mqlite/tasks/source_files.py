@@ -9,10 +9,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from time import monotonic
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakKeyDictionary
 
 from mqlite.receiver.reports import warn_once_in_worker
+
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
 _CHECK_INTERVAL_S: Final = 0.25
 _BURST_S: Final = 1.0
@@ -30,7 +33,7 @@ class SourceFile:
         self._checksum = zlib.crc32(self._path.read_bytes())
         self._next_check_s = 0.0
 
-    def warn_if_changed(self, message: Any) -> None:
+    def warn_if_changed(self, message: AnyDelivery) -> None:
         now_s = monotonic()
         if now_s < self._next_check_s:
             return

@@ -8,7 +8,7 @@ worker takes the job in time, the job is rejected and becomes a dead letter.
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from mqlite.durations import to_ms
 from mqlite.errors import MqliteError, Unavailable
@@ -21,6 +21,9 @@ from mqlite.runtime.single_warnings import SingleWarnings
 from mqlite.tasks.context import TaskScope
 from mqlite.types.stored_errors import UNKNOWN_TASK_REASON_PREFIX, is_unknown_task
 from mqlite.types.times import Duration
+
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
 _MAX_LOGGED_REASONS: Final = 1000
 _MAX_LISTED_TASKS: Final = 10
@@ -50,7 +53,7 @@ class UnknownTasks:
         )
 
     def postpone_or_reject(
-        self, message: Any, reason: str, declared: Collection[str] = ()
+        self, message: AnyDelivery, reason: str, declared: Collection[str] = ()
     ) -> Release | Reject:
         """Returns a `Release` with a growing delay, or a `Reject` once the job has waited too long.
         `reason` says why this worker cannot run the job."""
@@ -87,7 +90,7 @@ def _advice(name: str, declared: Collection[str]) -> str:
     return f". The worker has {listed}. {fix}"
 
 
-def _wait_start_ms(message: Any, now_ms: int) -> int:
+def _wait_start_ms(message: AnyDelivery, now_ms: int) -> int:
     """Returns when the job began to wait for a worker that knows its task, in epoch milliseconds.
 
     Consecutive postponements share one entry in the job's history of attempts, and that entry keeps
@@ -95,7 +98,7 @@ def _wait_start_ms(message: Any, now_ms: int) -> int:
     that time. Otherwise this is the first postponement, and the wait begins now.
     """
     if not message.job_id:  # a message that is not a job has no history of attempts
-        return int(message.enqueued_at_ms)
+        return message.enqueued_at_ms
     # `uncounted` asks for releases too, although they do not count as attempts.
     request = ListAttempts(queue=message.queue, seq_number=message.seq_number, uncounted=True)
     try:
@@ -104,10 +107,10 @@ def _wait_start_ms(message: Any, now_ms: int) -> int:
     except Unavailable:  # an outage must not get the job rejected
         return now_ms
     except MqliteError:
-        return int(message.enqueued_at_ms)
+        return message.enqueued_at_ms
     if not ended_attempts:
         return now_ms
     latest = ended_attempts[-1]
     if latest.outcome == "released" and is_unknown_task(latest.error):
-        return int(latest.finished_at_ms)
+        return latest.finished_at_ms
     return now_ms

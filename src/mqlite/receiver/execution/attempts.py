@@ -136,7 +136,8 @@ class QueueHandler:
         if batch.at_most_once:
             # The job must never start twice. But its lease may not be on disk yet. If the database
             # crashed now, it would forget the lease, and deliver the running job again.
-            message: Any = batch.claims[0].message
+            message = batch.claims[0].message
+            assert isinstance(message, Delivery)
             outcome_if_failed = run_requests(message._runner, flush_lease_to_disk(message))
             if outcome_if_failed is not None:
                 return [outcome_if_failed]  # returns the job to its queue, without running it
@@ -169,11 +170,13 @@ class QueueHandler:
                 # The job has stopped partway, for example to wait for a signal. *Park* it: end its
                 # lease, and let it wait in the database until it can continue.
                 message = messages[0]
+                assert isinstance(message, Delivery)
                 returned = run_requests(message._runner, park(batch.claims[0], returned))
             elif returned is not None and (route := batch.claims[0].route) and route.check_result:
                 message = messages[0]
                 returned, requests = route.check_result(message, returned)
                 if requests:
+                    assert isinstance(message, Delivery)
                     run_requests(message._runner, requests)
             return to_results(returned)
         except BaseException as error:
@@ -189,7 +192,8 @@ class QueueHandler:
         """Like `call`, for a coroutine function. `error_to_result` lets the caller replace an
         exception, such as a cancellation, with an outcome."""
         if batch.at_most_once:
-            message: Any = batch.claims[0].message
+            message = batch.claims[0].message
+            assert isinstance(message, AsyncDelivery)
             try:
                 outcome_if_failed = await run_requests_async(
                     message._runner, flush_lease_to_disk(message)
@@ -223,6 +227,7 @@ class QueueHandler:
                     await after_hooks()
             if type(returned) is ParkOutcome:
                 message = messages[0]
+                assert isinstance(message, AsyncDelivery)
                 returned = await run_requests_async(
                     message._runner, park(batch.claims[0], returned)
                 )
@@ -230,6 +235,7 @@ class QueueHandler:
                 message = messages[0]
                 returned, requests = route.check_result(message, returned)
                 if requests:
+                    assert isinstance(message, AsyncDelivery)
                     await run_requests_async(message._runner, requests)
             return to_results(returned)
         except BaseException as error:

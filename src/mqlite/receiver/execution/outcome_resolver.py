@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from traceback import format_exception_only
+from typing import TYPE_CHECKING, TypeGuard
 
 from mqlite.durations import to_ms
 from mqlite.errors import Unavailable
@@ -36,6 +37,10 @@ from mqlite.receiver.tracebacks import describe_failure
 from mqlite.runtime import shadowing
 from mqlite.types.jobs import INVALID_RESULT_REASON
 from mqlite.types.limits import MAX_ERROR_BYTES
+
+if TYPE_CHECKING:
+    from mqlite.api.messages import BaseMessage
+    from mqlite.receiver.deliveries import AnyDelivery
 
 
 class OutcomeResolver:
@@ -100,7 +105,7 @@ class OutcomeResolver:
 
         # A job stores its handler's return value (`answer`). If that value cannot be encoded, the
         # success becomes a failure.
-        if message.job_id and isinstance(result, Complete):
+        if message.job_id and isinstance(result, Complete) and _is_delivery(message):
             try:
                 claim.result = encode_result(message, result.answer)
             except Unavailable as error:  # transient, so the job is retried
@@ -155,6 +160,11 @@ class OutcomeResolver:
             self._reporter.report_message_error("retry_delay failed", callback_error, message)
             delay_ms = 0
         return Abandon(delay=delay_ms / 1000, error=describe_exception(error))
+
+
+def _is_delivery(message: BaseMessage) -> TypeGuard[AnyDelivery]:
+    """Whether a handler has received this message. A supervisor's claims have plain messages."""
+    return hasattr(message, "claim")
 
 
 def describe_exception(error: BaseException) -> str:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 
@@ -10,8 +10,11 @@ from mqlite.requests import checks
 from mqlite.requests.reports import GetResultLimit
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
-def encode_result(message: Any, value: Any) -> msgspec.Raw | None:
+
+def encode_result(message: AnyDelivery, value: Any) -> msgspec.Raw | None:
     """Encodes `value`, the result of the job that was received as `message`, and checks its size.
 
     The worker calls this before it reports the job as complete, while it can still report a failure

@@ -9,18 +9,21 @@ That puts the earlier claim on disk too. If the claim was already undone, the re
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from mqlite.errors import MqliteError
 from mqlite.receiver.outcomes import Release, release_with_reason
 from mqlite.requests.base import RequestGenerator
 from mqlite.requests.settling import Renew
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
-def flush_lease_to_disk(message: Any) -> RequestGenerator[Release | None]:
+
+def flush_lease_to_disk(message: AnyDelivery) -> RequestGenerator[Release | None]:
     """Renews the lease, and waits for the disk. Returns None if the job may start. Otherwise
     returns a `Release`, the outcome that puts the message back in its queue."""
-    mq = message.mq
+    mq: Any = message.mq  # Only a handle that is not remote has `opened`.
     # Only PostgreSQL needs the renewal. Through a broker, always renew: its database is unknown.
     if not mq.remote and mq.opened.location.backend != "postgresql":
         return None

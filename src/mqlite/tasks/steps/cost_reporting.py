@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from mqlite.errors import LockLost, Unsupported
 from mqlite.receiver.reports import log
@@ -21,10 +21,13 @@ from mqlite.runtime.threads import new_daemon_thread
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
 from mqlite.tasks.steps.step_warnings import warn_once
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
+
 _MAX_WAIT_S: Final = 5
 
 
-def send(message: Any, request: ReportCost) -> None:
+def send(message: AnyDelivery, request: ReportCost) -> None:
     """Raises LockLost. A thread sends the request, because a blocking call cannot be abandoned."""
     done: Future[None] = Future()
 
@@ -35,14 +38,15 @@ def send(message: Any, request: ReportCost) -> None:
             done.set_exception(error)
 
     with _logging_failures(message):
-        if message.mq.remote or message.mq.core.store.serves_other_threads:
+        mq: Any = message.mq  # Only a handle that is not remote has `core`.
+        if mq.remote or mq.core.store.serves_other_threads:
             new_daemon_thread(partial(copy_context().run, run), "mqlite-cost-report").start()
         else:
             run()
         done.result(_MAX_WAIT_S)
 
 
-async def send_async(message: Any, request: ReportCost) -> None:
+async def send_async(message: AnyDelivery, request: ReportCost) -> None:
     """Raises LockLost."""
     with _logging_failures(message):
         async with asyncio.timeout(_MAX_WAIT_S):
@@ -50,7 +54,7 @@ async def send_async(message: Any, request: ReportCost) -> None:
 
 
 @contextmanager
-def _logging_failures(message: Any) -> Generator[None]:
+def _logging_failures(message: AnyDelivery) -> Generator[None]:
     try:
         yield
     except LockLost:

@@ -11,7 +11,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import nullcontext
 from time import monotonic, sleep
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -32,6 +32,10 @@ from mqlite.types.job_events import (
 )
 from mqlite.types.jobs import new_call_id
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
+    from mqlite.receiver.state import Claim
+
 _BATCH_S: Final = 0.05
 _IDLE_S: Final = 1.0
 """How long the thread waits for another event before it ends."""
@@ -44,12 +48,13 @@ _STALLED_S: Final = 0.25
 class EventWriter:
     """The unconfirmed events of one run. Threads and coroutines may share this object."""
 
-    def __init__(self, message: Any) -> None:
+    def __init__(self, message: AnyDelivery, claim: Claim) -> None:
         self._message = message
-        self._claim = message.claim
+        self._claim = claim
         self._run_id = new_call_id()
         self._pid = os.getpid()
-        store = None if message.mq.remote else message.mq.core.store
+        mq: Any = message.mq  # Only a handle that is not remote has `core`.
+        store = None if mq.remote else mq.core.store
         self._has_single_writer = store is not None and not store.has_concurrent_writers
         self._may_use_thread = store is None or store.serves_other_threads
         self._lock = new_lock()
@@ -153,9 +158,12 @@ class EventWriter:
 
     def _write_in_background(self) -> None:
         message = self._message
-        is_async = isinstance(message, AsyncMessage)
         try:
-            with message.mq.blocking() if is_async else nullcontext(message.mq) as mq:
+            with (
+                message.mq.blocking()
+                if isinstance(message, AsyncMessage)
+                else nullcontext(message.mq)
+            ) as mq:
                 while self._wait_for_batch():
                     try:
                         run_requests(RetryingRunner(message, mq), self.flush())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from time import monotonic, sleep
-from typing import Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from mqlite.api.messages import AsyncMessage
 from mqlite.errors import Closed, OutcomeUnknown, Unavailable
@@ -14,6 +14,9 @@ from mqlite.requests.jobs import ReportProgress
 from mqlite.runtime.backoff import backoff
 from mqlite.runtime.lazy_imports import asyncio
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
+
 T = TypeVar("T")
 
 _FIRST_PAUSE_S: Final = 0.01
@@ -23,6 +26,12 @@ _NO_RESPONSE: Final = ("", "unreachable")
 _LOCK_WAIT_S: Final = 60
 """Leases do not expire while SQLite's write lock is held, and the task itself may hold that lock.
 So a wait for it ends after this time, or after the length of a lease if that is longer."""
+
+
+def claim_of(message: AnyDelivery) -> Claim:
+    """Returns the worker's record of the message's lease, which it makes before any run begins."""
+    assert message.claim is not None
+    return message.claim
 
 
 class _Outage:
@@ -61,28 +70,29 @@ class _Outage:
 class _Runner:
     """Runs requests on the database or broker that delivered the message."""
 
-    def __init__(self, message: Any) -> None:
+    def __init__(self, message: AnyDelivery) -> None:
         self.clock = message.mq.clock
         self._message = message
+        self._claim = claim_of(message)
 
 
 class RetryingRunner(_Runner):
-    def __init__(self, message: Any, mq: RequestRunner | None = None) -> None:
+    def __init__(self, message: AnyDelivery, mq: RequestRunner | None = None) -> None:
         """`mq` is a sync handle to use instead of the message's own."""
         super().__init__(message)
         self._mq = mq
 
     def do(self, request: Request[T], /) -> T:
         message = self._message
-        outage = _Outage(message.claim)
+        outage = _Outage(self._claim)
         while True:
             try:
                 if self._mq is not None:
                     return self._mq.do(request)
                 if not isinstance(message, AsyncMessage):
-                    return cast(T, message._runner.do(request))
+                    return message._runner.do(request)
                 with self._message.mq.blocking() as mq:  # An async task has called a sync method.
-                    return cast(T, mq.do(request))
+                    return mq.do(request)
             except (Unavailable, OutcomeUnknown) as error:
                 sleep(outage.pause_or_raise(request, error))
 
@@ -90,12 +100,12 @@ class RetryingRunner(_Runner):
 class AsyncRetryingRunner(_Runner):
     async def do(self, request: Request[T], /) -> T:
         message = self._message
-        outage = _Outage(message.claim)
+        outage = _Outage(self._claim)
         while True:
             try:
                 if isinstance(message, AsyncMessage):
                     return await message._runner.do(request)
                 # A sync task runs an event loop of its own.
-                return cast(T, await asyncio.to_thread(message._runner.do, request))
+                return await asyncio.to_thread(message._runner.do, request)
             except (Unavailable, OutcomeUnknown) as error:
                 await asyncio.sleep(outage.pause_or_raise(request, error))

@@ -10,7 +10,7 @@ from functools import partial
 from inspect import isawaitable, iscoroutine
 from itertools import chain, count
 from time import monotonic
-from typing import Any, Final, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 
 import msgspec
 
@@ -45,7 +45,7 @@ from mqlite.tasks.steps import transactions
 from mqlite.tasks.steps.checkpoint_usage import CheckpointUsage
 from mqlite.tasks.steps.concurrency import RunConcurrency, current_caller
 from mqlite.tasks.steps.event_writer import EventWriter
-from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
+from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner, claim_of
 from mqlite.tasks.steps.record_errors import RecordErrorTracker
 from mqlite.tasks.steps.step_errors import ErrorData, StepError, StepErrorLog
 from mqlite.tasks.steps.step_warnings import (
@@ -62,6 +62,9 @@ from mqlite.types.activity import StepTiming
 from mqlite.types.job_steps import MAX_STEPS, HistoryPage, JobStep, StepKind, StepPage
 from mqlite.types.jobs import DEFAULT_MAX_RESULT_BYTES, MAX_CONFIGURABLE_RESULT_BYTES, Job
 
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
+
 T = TypeVar("T")
 
 _current_step: Final = ContextVar[tuple[object, str]]("mqlite_step", default=(None, ""))
@@ -75,7 +78,7 @@ class JobRecordCache:
     """A job's stored records, which are loaded at first use. A record is identified by its kind,
     such as "step", "checkpoint" or "signal", and its name."""
 
-    def __init__(self, message: Any, step_errors: StepErrorLog) -> None:
+    def __init__(self, message: AnyDelivery, step_errors: StepErrorLog) -> None:
         self.call_digests: dict[str, list[str]] = {}
         self.history_request = partial(
             ReadHistory, seq_number=message.seq_number, lock_token=message.lock_token
@@ -148,9 +151,10 @@ class JobRecordCache:
 class JobRun:
     """The state of one run of a job's task. Threads and coroutines may share this object."""
 
-    def __init__(self, message: Any) -> None:
+    def __init__(self, message: AnyDelivery) -> None:
         """`message` is the received message that carries the job."""
         self.message = message
+        self.claim = claim_of(message)
         self.job_id: str = message.job_id
         self.lease_fields: dict[str, Any] = {
             "queue": message.queue,
@@ -160,7 +164,7 @@ class JobRun:
         """The request fields that identify the job's message."""
         self.began_at = monotonic()
         self.warn: WarningCallback = partial(warn_once, [message])
-        route = message.claim.route
+        route = self.claim.route
         self._is_strict = bool(route and route.strict_steps)
         refuse = self._refuse_rerun if self._is_strict else None
         self.step_errors = step_errors = StepErrorLog(self.warn, refuse)
@@ -168,7 +172,7 @@ class JobRun:
         """The replayed errors that got a base class, because their own was not imported."""
         self.async_calls = UnawaitedCalls()
         self.checkpoints = CheckpointUsage(self.warn)
-        self.concurrency = RunConcurrency(message.claim, self.warn)
+        self.concurrency = RunConcurrency(self.claim, self.warn)
         self.records = JobRecordCache(message, step_errors)
         self.errors = RecordErrorTracker(lambda error: step_errors.find([error]))
         """A wait raises an error if its record stores a failure, such as a timeout. This tracker
@@ -254,9 +258,9 @@ class JobRun:
             raise InvalidArgument("this message is no job, so it has no events; enqueue it instead")
         with self._lock:
             if self._events is None:
-                self._events = EventWriter(self.message)
-                self.message.claim.before_settlement = self._events.flush
-        if not self.message.claim.settled:
+                self._events = EventWriter(self.message, self.claim)
+                self.claim.before_settlement = self._events.flush
+        if not self.claim.settled:
             self.finish_after_hooks()
         return self._events
 
@@ -331,7 +335,7 @@ class JobRun:
 
     def check_step_may_run(self, name: str, transaction: Any) -> None:
         """Raises Parked if the run must stop, LockLost, or InTransaction."""
-        self.message.claim.raise_if_lost()  # `claim` is the worker's record of the lease
+        self.claim.raise_if_lost()
         self.park_if_worker_is_stopping()
         self._refuse_own_lock("step", name, transaction)
 
@@ -354,7 +358,7 @@ class JobRun:
     def executing_step(self, name: str) -> Generator[None]:
         """Marks the named step as executing, so that nested steps are detected. Also records its
         times for the attempt's report, so that they need no write of their own."""
-        claim = self.message.claim
+        claim = self.claim
         batch = claim.batch
         timing, index = None, next(self._step_indexes)
         if batch is not None and len(batch.claims) == 1:
@@ -374,7 +378,7 @@ class JobRun:
             raise
         finally:
             _current_step.reset(token)
-            if timing is not None:
+            if batch is not None and timing is not None:
                 ran_ms = max(claim.now() - began_at, 0)
                 batch.record_step(index, StepTiming(name, timing.after_ms, ran_ms, error_type))
 
@@ -429,7 +433,7 @@ class JobRun:
     def save(self, request: SaveCheckpoint, transaction: Any) -> None:
         """Stores a step or checkpoint in the task's `transaction`, or commits it immediately if
         that is None. Raises LockLost."""
-        self.message.claim.raise_if_lost()
+        self.claim.raise_if_lost()
         if transaction is None:
             self.execute(request)
         else:
@@ -438,7 +442,7 @@ class JobRun:
             self.track_transaction(transaction)
 
     async def save_async(self, request: SaveCheckpoint, transaction: Any) -> None:
-        self.message.claim.raise_if_lost()
+        self.claim.raise_if_lost()
         if transaction is None:
             await self.execute_async(request)
         elif transactions.is_async_connection(transaction):
@@ -509,7 +513,7 @@ class JobRun:
     def park_if_worker_is_stopping(self) -> None:
         """Raises `Parked` if the worker is shutting down. The job is parked without anything to
         wait for, so another worker can continue it immediately."""
-        if self.message.claim.draining:
+        if self.claim.draining:
             self._raise_parked(ParkOutcome(Park(**self.lease_fields), "the worker is draining"))
 
     def park_after_checkpoint(self, name: str) -> None:
@@ -520,7 +524,7 @@ class JobRun:
 
     def restart_for(self, error: StepError, part: str) -> None:
         """Raises `Parked`, so that a new run gets the original exception from the error's step."""
-        if self.failed_in is None and not self.message.claim.settled:
+        if self.failed_in is None and not self.claim.settled:
             self.stop_if_ending()
             self.step_errors.stop_replaying("unstored error", error, part)
             self._restart(f"step {error.data.step!r} must run again")
@@ -565,11 +569,11 @@ class JobRun:
 
     def finish_after_hooks(self) -> None:
         is_async = isinstance(self.message, AsyncMessage)
-        self.message.claim.after_hooks = self._finish_async if is_async else self.finish
+        self.claim.after_hooks = self._finish_async if is_async else self.finish
 
     def finish(self) -> None:
         """Rolls back the transactions that the task left open, and stores what the next run needs."""
-        self.message.claim.after_hooks = None
+        self.claim.after_hooks = None
         for transaction in self._transactions:
             if iscoroutine(rollback := transaction.roll_back()):
                 rollback.close()  # The connection belongs to an event loop that has ended.

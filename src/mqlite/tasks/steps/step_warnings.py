@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal, Protocol
+from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 from mqlite.receiver.outcomes import Reject
 from mqlite.receiver.reports import log, warn_once_in_worker
 from mqlite.types.jobs import WRONG_RESULT_CAUSE
+
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
 RerunCause = Literal[
     "cleared error",
@@ -170,7 +173,7 @@ def strict_refusal(cause: RerunCause, step: str, *details: str) -> Reject:
     )
 
 
-def warn_of_job(message: Any, cause: WarningCause, *names: str) -> str:
+def warn_of_job(message: AnyDelivery, cause: WarningCause, *names: str) -> str:
     """Logs a warning that concerns one job, and returns the text to show on the job."""
     text = _TEXT_BY_CAUSE[cause] % names
     if cause == "changed branch":
@@ -180,7 +183,9 @@ def warn_of_job(message: Any, cause: WarningCause, *names: str) -> str:
     return text
 
 
-def warn_once(messages: list[Any], cause: WarningCause, *names: str, about: str = "") -> None:
+def warn_once(
+    messages: list[AnyDelivery], cause: WarningCause, *names: str, about: str = ""
+) -> None:
     """Warns about the task of one of these messages, unless each has had a warning of this cause.
     Warnings that differ in `about` count separately."""
     tasks = sorted({message.subject for message in messages})

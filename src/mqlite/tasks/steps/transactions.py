@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from inspect import isawaitable
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from mqlite.api.operations import AsyncOutboxOperations
 from mqlite.errors import InvalidArgument, LockLost, TransactionConflict
@@ -25,6 +25,9 @@ from mqlite.requests.resumable import SaveCheckpoint, SaveStepErrors
 from mqlite.stores.transactions import orm
 from mqlite.stores.transactions.lifecycle import HeldTransaction, get_context_transactions
 from mqlite.tasks.steps.concurrency import current_caller, running_loop
+
+if TYPE_CHECKING:
+    from mqlite.receiver.deliveries import AnyDelivery
 
 
 class RequestHolder(Protocol):
@@ -60,7 +63,7 @@ def is_mqlite_handle(connection: Any) -> bool:
     return hasattr(connection, "enqueue_batch")
 
 
-def check_transaction(message: Any, connection: Any) -> None:
+def check_transaction(message: AnyDelivery, connection: Any) -> None:
     """Raises if a step of the message's job cannot be stored through this connection, so that the
     step fails before it has any effects."""
     if connection is not None:
@@ -69,14 +72,14 @@ def check_transaction(message: Any, connection: Any) -> None:
             _try_writing(message, connection)
 
 
-async def check_transaction_async(message: Any, connection: Any) -> None:
+async def check_transaction_async(message: AnyDelivery, connection: Any) -> None:
     if connection is not None:
         with suppress(LockLost):
             if isawaitable(trial := _try_writing(message, connection)):
                 await trial
 
 
-def _try_writing(message: Any, connection: Any) -> Any:
+def _try_writing(message: AnyDelivery, connection: Any) -> Any:
     """Sends a request that passes all checks of a save, and then raises LockLost because it has no
     lease. That error rolls the request back, which releases its locks. In an open SQLite
     transaction, the request stops before it takes the lock."""
