@@ -1,8 +1,8 @@
 """Keeps a buffered publish that waits for an application's lock from delaying other topics.
 
-A topic is *held* while one of its entries waits for an application's open transaction. That entry
+A topic is *locked* while one of its entries waits for an application's open transaction. That entry
 and all later ones of the topic are then *set aside*, in order, with one entry for each request. A
-thread of the topic's own writes them. When it has caught up, the topic is no longer held.
+thread of the topic's own writes them. When it has caught up, the topic is no longer locked.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from mqlite.runtime.threads import new_daemon_thread
 from mqlite.stores.store import DEFAULT_LOCK_TIMEOUT_S
 
 _WAITS_OF_BUSY_TOPIC: Final = 2
-"""A held topic is *busy* after this many successful waits: its locks pass from one short
+"""A locked topic is *busy* after this many successful waits: its locks pass from one short
 transaction to the next. If each of its requests waited separately, it would never catch up."""
 
 
@@ -30,10 +30,10 @@ class _WriteEntries(Protocol):
     def __call__(
         self, batch: Sequence[BufferEntry], *, may_wait: bool = False
     ) -> list[BufferEntry]:
-        """Writes a batch in order. If it meets a held lock, it returns the unwritten entries."""
+        """Writes a batch in order. If it meets a locked key, it returns the unwritten entries."""
 
 
-class HeldTopics:
+class LockedTopics:
     """The requests that a `BackgroundPublisher` has set aside, and the threads that write them."""
 
     def __init__(
@@ -55,19 +55,19 @@ class HeldTopics:
         self._is_closing = is_closing
         self._has_time_left = has_time_left
         self._requests: dict[str, deque[BufferEntry]] = {}
-        """The unwritten requests of each held topic, by its UUID."""
+        """The unwritten requests of each locked topic, by its UUID."""
         self._threads: dict[str, threading.Thread] = {}
         self.takes_requests = True
-        """False once `finish` writes the last requests. The publisher then retries a held batch,
+        """False once `finish` writes the last requests. The publisher then retries a locked batch,
         instead of returning it to be set aside."""
         self.has_timed_out = False
-        """Whether a wait for a held key has timed out during closing. Further held requests are
+        """Whether a wait for a locked key has timed out during closing. Further locked requests are
         then dropped after their first try."""
         self.dropped_messages = 0
         """How many messages closing has dropped because a transaction holds their key."""
 
-    def holds(self, topic: Topic) -> bool:
-        """The caller holds the lock."""
+    def is_locked(self, topic: Topic) -> bool:
+        """The caller holds the publisher's lock."""
         return topic.uuid in self._requests
 
     def set_aside(self, entries: Sequence[BufferEntry]) -> None:
@@ -95,14 +95,14 @@ class HeldTopics:
 
     def finish(self) -> None:
         """Waits for the threads, and then writes the remaining requests in the calling thread. The
-        publisher drops those that are still held when its time is up."""
+        publisher drops those that are still locked when its time is up."""
         for thread in self._threads.copy().values():
             thread.join()
         self.takes_requests = False
         with self._lock:
-            held, self._requests = self._requests, {}
+            remaining, self._requests = self._requests, {}
             self._note_oldest()
-        for requests in held.values():
+        for requests in remaining.values():
             while requests and self._has_time_left():
                 self._write([requests.popleft() for _ in self._next_batch(requests, len(requests))])
 

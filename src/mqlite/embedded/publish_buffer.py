@@ -7,8 +7,8 @@ Messages are grouped at three levels:
   single-message requests to the same topic.
 - A *batch* is a list of entries that a background thread writes in one transaction.
 
-A topic is *held* while one of its entries waits for an application's open transaction. Its entries
-are then set aside in `HeldTopics`, so that other topics do not wait.
+A topic is *locked* while one of its entries waits for an application's open transaction. Its entries
+are then set aside in `LockedTopics`, so that other topics do not wait.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from typing import ClassVar, Final, NamedTuple
 from weakref import WeakSet
 
 from mqlite.embedded.buffer_entries import BufferEntry, split_by_request
-from mqlite.embedded.held_topics import HeldTopics
+from mqlite.embedded.held_topics import LockedTopics
 from mqlite.engine.catalog import Topic, look_up, require_topic, topic_not_found_error
 from mqlite.engine.messages import delivery_status, dropped, publishing
 from mqlite.engine.messages.routing import Routes, check_groups, update_routes
@@ -82,7 +82,7 @@ class _WriteStatus(Enum):
     """The outcomes of `_write_with_retries` that carry no data."""
 
     WRITTEN = auto()
-    HELD = auto()
+    LOCKED = auto()
     """An application's open transaction holds one of the batch's keys. Nothing was written."""
     LOST = auto()
     """`flush_and_close` has run out of time. The batch stays in `pending_messages`, and is reported
@@ -121,10 +121,10 @@ class _BatchWrite:
         """Whether an earlier try may have committed."""
         self.failures = 0
 
-    def is_held_by(self, error: Exception) -> bool:
-        """Whether the batch counts as held after this error. A batch that may be written already
+    def is_locked_by(self, error: Exception) -> bool:
+        """Whether the batch counts as locked after this error. A batch that may be written already
         must be checked first, and the record of dropped messages needs no key."""
-        return _is_held(error, self.may_wait) and not (
+        return _is_locked(error, self.may_wait) and not (
             self.outcome_unknown or self.batch[0].drop_reason
         )
 
@@ -139,7 +139,7 @@ def _combine_key(entry: BufferEntry) -> tuple[str, int | None]:
     return entry.topic.uuid, (None if entry.routes is None else id(entry.routes))
 
 
-def _is_held(error: Exception, has_waited: bool = False) -> bool:
+def _is_locked(error: Exception, has_waited: bool = False) -> bool:
     """Whether a write has failed because an application's transaction holds one of its keys."""
     reason = error.reason if isinstance(error, Unavailable) else ""
     return reason == "open_transaction" or (has_waited and reason == "database_locked")
@@ -178,7 +178,7 @@ class BackgroundPublisher:
         """How many messages are accepted but not written yet. `pending_bytes` is their size."""
         self.pending_bytes = 0
         self.meter = BufferMeter()
-        self._held_topics = HeldTopics(
+        self._locked_topics = LockedTopics(
             self._lock,
             self.meter,
             _MAX_BATCH_MESSAGES,
@@ -192,13 +192,13 @@ class BackgroundPublisher:
     @property
     def lost_messages(self) -> int:
         """How many messages `flush_and_close` has not written."""
-        return self.pending_messages + self._held_topics.dropped_messages
+        return self.pending_messages + self._locked_topics.dropped_messages
 
     def warnings(self) -> list[str]:
         """Returns warnings for `status` while messages cannot be written."""
         if (error := self._write_error) is not None:
             return [f"{self.pending_messages} accepted messages are not written yet: {error}"]
-        return self._held_topics.warnings()
+        return self._locked_topics.warnings()
 
     def enqueue_from_loop(
         self,
@@ -357,26 +357,26 @@ class BackgroundPublisher:
                 if self.pending_messages < _MAX_BATCH_MESSAGES and not self._closing:
                     time.sleep(_BATCH_PAUSE_S)
                 entry = self._entries.get()
-        self._held_topics.finish()
+        self._locked_topics.finish()
 
     def _write_or_set_aside(self, batch: Sequence[BufferEntry]) -> None:
-        held_topics = self._held_topics
+        locked_topics = self._locked_topics
         with self._lock:
             self.meter.oldest_accepted_at_s = batch[0].accepted_at
-            held_topics.set_aside([each for each in batch if held_topics.holds(each.topic)])
-            batch = [each for each in batch if not held_topics.holds(each.topic)]
+            locked_topics.set_aside([each for each in batch if locked_topics.is_locked(each.topic)])
+            batch = [each for each in batch if not locked_topics.is_locked(each.topic)]
         by_topic: dict[str, list[BufferEntry]] = {}
         for entry in self._write(batch):
             by_topic.setdefault(entry.topic.uuid, []).append(entry)
         for entries in by_topic.values():
-            held = self._write(entries) if len(by_topic) > 1 else entries
+            unwritten = self._write(entries) if len(by_topic) > 1 else entries
             with self._lock:
-                held_topics.set_aside(held)
+                locked_topics.set_aside(unwritten)
         self.meter.oldest_accepted_at_s = None
 
     def _write(self, batch: Sequence[BufferEntry], *, may_wait: bool = False) -> list[BufferEntry]:
-        """Writes a batch in order, and drops the requests that cannot be written. If it meets a held
-        lock, it returns the unwritten entries.
+        """Writes a batch in order, and drops the requests that cannot be written. If it meets a
+        locked key, it returns the unwritten entries.
 
         A transient error can mean that the batch outlasts a time limit of the server, which would
         end every retry too. So the first request is then retried alone, which also waits out an
@@ -395,12 +395,12 @@ class BackgroundPublisher:
                 size, next_size = len(requests) // 2, 1
                 outcome_unknown = outcome.outcome_unknown
                 continue
-            if outcome is _WriteStatus.HELD:
+            if outcome is _WriteStatus.LOCKED:
                 return [*part, *batch]
             if isinstance(outcome, _Rejected) and (
-                held := self._write_separately(part, outcome.error)
+                unwritten := self._write_separately(part, outcome.error)
             ):
-                return [*held, *batch]
+                return [*unwritten, *batch]
             if monotonic() >= self._give_up_at:
                 break
             next_size = size
@@ -422,8 +422,8 @@ class BackgroundPublisher:
             self._drop_rejected(parts[0], error)
             return []
         for index, part in enumerate(parts):
-            if held := self._write([part]):
-                return held + parts[index + 1 :]
+            if unwritten := self._write([part]):
+                return unwritten + parts[index + 1 :]
         return []
 
     def _write_with_retries(
@@ -441,17 +441,17 @@ class BackgroundPublisher:
                 return self._try_to_write(write, began)
             except (Unavailable, OutcomeUnknown) as error:
                 write.outcome_unknown |= isinstance(error, OutcomeUnknown)
-                is_held = write.is_held_by(error)
-                if is_held and self._held_topics.takes_requests:
+                is_locked = write.is_locked_by(error)
+                if is_locked and self._locked_topics.takes_requests:
                     self._record_flush("retry", write.message_count, began)
                     if self._closing:  # The database works, so other requests must get their try.
                         self._give_up_at = max(self._give_up_at, monotonic() + _MAX_RETRY_DELAY_S)
-                    return _WriteStatus.HELD
+                    return _WriteStatus.LOCKED
                 self._record_flush("retry", write.message_count, began, error)
                 is_late = was_closing and monotonic() >= self._give_up_at
-                if is_held and (is_late or self._held_topics.has_timed_out):
+                if is_locked and (is_late or self._locked_topics.has_timed_out):
                     # The database works, so the requests with other keys can still be written.
-                    self._held_topics.has_timed_out = True
+                    self._locked_topics.has_timed_out = True
                     self._give_up_at = monotonic() + _CLOSE_TIMEOUT_S
                     return _Rejected(error)
                 # The server's time limit may exceed ours, so a smaller part always gets one try.
@@ -605,8 +605,8 @@ class BackgroundPublisher:
         if self._write_with_retries([entry]) not in (_WriteStatus.WRITTEN, _WriteStatus.LOST):
             # Not even the record of the drop could be written.
             self._remove_from_pending([entry], failed=count)
-        if _is_held(error):  # This happens only while closing, when no message is added.
-            self._held_topics.dropped_messages += pending_before - self.pending_messages
+        if _is_locked(error):  # This happens only while closing, when no message is added.
+            self._locked_topics.dropped_messages += pending_before - self.pending_messages
 
     def _remove_from_pending(self, batch: Sequence[BufferEntry], **counts_by_result: int) -> None:
         """Subtracts a batch from the buffer's totals, and adds the numbers of persisted, duplicate

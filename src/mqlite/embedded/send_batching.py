@@ -303,9 +303,9 @@ class SendBatcher:
     ) -> list[int]:
         """Returns the number of each message's part, after the error of their batch."""
         strict_indexes = await self._find_strict_messages(name, len(messages), routes)
-        held_keys = error.held_keys if isinstance(error, KeysContended) else ()
-        held_ids = {*map(LockKeySpec.without_queue_id, held_keys)}
-        return number_parts(messages, strict_indexes, held_ids)
+        locked_keys = error.held_keys if isinstance(error, KeysContended) else ()
+        locked_ids = {*map(LockKeySpec.without_queue_id, locked_keys)}
+        return number_parts(messages, strict_indexes, locked_ids)
 
     async def _find_strict_messages(
         self, name: str, count: int, routes: Routes | None

@@ -26,7 +26,7 @@ class BufferMeter:
         self.batch_sizes = HistogramRecorder(_BATCH_SIZE_BUCKET_BOUNDS)
         self.flush_durations = HistogramRecorder(STORAGE_BUCKET_BOUNDS_S)
         self.healthy = True
-        """False while the buffer retries a write. A permanent error or a held topic leaves it true,
+        """False while the buffer retries a write. A permanent error or a locked topic leaves it true,
         because the buffer continues with other messages."""
         self.oldest_accepted_at_s: float | None = None
         """The monotonic time at which the oldest message of the current batch was accepted."""

@@ -1,4 +1,4 @@
-"""Takes a batch of several callers' sends apart, if one of them is refused or needs a held lock.
+"""Takes a batch of several callers' sends apart, if one of them is refused or needs a locked key.
 
 A *batch* is a list of single sends to one queue or topic that share a transaction. The async client
 forms batches in `client/send_batching.py`, and an embedded handle in `embedded/send_batching.py`.
@@ -6,27 +6,27 @@ The callers know nothing of each other, so one's bad message or lock must not fa
 
 A bad message, such as one that is too large, makes the whole transaction fail. The sends are then
 tried one by one, in order, and only the bad one gets an error. A conflict of a message's id fails no
-transaction: it is only that send's result. On SQLite, where no key is ever held, an embedded handle
+transaction: it is only that send's result. On SQLite, where no key is ever locked, an embedded handle
 retries the sends itself, without this module.
 
 A send may need the lock of a *key*, such as its FIFO group or its message id. A batch waits as a
 whole for mqlite's own transactions, which are short. But on PostgreSQL an application's transaction
-can keep a key for a long time. The key is then *held*, as are the sends that need it. A batch that
-meets a held key stores nothing, and is split into *parts*:
+can keep a key for a long time. The key is then *locked*, as are the sends that need it. A batch that
+meets a locked key stores nothing, and is split into *parts*:
 
 - All sends to `strict_fifo` queues form one part, with the other sends of their groups.
-- Each other held FIFO group is a part, and so is each held send without a group.
-- The remaining sends stay together, as the *free part*. If it is not known which sends are held,
+- Each other locked FIFO group is a part, and so is each locked send without a group.
+- The remaining sends stay together, as the *free part*. If it is not known which sends are locked,
   there is no free part: each group, and each send without a group, is a part of its own.
 
-Each part is tried again, and waits for its lock only if it is still held. For example, a batch has
+Each part is tried again, and waits for its lock only if it is still locked. For example, a batch has
 the sends a1, b1, a2 and c1, whose letters are their groups, and an application holds group a. The
 free part [b1, c1] is stored immediately. The part [a1, a2] is stored when the application's
 transaction ends, or fails with Unavailable if its wait times out.
 
 The sends of one part keep their order. Different parts can overtake each other.
 
-Several held groups never wait in one transaction. It would keep the locks of some while it waits
+Several locked groups never wait in one transaction. It would keep the locks of some while it waits
 for the others, and so could deadlock with the application.
 """
 
@@ -70,25 +70,25 @@ def is_one_group(messages: Sequence[OutMessage]) -> bool:
 
 
 def number_parts(
-    messages: Sequence[OutMessage], strict_indexes: Iterable[int], held_ids: Set[str]
+    messages: Sequence[OutMessage], strict_indexes: Iterable[int], locked_ids: Set[str]
 ) -> list[int]:
     """Returns the number of each message's part. `strict_indexes` are the messages that go to a
-    `strict_fifo` queue, and `held_ids` the groups and message ids that an application holds.
+    `strict_fifo` queue, and `locked_ids` the groups and message ids that an application holds.
 
-    For the groups a, b, a and c, of which a is held, the result is [1, 5, 1, 5]. A part has the
+    For the groups a, b, a and c, of which a is locked, the result is [1, 5, 1, 5]. A part has the
     position of its first message as its number, and the free part the number after the last.
     """
     groups = [message.group_id or index for index, message in enumerate(messages)]
     numbers = {groups[index]: STRICT_PART for index in strict_indexes}
-    held_groups = {
+    locked_groups = {
         group
         for group, message in zip(groups, messages, strict=True)
-        if message.group_id in held_ids or message.message_id in held_ids
+        if message.group_id in locked_ids or message.message_id in locked_ids
     }
-    # Unless a message is known to be held, any of them may be the cause, so none counts as free.
-    if held_groups:
+    # Unless a message is known to be locked, any of them may be the cause, so none counts as free.
+    if locked_groups:
         free_part = len(messages) + 1
-        numbers = dict.fromkeys({*groups} - held_groups, free_part) | numbers
+        numbers = dict.fromkeys({*groups} - locked_groups, free_part) | numbers
     return [numbers.setdefault(group, number) for number, group in enumerate(groups, 1)]
 
 
@@ -105,7 +105,7 @@ class BatchSender(ABC, Generic[S]):
 
     @abstractmethod
     async def _store(self, batch: list[S], *, may_wait: bool) -> None:
-        """Stores the batch in one transaction, and gives each send its result. If a key is held,
+        """Stores the batch in one transaction, and gives each send its result. If a key is locked,
         it waits only if `may_wait` is set, and otherwise raises SendsHeld."""
 
     @abstractmethod
@@ -126,8 +126,8 @@ class BatchSender(ABC, Generic[S]):
             return []
         try:
             await self._store(batch, may_wait=may_wait)
-        except SendsHeld as held:
-            return [batch] if may_wait else split(batch, held.parts)
+        except SendsHeld as error:
+            return [batch] if may_wait else split(batch, error.parts)
         except BaseException as error:
             if may_wait and isinstance(error, Unavailable) and error.reason == "database_locked":
                 return [batch]
@@ -152,27 +152,27 @@ class BatchSender(ABC, Generic[S]):
 
     async def _finish_part(self, part: list[S]) -> None:
         """Tries the part without waiting, then waits for its lock, and at last tries each send."""
-        held = await self.try_batch(part)
-        if len(held) != 1:  # Either every send has its outcome, or the part was split further.
-            await self.finish(held)
+        parts = await self.try_batch(part)
+        if len(parts) != 1:  # Either every send has its outcome, or the part was split further.
+            await self.finish(parts)
             return
-        for timed_out in await self.try_batch(held[0], may_wait=True):
+        for timed_out in await self.try_batch(parts[0], may_wait=True):
             await self._give_last_tries(timed_out)
 
     async def _give_last_tries(self, part: list[S]) -> None:
         """Finishes a part whose wait has timed out. The cause may be the key of one message, and
-        not their group. So each send gets a last try, unless it is already known to be held."""
-        held_groups = set()
+        not their group. So each send gets a last try, unless it is already known to be locked."""
+        locked_groups = set()
         for send in part:
             message = send.message
-            is_held = len(part) == 1 or message.group_id in held_groups
-            if not is_held:
-                is_held = bool(await self.try_batch([send]))
-            if is_held:
+            is_locked = len(part) == 1 or message.group_id in locked_groups
+            if not is_locked:
+                is_locked = bool(await self.try_batch([send]))
+            if is_locked:
                 self._fail(send, lock_timeout_error())
-                # Without a key of its own, only the send's group can have been held.
+                # Without a key of its own, only the send's group can have been locked.
                 if not (message.message_id or getattr(message, "idempotency_key", "")):
-                    held_groups.add(message.group_id)
+                    locked_groups.add(message.group_id)
 
 
 def lock_timeout_error() -> Unavailable:

@@ -6,8 +6,8 @@ keys should go ahead. A transaction of mqlite's that waits for an application ke
 as long, so it counts as an application's too.
 
 PostgreSQL does not list row locks, and hides the rows that another transaction has just inserted.
-So the query also reads the legacy locks; see `locking/key_locks.py`. It can take a new key for held
-if that shares its bucket with an application's key, or while an application's lock has a waiter. It
+So the query also reads the legacy locks; see `locking/key_locks.py`. It can take a new key for
+locked if that shares its bucket with an application's key, or while an application's lock has a waiter. It
 can also take an mqlite process for an application if this role may not see its statements. The batch
 is then split without need.
 """
@@ -79,14 +79,14 @@ def _is_other_transaction(transaction_id: str) -> str:
 
 # A statement takes its legacy locks after its last row lock. So an application that waits for
 # another application may hold any key without showing its bucket.
-_MAY_BE_HELD: Final = f"""{_has_bucket_in("application_locks")} OR EXISTS (
+_MAY_BE_LOCKED: Final = f"""{_has_bucket_in("application_locks")} OR EXISTS (
     SELECT FROM application_locks AS wait WHERE NOT granted AND NOT {_is_other_transaction("wait.transactionid")})"""
 _ROW: Final = "SELECT FROM mqlite_locks WHERE hash = key_hash"
 # `xmax` is the id of a row's holder. It cannot be compared with the applications' ids, because a
 # savepoint has an id of its own. A holder that is too young to be listed is left to the next try.
 _HAS_OTHER_HOLDER: Final = f"({_is_other_transaction('xmax')} OR age(xmax) <= 0)"
 
-SELECT_HELD_KEYS: Final = f"""
+SELECT_LOCKED_KEYS: Final = f"""
     WITH RECURSIVE
          locks AS MATERIALIZED ({_LOCKS}),
          applications AS MATERIALIZED ({_APPLICATIONS}),
@@ -95,7 +95,7 @@ SELECT_HELD_KEYS: Final = f"""
          application_locks AS MATERIALIZED ({_APPLICATION_LOCKS}),
          other_locks AS MATERIALIZED ({_OTHER_LOCKS})
     SELECT name FROM unnest($1::text[], $2::text[]) AS keys (name, row_key), hashtextextended(row_key, 0) AS key_hash
-     WHERE CASE WHEN NOT ({_MAY_BE_HELD}) THEN false
+     WHERE CASE WHEN NOT ({_MAY_BE_LOCKED}) THEN false
                 WHEN NOT EXISTS ({_ROW} OFFSET 0) THEN NOT {_has_bucket_in("other_locks")}
                 WHEN EXISTS ({_ROW} FOR UPDATE SKIP LOCKED) THEN false
                 ELSE NOT EXISTS ({_ROW} AND {_HAS_OTHER_HOLDER} OFFSET 0) END
@@ -103,12 +103,12 @@ SELECT_HELD_KEYS: Final = f"""
 """Selects those of the keys in `$1` that an application holds. `$2` has the keys of their row locks.
 
 Many keys share a bucket, so a key's row decides: it must be locked, and not by another transaction.
-A new key has no visible row. It counts as held unless another transaction has its bucket too.
+A new key has no visible row. It counts as locked unless another transaction has its bucket too.
 `OFFSET 0` makes PostgreSQL look up each row, instead of reading the whole table.
 """
 
 
-def find_held_keys(
+def find_locked_keys(
     runner: PostgresRunner, operation: Operation[Any], row_lock_keys: Collection[str]
 ) -> list[str]:
     """Returns the keys of those of the operation's row locks that an application's transaction
@@ -119,8 +119,8 @@ def find_held_keys(
     runner.reset(operation, lock_timeout_s=_TABLE_LOCK_TIMEOUT_S)
     try:
         runner.begin_transaction(checks_cache=False)
-        return [key for (key,) in runner.execute(SELECT_HELD_KEYS, parameters)]
+        return [key for (key,) in runner.execute(SELECT_LOCKED_KEYS, parameters)]
     except LockNotAvailable as error:  # A whole table is locked, which concerns every key alike.
         raise LockContended from error
-    except InsufficientPrivilege:  # Some hosts hide the locks, so any key may be held.
+    except InsufficientPrivilege:  # Some hosts hide the locks, so any key may be locked.
         return keys
