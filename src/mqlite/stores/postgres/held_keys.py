@@ -7,9 +7,9 @@ as long, so it counts as an application's too.
 
 PostgreSQL does not list row locks, and hides the rows that another transaction has just inserted.
 So the query also reads the legacy locks; see `locking/key_locks.py`. It can take a new key for
-locked if that shares its bucket with an application's key, or while an application's lock has a waiter. It
-can also take an mqlite process for an application if this role may not see its statements. The batch
-is then split without need.
+locked if that shares its bucket with an application's key, or while an application's lock has a
+waiter. It can also take an mqlite process for an application if this role may not see its
+statements. The batch is then split without need.
 """
 
 from __future__ import annotations
