@@ -5,11 +5,13 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import psutil
 import pytest
 
+import mqlite
+from supervisor.conftest import alive
 from support.patience import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="needs SIGHUP")
@@ -57,6 +59,26 @@ if __name__ == "__main__":
     with mqlite.open(os.environ["MQLITE_DB"]) as mq:
         workers.run(mq)
 """
+PRINTER = """
+import os, time, mqlite
+app = mqlite.App()
+
+@app.task(name="export", retry_on=TimeoutError, backoff="1h")
+def export(ending: str) -> None:
+    with open("journal", "a") as journal:
+        journal.write(f"began a {os.getpid()}\\n")
+    while ending != "prints throughout" and not os.path.exists("open-a"):
+        time.sleep(0.01)
+    if ending == "file error":
+        raise OSError(5, "Input/output error", "receipt.pdf")
+    if ending == "device error":
+        raise OSError(5, "Input/output error")
+    if ending == "socket error":
+        raise BrokenPipeError(32, "Broken pipe")
+    while True:
+        print(end="\\r", flush=True)
+        time.sleep(0.01)
+"""
 LOGIN = "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"
 """Makes standard input the controlling terminal of a command."""
 IGNORING = ("sh", "-c", 'trap "" HUP; exec "$@"', "sh")
@@ -79,8 +101,12 @@ def start_busy(site, *flags, **options):
 
 def start_busy_and_close_terminal(site, *flags, within=()):
     site.enqueue("wait", "a")
+    return close_terminal_during_job(site, "shop:workers", *flags, within=within)
+
+
+def close_terminal_during_job(site, *arguments, within=(), before_closing=lambda worker: None):
     ours, theirs = os.openpty()
-    command = [*within, sys.executable, "-m", "mqlite", "worker", "shop:workers", *flags]
+    command = [*within, sys.executable, "-m", "mqlite", "worker", *arguments]
     worker = subprocess.Popen(
         [sys.executable, "-c", LOGIN, *command],
         cwd=site.folder,
@@ -100,6 +126,7 @@ def start_busy_and_close_terminal(site, *flags, within=()):
 
     try:
         eventually(has_begun)
+        before_closing(worker)
     finally:
         os.close(ours)
     return worker
@@ -215,3 +242,68 @@ def test_a_worker_in_the_users_own_program_leaves_the_signal_alone(site):
         finally:
             program.send_signal(signal.SIGHUP)
         assert program.wait(PATIENCE_S) == -signal.SIGHUP
+
+
+def enqueue_export(site, ending):
+    (site.folder / "printer.py").write_text(PRINTER)
+    with closing(mqlite.App(site.folder / "mq.db")) as app:
+        app.task(name="export")(lambda ending: None).using(id="a").enqueue(ending)
+
+
+def state_after_first_error(site):
+    eventually(lambda: site.mq.get_job("a").error)
+    return site.mq.get_job("a").state
+
+
+@pytest.mark.parametrize("flags", ["", "--in-process"])
+def test_a_job_that_prints_while_the_terminal_closes_is_retried_despite_retry_on(site, flags):
+    enqueue_export(site, "prints throughout")
+    worker = close_terminal_during_job(site, "printer:app", *flags.split())
+    assert worker.wait(PATIENCE_S) == 129
+    assert state_after_first_error(site) == "scheduled"
+
+
+def test_that_job_is_also_retried_if_ctrl_c_has_begun_the_stop(site):
+    def interrupt(worker):
+        worker.send_signal(signal.SIGINT)
+        eventually(lambda: any(each.state == "draining" for each in site.mq.list_workers()))
+
+    enqueue_export(site, "prints throughout")
+    worker = close_terminal_during_job(site, "printer:app", before_closing=interrupt)
+    assert worker.wait(PATIENCE_S) == 129
+    assert state_after_first_error(site) == "scheduled"
+
+
+def test_that_job_is_also_retried_if_it_prints_into_a_pipe(site):
+    enqueue_export(site, "prints throughout")
+    pipeline = ("sh", "-c", '"$@" | cat; exit', "sh")
+    close_terminal_during_job(site, "printer:app", within=pipeline)
+    assert state_after_first_error(site) == "scheduled"
+    eventually(lambda: not alive(site.until("began", "a")))
+
+
+@pytest.mark.parametrize("flags", ["", "--in-process"])
+def test_a_worker_that_outlives_its_terminal_applies_retry_on(site, flags):
+    enqueue_export(site, "prints throughout")
+    worker = close_terminal_during_job(site, "printer:app", *flags.split(), within=IGNORING)
+    assert state_after_first_error(site) == "failed"
+    assert site.stop(worker) == 0
+
+
+@pytest.mark.parametrize("ending", ["file error", "socket error"])
+def test_retry_on_applies_to_a_jobs_own_error_after_the_terminal_has_closed(site, ending):
+    enqueue_export(site, ending)
+    worker = close_terminal_during_job(site, "printer:app")
+    site.open("a")
+    assert worker.wait(PATIENCE_S) == 129
+    assert state_after_first_error(site) == "failed"
+
+
+def test_retry_on_applies_after_sighup_while_the_output_works(site):
+    enqueue_export(site, "device error")
+    worker = site.start(app="printer:app")
+    site.until("began", "a")
+    worker.send_signal(signal.SIGHUP)
+    eventually(lambda: "stopping after SIGHUP" in site.log)
+    site.open("a")
+    assert state_after_first_error(site) == "failed"

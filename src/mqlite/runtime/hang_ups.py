@@ -105,20 +105,24 @@ def is_caused_by_hang_up(error: BaseException) -> bool:
 
 def _is_from_closed_output(error: BaseException) -> bool:
     """Whether writing to standard output or standard error would now raise the same error."""
-    if sys.platform == "win32" or not isinstance(error, OSError) or error.filename is not None:
+    if not isinstance(error, OSError) or error.filename is not None:
         return False
-    if error.errno == errno.EPIPE:  # The terminal's end has also ended a reader such as `tee`.
-        outputs = select.poll()
-        outputs.register(1, select.POLLOUT)
-        outputs.register(2, select.POLLOUT)
-        return any(events & (select.POLLERR | select.POLLHUP) for _, events in outputs.poll(0))
-    if error.errno == errno.EIO:
-        try:
-            os.write(1, b"")
-            os.write(2, b"")
-        except OSError as probe_error:
-            return probe_error.errno == errno.EIO
-    return False
+    return error.errno in (errno.EIO, errno.EPIPE) and error.errno in map(_probe_output, (1, 2))
+
+
+def _probe_output(descriptor: int) -> int | None:
+    """Returns the error number with which a write would fail, or None."""
+    try:
+        os.write(descriptor, b"")
+    except OSError as error:
+        return error.errno
+    if sys.platform != "win32":
+        # A closing terminal also ends a reader such as `tee`, which an empty write does not show.
+        poller = select.poll()
+        poller.register(descriptor, select.POLLOUT)
+        if any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0)):
+            return errno.EPIPE
+    return None
 
 
 def _swap_handler(
