@@ -88,6 +88,31 @@ def test_an_announcement_does_not_cancel_the_notification_of_a_second_message(fl
     assert loser.next_poll_at < inf
 
 
+@pytest.mark.parametrize(("is_own", "waits"), [(True, False), (False, True)])
+def test_only_the_notifications_of_other_processes_count_as_lost_races(is_own, waits):
+    process, (waiters, receiver) = IdleFleet().processes.popitem()
+    process.on_commit([CountMessageEvent("delivered", QUEUE)])
+    for _ in range(2):  # Each wakes the receiver, which finds nothing.
+        process.on_notification([f"{QUEUE}"], is_own=is_own)
+        assert receiver.woken
+        waiters.rearm(receiver)
+    process.on_notification([f"{QUEUE}"])
+    assert (not receiver.woken, process.next_poll_at < inf) == (waits, waits)
+
+
+def test_a_process_recognizes_its_own_notifications(monkeypatch):
+    url, seen = postgres.fresh_schema(), []
+    with mqlite.open(url) as mq, mqlite.open(url) as other:
+        mq.create_queue("q")
+        receiving = start(mq.receive, "q", wait=20)
+        contention = mq.core.store._wakeups._contention
+        monkeypatch.setattr(contention, "on_notification", lambda _, is_own: seen.append(is_own))
+        eventually(lambda: mq.core.store.waiters.notify_other_processes(1) or True in seen)
+        eventually(lambda: other.core.store.waiters.notify_other_processes(1) or False in seen)
+        mq.send("q", "x")
+        assert len(receiving.result()) == 1
+
+
 def test_a_process_that_kept_losing_gets_a_message_without_the_regular_poll(monkeypatch):
     monkeypatch.setattr(wakeups, "_POLL_S", 600)
     url = postgres.fresh_schema()

@@ -63,23 +63,26 @@ class ClaimContention:
                 if is_requested and MessagesReady not in map(type, effects):
                     self._send_code(f"={effect.queue_id}")
 
-    def on_notification(self, codes: Collection[str]) -> None:
-        """Acts on the codes of one notification that concern a queue's messages."""
+    def on_notification(self, codes: Collection[str], *, is_own: bool = False) -> None:
+        """Acts on the codes of one notification that concern a queue's messages. `is_own`
+        means that this process has sent it."""
         # In reverse order an announcement comes first, and so cancels no code that it came with.
         for code in sorted(codes, reverse=True):
             if code.isdecimal():
-                self._wake_or_wait(int(code))
+                self._wake_or_wait(int(code), is_own)
             elif code[:1] == "?" and code[1:].isdecimal():
                 self._queues[int(code[1:])].announcements_requested_at = self._now()
             elif code[:1] == "=" and code[1:].isdecimal():
                 self._cancel_one(int(code[1:]))
 
-    def _wake_or_wait(self, queue_id: int) -> None:
+    def _wake_or_wait(self, queue_id: int, is_own: bool) -> None:
         if not self._waiters.count_waiters(queue_id):
             return
         queue = self._queues[queue_id]
         if queue.losses < _LOSSES_BEFORE_WAITING:
-            queue.losses += 1
+            # A receiver's own claims and settlements notify too, and are no sign of a rival.
+            if not is_own:
+                queue.losses += 1
             self._waiters.wake_one_receiver(queue_id, all_processes_know=True)
         elif queue_id in self._waiting:
             queue.waiting_notifications += 1

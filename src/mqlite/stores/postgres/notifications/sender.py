@@ -45,6 +45,9 @@ class NotificationSender:
         notifications. The sender then notifies `private_channel`, on which that thread listens."""
         self.has_work = InterruptibleEvent()
         """Wakes `run`. Set it after setting `must_interrupt_listener` or `stopped`."""
+        self.session_pid = 0
+        """The id of the server process that sent the latest batch, by which the listener recognizes
+        this process's own notifications. A pooler invents the id, so none is recognized there."""
         self._common_channel = common_channel
         self._private_channel = private_channel
         self._run_on_pooled_connection = run_on_pooled_connection
@@ -101,6 +104,7 @@ class NotificationSender:
         if interrupts_listener:
             self.must_interrupt_listener = False
         try:
+            self.session_pid = connection.info.backend_pid
             always_notify = [self._private_channel] if interrupts_listener else []
             connection.execute(
                 NOTIFY,

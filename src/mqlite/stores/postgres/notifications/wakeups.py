@@ -257,20 +257,21 @@ class Wakeups:
             timeout_s = max(min(remaining_s, self._contention.next_poll_at - monotonic()), 0)
             notifications = [*connection.notifies(timeout=timeout_s, stop_after=1)]
             for notification in notifications:
-                self._handle_wake_codes({*notification.payload.split(",")})
+                is_own = notification.pid == self._sender.session_pid
+                self._handle_wake_codes({*notification.payload.split(",")}, is_own=is_own)
             if self._contention.next_poll_at <= monotonic():
                 self._poll(connection)
             if any(each.channel == self._private_channel for each in notifications):
                 return True
         return False
 
-    def _handle_wake_codes(self, wake_codes: set[str]) -> None:
+    def _handle_wake_codes(self, wake_codes: set[str], *, is_own: bool = False) -> None:
         """Acts on the entries of a notification's payload, each of which names an id to wake."""
         if FOLLOW_UP_WAKE_CODE in wake_codes:
             # This special code wakes no waiter. It announces a follow-up.
             self._poller.schedule_follow_ups()
         wake_whole_channels(self._waiters, wake_codes)
-        self._contention.on_notification(wake_codes)
+        self._contention.on_notification(wake_codes, is_own=is_own)
 
     def _fall_back_to_polling(self, connection: Connection) -> None:
         # The proxy will lend this session to other clients, which must not get our notifications.
