@@ -9,7 +9,9 @@ from sqlalchemy import make_url
 import mqlite
 from mqlite.clock import ManualClock
 from support import configured, postgres
+from support.external import free_port
 from support.patience import start
+from support.relay import Relay
 
 
 def test_open_reaches_the_queue_that_an_app_has_in_a_schema(caplog):
@@ -97,3 +99,17 @@ def test_every_call_that_finds_the_pool_exhausted_names_the_setting():
                 with pytest.raises(mqlite.Unavailable, match="connections=") as refusal:
                     call.result()
                 assert refusal.value.reason == "overloaded"
+
+
+@pytest.mark.parametrize(
+    ("order", "names_closed_host"), [("open closed", True), ("open open", False)]
+)
+def test_the_last_host_hides_no_other_hosts_refusal(order, names_closed_host):
+    with Relay(postgres.server()) as first, Relay(postgres.server()) as second:
+        last_port = free_port() if order == "open closed" else second.port
+        hosts = f"127.0.0.1:{first.port},127.0.0.1:{last_port}"
+        with pytest.raises(mqlite.Unavailable) as refused:
+            mqlite.open(f"postgresql://misspelled:hunter2@{hosts}/postgres")
+    text = str(refused.value)
+    assert (text.count('role "misspelled"'), "hunter2" in text) == (1, False)
+    assert ("Connection refused" in text) == names_closed_host

@@ -309,4 +309,12 @@ def _mentions(text: str, words: tuple[str, ...]) -> bool:
 
 
 def _first_line(error: psycopg.Error) -> str:
-    return str(error).strip().partition("\n")[0]
+    """Of several hosts, psycopg names only the last in its first line. This adds the other hosts'
+    refusals, which psycopg lists below it since 3.2.8, unless they give the same reason."""
+    first, *others = str(error).strip().split("\n")
+    refusals = {
+        reason: line.removeprefix("- ")
+        for line in others
+        if line.startswith("- host:") and (reason := line.partition("FATAL:")[2]) not in first
+    }
+    return "; ".join([*refusals.values(), first])
