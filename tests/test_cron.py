@@ -89,6 +89,26 @@ def test_fields_are_read_in_the_zone(expression: str, zone: str, expected: str) 
 
 
 @pytest.mark.parametrize(
+    ("expression", "days"),
+    [
+        ("0 0 L * *", ["2028-01-31", "2028-02-29", "2028-03-31", "2028-04-30"]),
+        ("0 0 l 2 *", ["2028-02-29", "2029-02-28"]),
+        ("0 0 15,L * *", ["2028-01-31", "2028-02-15", "2028-02-29"]),
+        ("0 0 31,L 2 *", ["2028-02-29"]),
+        ("0 0 L * FRI", ["2028-01-28", "2028-01-31", "2028-02-04"]),
+    ],
+)
+def test_l_is_the_last_day_of_the_month(expression: str, days: list[str]) -> None:
+    assert due(expression, "UTC", "2028-01-25", len(days)) == [f"{day} 00:00" for day in days]
+
+
+@pytest.mark.parametrize("expression", ["L 0 * * *", "0 0 * * L", "0 0 L-1 * *", "0 0 L/2 * *"])
+def test_l_is_refused_in_other_fields_and_in_ranges(expression: str) -> None:
+    with pytest.raises(InvalidArgument, match="is not a valid"):
+        Cron.parse(expression)
+
+
+@pytest.mark.parametrize(
     ("expression", "zone", "same"),
     [
         ("0 0 * FEB,nov MON-wed", "UTC", "0 0 * 2,11 1-3"),
@@ -338,3 +358,8 @@ def test_with_once_a_skipped_or_repeated_local_time_runs_once(expression, zone, 
 def test_an_interval_is_whole_seconds_up_to_a_year(interval):
     with pytest.raises(InvalidArgument, match="the interval"):
         Cron.parse(f"@every {interval}")
+
+
+def test_blockqueues_dialect_has_no_l() -> None:
+    with pytest.raises(InvalidArgument, match="is not a valid"):
+        Cron.parse("0 0 L * *", blockqueue_dialect=True)

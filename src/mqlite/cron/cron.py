@@ -56,6 +56,8 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
     minutes: tuple[int, ...] = ()
     hours: tuple[int, ...] = ()
     days: frozenset[int] = frozenset()
+    has_last_day: bool = False
+    """Whether the last day of each month matches, in addition to `days`."""
     months: tuple[int, ...] = ()
     weekdays: frozenset[int] = frozenset()
     either_day_suffices: bool = False
@@ -79,8 +81,9 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
         """Parses five fields: minute, hour, day of month, month and day of week (0 is Sunday).
 
         Macros such as `@daily`, `@every 90m`, 7 for Sunday, full names, ranges such as `FRI-MON`,
-        and a time zone in any letter case are accepted too. `blockqueue_dialect` refuses these
-        extensions, to match BlockQueue, another queue server whose HTTP API the broker offers.
+        `L` for a month's last day, and a time zone in any letter case are accepted too.
+        `blockqueue_dialect` refuses these extensions, to match BlockQueue, another queue server
+        whose HTTP API the broker offers.
         `reject_oversized_steps` refuses a step larger than its field, such as `*/90` for minutes.
 
         Raises InvalidArgument for an invalid expression or time zone, and for a date that never
@@ -106,12 +109,13 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
         longest_month_days = max(
             calendar.monthrange(_LEAP_YEAR, month)[1] for month in months.values
         )
-        if not either_day_suffices and days.values[0] > longest_month_days:
+        if not (either_day_suffices or days.has_last_day) and days.values[0] > longest_month_days:
             raise InvalidArgument(f"cron is never due: the date does not exist in {expression!r}")
         return cls(
             minutes=minutes.values,
             hours=hours.values,
             days=frozenset(days.values),
+            has_last_day=days.has_last_day,
             months=months.values,
             weekdays=frozenset(weekdays.values),
             either_day_suffices=either_day_suffices,
@@ -208,7 +212,9 @@ class Cron(msgspec.Struct, frozen=True, kw_only=True):
                         yield day
 
     def _matches_day(self, day: date) -> bool:
-        matches_day_of_month = day.day in self.days
+        matches_day_of_month = day.day in self.days or (
+            self.has_last_day and day.day == calendar.monthrange(day.year, day.month)[1]
+        )
         matches_weekday = day.isoweekday() % 7 in self.weekdays
         if self.either_day_suffices:
             return matches_day_of_month or matches_weekday

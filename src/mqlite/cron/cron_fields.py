@@ -23,6 +23,7 @@ _MONTHS: Final = (
     "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
 )
 _WEEKDAYS: Final = "SUNDAY MONDAY TUESDAY WEDNESDAY THURSDAY FRIDAY SATURDAY"
+_DAY_FIELD_NAME: Final = "day of month"
 _WEEKDAY_FIELD_NAME: Final = "day of week"
 _MACROS: Final = {
     "@yearly": "0 0 1 1 *",
@@ -42,6 +43,8 @@ class FieldValues(NamedTuple):
     """In ascending order."""
     is_star: bool
     """Whether the field contains `*`, `?` or `*/1`. It is false for `*/2` and for `1-31`."""
+    has_last_day: bool
+    """Whether the field contains `L`, the last day of the month. `values` can then be empty."""
 
 
 class _Field(NamedTuple):
@@ -59,8 +62,11 @@ class _Field(NamedTuple):
         """Parses this field's comma-separated items. Raises InvalidArgument."""
         size = self.high - self.low + 1
         values: set[int] = set()
-        is_star = False
+        is_star = has_last_day = False
         for item in text.split(","):
+            if item.upper() == "L" and self.name == _DAY_FIELD_NAME and not blockqueue_dialect:
+                has_last_day = True
+                continue
             match = _ITEM.fullmatch(item)
             if match is None:
                 raise self._invalid_item_error(item)
@@ -77,7 +83,7 @@ class _Field(NamedTuple):
                 is_star = True
             # The modulo maps numbers above `high` back into the field, such as 7 to Sunday's 0.
             values.update(self.low + (n - self.low) % size for n in range(first, last + 1, step))
-        return FieldValues(tuple(sorted(values)), is_star)
+        return FieldValues(tuple(sorted(values)), is_star, has_last_day)
 
     def _parse_range(self, match: re.Match[str], blockqueue_dialect: bool) -> tuple[int, int]:
         """Returns the first and the last number of an item.
@@ -126,7 +132,7 @@ class _Field(NamedTuple):
 _FIELDS: Final = (
     _Field("minute", low=0, high=59),
     _Field("hour", low=0, high=23),
-    _Field("day of month", low=1, high=31),
+    _Field(_DAY_FIELD_NAME, low=1, high=31),
     _Field("month", low=1, high=12, value_names=tuple(_MONTHS.split())),
     _Field(_WEEKDAY_FIELD_NAME, low=0, high=6, value_names=tuple(_WEEKDAYS.split())),
 )
