@@ -182,6 +182,31 @@ def test_a_queue_without_a_handler_is_refused(cli: Run) -> None:
     assert result.err == "error: queue 'jops' has no worker; queues with workers: jobs\n"
 
 
+def test_an_excluded_queue_keeps_its_messages(
+    start: Callable[..., Any], mq: mqlite.Embedded, project: Path
+) -> None:
+    (project / "owner.py").write_text(TASKS + "\nworkers.worker('others')(print)\n")
+    for queue in ("jobs", "others"):
+        mq.create_queue(queue)
+        mq.send(queue, "quick")
+    code, _, err = ended(start("owner:workers", "--exclude-queue", "others", "--until-empty"))
+    assert code == 0, err
+    assert (mq.stats("jobs").total, mq.stats("others").total) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("flags", "complaint"),
+    [
+        (["jops"], "names queue 'jops', which has no worker; queues with workers: jobs"),
+        (["jobs"], "leaves no queue to work on"),
+        (["jobs", "--queue", "jobs"], "cannot be combined with --queue"),
+    ],
+)
+def test_an_unusable_exclusion_is_refused(cli: Run, flags: list[str], complaint: str) -> None:
+    result = cli("worker", "tasks:workers", "--exclude-queue", *flags)
+    assert (result.code, result.err) == (1, f"error: --exclude-queue {complaint}\n")
+
+
 def test_reload_restarts_the_worker_when_code_changes(
     start: Callable[..., Any], mq: mqlite.Embedded, project: Path
 ) -> None:

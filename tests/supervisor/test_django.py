@@ -84,3 +84,34 @@ def test_two_queues_share_the_main_thread_with_max_running(site, manage):
     assert manage("mqlite_worker", "--until-empty", "--max-running=1").wait(PATIENCE_S) == 0
     assert site.finished(job.id).result["return_value"] == "MainThread"
     assert site.log.count("needs --max-running 1") == 1
+
+
+STREAM_WITHOUT_ISATTY = """
+import sys
+class ToFile:
+    def write(self, text):
+        with open("printed", "a") as file:
+            return file.write(text)
+    def flush(self):
+        pass
+sys.stdout = sys.stderr = ToFile()
+"""
+
+
+def test_the_worker_runs_if_the_settings_have_replaced_the_standard_streams(site, manage):
+    assert manage("shell", "-c", "import tasks; tasks.thread_name.enqueue()").wait(PATIENCE_S) == 0
+    with (site.folder / "settings.py").open("a") as file:
+        file.write(STREAM_WITHOUT_ISATTY)
+    assert manage("mqlite_worker", "--until-empty").wait(PATIENCE_S) == 0
+    assert [job.state for job in site.mq.list_jobs()] == ["completed"]
+
+
+def test_the_worker_leaves_an_excluded_queue_to_others(site, manage):
+    with (site.folder / "settings.py").open("a") as file:
+        file.write('TASKS["default"]["QUEUES"] = ["default", "mail", "video"]')
+    assert manage("migrate", "-v0").wait(PATIENCE_S) == 0
+    code = "import tasks; [tasks.thread_name.using(queue_name=q).enqueue() for q in ('default', 'mail', 'video')]"
+    assert manage("shell", "-c", code).wait(PATIENCE_S) == 0
+    flags = ("--until-empty", "--exclude-queue", "video", "--exclude-queue", "default")
+    assert manage("mqlite_worker", *flags).wait(PATIENCE_S) == 0
+    assert [job.queue for job in site.mq.list_jobs() if job.finished] == ["mail"]

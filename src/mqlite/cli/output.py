@@ -81,7 +81,7 @@ class ProgressLine:
     terminal."""
 
     def __init__(self) -> None:
-        self._enabled = sys.stderr.isatty()
+        self._enabled = streams.is_terminal(sys.stderr)
 
     def __enter__(self) -> ProgressLine:
         return self

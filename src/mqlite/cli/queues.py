@@ -127,7 +127,7 @@ def _print_table(mq: MQ, out: Output, *, watch: bool) -> None:
     """Prints the table of queues. With `watch`, refreshes it until the user interrupts."""
     while True:
         lines = _format_table(mq.list_stats())
-        if watch and sys.stdout.isatty():
+        if watch and streams.is_terminal(sys.stdout):
             streams.write(_CLEAR_SCREEN)
         out.print_rows(lines, str, empty_text="(no queues)")
         if not watch:

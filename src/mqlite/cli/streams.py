@@ -114,6 +114,11 @@ def flush_or_discard_stderr() -> None:
         pass
 
 
+def is_terminal(stream: TextIO) -> bool:
+    """An application may have replaced the stream with an object that can only write and flush."""
+    return hasattr(stream, "isatty") and stream.isatty()
+
+
 def has_terminal_closed(stream: TextIO) -> bool:
     """Whether the stream leads to a terminal that has closed. A worker then skips its own writes.
 
@@ -176,7 +181,7 @@ def format_did_you_mean(word: str, known: Iterable[str], prefix: str = "", suffi
 
 def colorize(text: str, color: int, stream: TextIO) -> str:
     """Returns `text` in colour if the stream is a terminal and NO_COLOR is not set."""
-    if not stream.isatty() or "NO_COLOR" in os.environ:
+    if not is_terminal(stream) or "NO_COLOR" in os.environ:
         return text
     return f"\x1b[{color}m{text}\x1b[0m"
 

@@ -55,7 +55,7 @@ def console(
         def ready(url: str) -> None:
             streams.print_note(f"console for {mq.opened.location}; Ctrl-C stops it")
             streams.print_note(f"console: {url}/ui/\ntoken:   {token}")
-            if sys.stderr.isatty() and not no_browser:
+            if streams.is_terminal(sys.stderr) and not no_browser:
                 # The URL omits the token, because other users can read a browser's command line.
                 new_daemon_thread(partial(webbrowser.open, f"{url}/ui/"), "mqlite-browser").start()
 

@@ -46,6 +46,8 @@ class WorkerArguments(msgspec.Struct):
     until_empty: bool = False
     logs_to_terminal: bool = False
     """Whether standard error was a terminal when the command started."""
+    excluded_queues: list[str] = []
+    """The queues to leave to other workers."""
 
     def resolve_broker_address(self) -> BrokerAddress:
         """Returns the broker's address. It is chosen again if importing the application changed the

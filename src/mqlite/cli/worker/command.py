@@ -18,7 +18,7 @@ from mqlite.cli.command import check_one_location, session_command
 from mqlite.cli.connect import CommandSession
 from mqlite.cli.parsing.parameter_types import CaseInsensitiveOneOf, Integer, OneOf
 from mqlite.cli.parsing.parameters import flag, option, positional
-from mqlite.cli.streams import CommandError
+from mqlite.cli.streams import CommandError, is_terminal
 from mqlite.cli.worker.arguments import WorkerArguments, read_broker_variables
 from mqlite.cli.worker.counters import print_final_counts
 from mqlite.cli.worker.log_setup import relay_logs_to_child
@@ -48,6 +48,13 @@ LOG_LEVELS: Final = ("debug", "info", "warning", "error")
 @option("--db", metavar="url", help="use this file or database URL instead of the application's")
 @option(
     "--queue", "queues", multiple=True, metavar="queue", help="only this queue; may be repeated"
+)
+@option(
+    "--exclude-queue",
+    "excluded_queues",
+    multiple=True,
+    metavar="queue",
+    help="all queues except this one; may be repeated",
 )
 @option(
     "--concurrency",
@@ -89,6 +96,8 @@ def worker(
     if not app_spec:
         raise worker.usage_error(context, "got 0 arguments")
     check_one_location(db=option_values["db"], endpoint=context.params["endpoint"] or None)
+    if option_values["queues"] and option_values["excluded_queues"]:
+        raise CommandError("--exclude-queue cannot be combined with --queue")
     if option_values["reload"]:
         if option_values["until_empty"]:
             raise CommandError("--until-empty cannot be combined with --reload")
@@ -105,7 +114,7 @@ def worker(
     )
     processes = option_values["processes"]
     # Check this early, because a terminal that has closed no longer looks like one.
-    prints_to_terminal = sys.stdout.isatty()
+    prints_to_terminal = is_terminal(sys.stdout)
     outcome: WorkerOutcome | None = None
     # An application in `__main__` runs in this process, because a child could not import it.
     if not (option_values["in_process"] or app_spec.startswith("__main__:")):
@@ -137,13 +146,14 @@ def _build_arguments(
     return WorkerArguments(
         app_spec=app_spec,
         queues=[*option_values["queues"]],
+        excluded_queues=[*option_values["excluded_queues"]],
         concurrency=option_values["concurrency"],
         max_running=option_values["max_running"],
         strict_order=bool(option_values["strict_order"]),
         weights=dict(map(_parse_weight, option_values["weights"])),
         timeouts={name: _parse_seconds(name, text) for name, text in durations.items()},
         log_level=option_values["log_level"] or "info",
-        show_counters=sys.stderr.isatty() and option_values["log_format"] != "json",
+        show_counters=is_terminal(sys.stderr) and option_values["log_format"] != "json",
         default_to_spawn=bool(option_values["processes"]),
         endpoint=session.broker_address.endpoint,
         token=session.broker_address.token,
@@ -154,7 +164,7 @@ def _build_arguments(
         json_log=option_values["log_format"] == "json",
         database=_with_absolute_path(option_values["db"] or ""),
         until_empty=bool(option_values["until_empty"]),
-        logs_to_terminal=sys.stderr.isatty(),
+        logs_to_terminal=is_terminal(sys.stderr),
     )
 
 

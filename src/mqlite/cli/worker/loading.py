@@ -80,7 +80,7 @@ def _apply_options(workers: Workers, arguments: WorkerArguments, *, is_app: bool
         overrides["tracebacks"] = False
     overrides |= cast(RunOptions, arguments.timeouts)
     # Keep only the handlers of the selected queues, and override their declared options.
-    workers.limit(arguments.queues, **overrides)
+    workers.limit(_select_queues(workers, arguments), **overrides)
     pool = validate_pool_settings(
         max_running or workers.pool.max_running or None,
         arguments.strict_order or workers.pool.strict_order,
@@ -91,6 +91,23 @@ def _apply_options(workers: Workers, arguments: WorkerArguments, *, is_app: bool
         strict_order=pool.strict_order,
         until_empty=arguments.until_empty,
     )
+
+
+def _select_queues(workers: Workers, arguments: WorkerArguments) -> list[str]:
+    """Returns the queues to work on, or an empty list for all. Raises CommandError."""
+    if not arguments.excluded_queues:
+        return arguments.queues
+    declared = [worker.queue for worker in workers]
+    for queue in arguments.excluded_queues:
+        if queue not in declared:
+            raise CommandError(
+                f"--exclude-queue names queue {queue!r}, which has no worker; queues with workers:"
+                f" {', '.join(declared)}"
+            )
+    remaining = [queue for queue in declared if queue not in arguments.excluded_queues]
+    if not remaining:  # `Workers.limit` would take an empty list for all queues.
+        raise CommandError("--exclude-queue leaves no queue to work on")
+    return remaining
 
 
 def _apply_weights(workers: Workers, arguments: WorkerArguments) -> None:
