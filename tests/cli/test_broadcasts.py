@@ -1,5 +1,6 @@
 """The commands that send and follow broadcasts."""
 
+import io
 import json
 import signal
 import subprocess
@@ -72,3 +73,28 @@ def test_follow_prints_each_item_immediately_until_it_is_interrupted(ok, positio
         follower.send_signal(signal.SIGINT)
         out, err = follower.communicate(timeout=PATIENCE_S)
     assert (out, err.count("\n"), "interrupted" in err) == ("", 1, True)
+
+
+@pytest.mark.parametrize(
+    ("data", "value"),
+    [
+        (b'{"id": 7}\n', {"id": 7}),
+        ('{"name": "Zoë"}\r\n'.encode("utf-16"), {"name": "Zoë"}),
+        (b"two\nlines\r\n", "two\nlines"),
+        (b'"-"', "-"),
+    ],
+)
+def test_a_dash_reads_the_value_from_standard_input(ok, position, monkeypatch, data, value):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
+    ok("broadcast", "a", "-")
+    printed = ok("follow", "a", "--after", position, "--max", "1", "--output", "json")
+    assert json.loads(printed)["value"] == value
+
+
+@pytest.mark.parametrize(
+    ("data", "cause"), [(b"\n", "is empty"), (b"Zo\xeb", "not UTF-8"), (b'{"id": ', "must be JSON")]
+)
+def test_unusable_standard_input_is_refused(cli, monkeypatch, data, cause):
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(data)))
+    result = cli("broadcast", "a", "-")
+    assert (result.code, result.out, cause in result.err) == (1, "", True)

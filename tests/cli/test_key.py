@@ -298,10 +298,10 @@ def test_key_commands_are_refused_when_authentication_is_off(cli: Run, mq: mqlit
 @pytest.mark.parametrize("word", ["-h", "--help", "-help", "help"])
 def test_help_on_key_lists_its_commands(cli: Run, word: str) -> None:
     code, out, err = cli("key", word)
-    assert (code, out) == (0, "")
-    assert err.startswith("Usage: mqlite key <command> [flags]\n")
+    assert (code, err) == (0, "")
+    assert out.startswith("Usage: mqlite key <command> [flags]\n")
     for name in ("key create", "key list", "key revoke"):
-        assert f"\n  {name} " in err
+        assert f"\n  {name} " in out
 
 
 # Monitors of a broker

@@ -28,7 +28,7 @@ def queues(ok, *flags):
 
 @pytest.mark.parametrize("name", [name for name, entry in COMMANDS.items() if entry.target])
 def test_every_command_takes_both_flags(cli, name):
-    flags = cli(*name.split(), "-h").err
+    flags = cli(*name.split(), "-h").out
     assert "  --app module:app" in flags
     assert "  --db url" in flags
 

@@ -72,17 +72,17 @@ def test_an_unknown_command_prints_an_error_and_a_hint(
 
 
 @pytest.mark.parametrize("name", [name for name, entry in COMMANDS.items() if entry.target])
-def test_a_command_explains_its_flags_on_stderr(cli: Run, name: str) -> None:
+def test_a_command_explains_its_flags_on_stdout(cli: Run, name: str) -> None:
     result = cli(*name.split(), "-h")
-    assert (result.code, result.out) == (0, "")
-    assert result.err.startswith(f"Usage: mqlite {name} [flags]")
+    assert (result.code, result.err) == (0, "")
+    assert result.out.startswith(f"Usage: mqlite {name} [flags]")
 
 
 @pytest.mark.parametrize(
     "name", sorted({name for name in COMMANDS if COMMANDS[name].target} - {"copy", "mcp"})
 )
 def test_data_and_admin_commands_take_the_connection_flags(cli: Run, name: str) -> None:
-    flags = cli(*name.split(), "-h").err
+    flags = cli(*name.split(), "-h").out
     expected = name not in ("serve", "console")
     assert all((flag in flags) is expected for flag in ("--endpoint", "--token", "--output"))
 

@@ -274,7 +274,7 @@ def test_the_mqlite_mcp_entry_point_works(
     [entry] = entry_points(group="console_scripts", name="mqlite-mcp")
     monkeypatch.setattr("sys.argv", ["mqlite-mcp", "--help"])
     assert entry.load()() == 0
-    assert "MQLITE_ENDPOINT" in capsys.readouterr().err
+    assert "MQLITE_ENDPOINT" in capsys.readouterr().out
 
 
 def test_other_commands_do_not_import_mcp() -> None:

@@ -9,12 +9,14 @@ import msgspec
 from mqlite.cli import streams
 from mqlite.cli.command import session_command
 from mqlite.cli.connect import CommandSession
+from mqlite.cli.files import read_stdin
 from mqlite.cli.output import format_value
 from mqlite.cli.parsing.parameter_types import DURATION, Integer
 from mqlite.cli.parsing.parameters import option, positional
 from mqlite.requests.broadcasts import ReadBroadcasts
 from mqlite.requests.checks import parse_json_or_text, to_positive_ms
 from mqlite.runtime.quoting import safe_json
+from mqlite.runtime.text_input import decode_text
 from mqlite.types.broadcasts import Broadcast
 from mqlite.types.integers import MAX_INT64
 
@@ -22,15 +24,28 @@ from mqlite.types.integers import MAX_INT64
 @session_command(
     "broadcast",
     help="Pass a value to every process that follows a channel. The value is JSON, or text that"
-    " does not begin like JSON.",
+    " does not begin like JSON. '-' reads it from standard input.",
 )
 @positional("channel", "<channel>")
 @positional("value", "[<value>]", required=False)
 def broadcast(session: CommandSession, channel: str, value: str | None) -> None:
+    if value == "-":
+        value = _read_value_from_stdin()
     decoded = None if value is None else parse_json_or_text(value, "the value")
     with session.connect() as mq:
         mq.broadcast(channel, decoded)
     session.out.print_confirmation(action="broadcast", channel=channel)
+
+
+def _read_value_from_stdin() -> str:
+    """Drops the final line break, which `echo` adds, so that a text equals the same argument."""
+    try:
+        text = decode_text(read_stdin())
+    except ValueError as error:
+        raise streams.CommandError(f"cannot read standard input: {error}") from None
+    if not text.strip():  # The command that should have printed the value has probably failed.
+        raise streams.CommandError("standard input is empty; to broadcast null, leave out '-'")
+    return text.removesuffix("\n").removesuffix("\r")
 
 
 @session_command(

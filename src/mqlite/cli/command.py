@@ -232,7 +232,7 @@ def command_from_method(
 
 def _session_options(piped_format: str) -> list[click.Parameter]:
     def format_for_stdout() -> str:
-        return "text" if sys.stdout is not None and sys.stdout.isatty() else piped_format
+        return "text" if streams.is_terminal(sys.stdout) else piped_format
 
     default_format = "text" if piped_format == "text" else format_for_stdout
     return [
@@ -255,7 +255,7 @@ def run_command(
             ctx.meta[_DATABASE_USE_KEY] = database_use
             chosen_command.invoke(ctx)
     except HelpRequested:
-        streams.print_note(chosen_command.get_help(ctx))
+        streams.write(chosen_command.get_help(ctx) + "\n")
     except click.MissingParameter as error:
         raise chosen_command.usage_error(
             ctx, f"{parameter_label(error.param)} is required"
