@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import json
 import logging
 import random
 import sqlite3
@@ -15,8 +16,10 @@ import pytest
 import mqlite
 from mqlite import testing
 from mqlite.api import following
+from mqlite.client.error_responses import error_from_response
 from mqlite.engine.effects import NEW_BROADCAST
 from mqlite.requests.broadcasts import ReadBroadcasts
+from mqlite.transport.http import Response
 from support import insight
 from support.patience import PATIENCE_S, eventually, start
 
@@ -93,6 +96,10 @@ def collect(handle, *channels, **options):
     _tasks.add(task := asyncio.create_task(loop()))
     task.add_done_callback(_tasks.discard)
     return found
+
+
+def error_of_404(body):
+    return error_from_response("ReadBroadcasts", Response(404, {}, json.dumps(body).encode()))
 
 
 OUTAGE = mqlite.Unavailable("the database is down", reason="storage", retry_after=1)
@@ -230,9 +237,10 @@ def test_a_refusal_reaches_every_loop(mq, run):
     "error",
     [
         mqlite.MqliteError("the endpoint returned HTTP status 404"),
+        error_of_404({"message": "no route matches"}),
         mqlite.Unavailable("the database server refuses the token", reason="storage"),
     ],
-    ids=["a proxy's page", "a refusal"],
+    ids=["a proxy's page", "a gateway's JSON", "a refusal"],
 )
 def test_a_doubtful_error_is_an_outage_only_after_a_first_response(mq, run, error):
     async def story(handle):
@@ -246,6 +254,17 @@ def test_a_doubtful_error_is_an_outage_only_after_a_first_response(mq, run, erro
         handle.error = None
         await handle.later(2000)
         assert found == ["reset", 1]
+
+    run(story)
+
+
+def test_a_broker_that_was_rolled_back_to_before_broadcasts_ends_a_loop(run):
+    async def story(handle):
+        items = handle.follow("a", heartbeat=0)
+        await anext(items)
+        handle.error = error_of_404({"code": "not_found", "message": "no such path: /Read"})
+        with pytest.raises(mqlite.Unsupported, match="this broker does not know"):
+            await anext(items)
 
     run(story)
 

@@ -211,3 +211,31 @@ def test_a_bad_loop_is_refused_before_its_first_item(mq):
         follow(mq, "a", heartbeat="often")
     with pytest.raises(mqlite.InvalidArgument, match="after"):
         read(mq, "7")
+
+
+def hidden_by_repeated_key(depth):
+    return msgspec.Raw(
+        b'{"a":' + b'[{"b":' * (depth // 2) + b"1" + b"}]" * (depth // 2) + b',"a":1}'
+    )
+
+
+def test_a_repeated_key_hides_no_nesting(mq):
+    position, deep = newest(mq), hidden_by_repeated_key(100)
+    for value in (deep, ['"\\', deep]):
+        with pytest.raises(mqlite.InvalidArgument, match="nested less than 100 deep"):
+            mq.broadcast("a", value)
+    with pytest.raises(mqlite.InvalidArgument, match="nested less than 100 deep"):
+        mq.do(SendBroadcast(channel="a", stamp=1, value=deep))
+    mq.broadcast("a", hidden_by_repeated_key(98))
+    assert resume(mq, position)[0] == [{"a": 1}]
+
+
+def test_brackets_in_strings_or_in_a_row_are_no_nesting(mq):
+    deepest = "["
+    for _ in range(99):
+        deepest = [deepest]
+    values = [deepest, ["[{" * 500, "\\", '\\"' + "[" * 500, {"[" * 500: '"'}], [[{}]] * 2000]
+    position = newest(mq)
+    for value in values:
+        mq.broadcast("a", value)
+    assert resume(mq, position)[0] == values

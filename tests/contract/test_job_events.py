@@ -215,3 +215,13 @@ def test_a_child_keeps_its_events_from_a_later_job_with_its_parents_id(world, mq
     world.later(DAY)
     running(mq)
     assert (values(mq, "job"), values(mq, "child")) == ([], ["old"])
+
+
+def test_a_repeated_key_hides_no_nesting_in_an_event_but_may_in_a_body_or_result(mq):
+    deep = b'{"a":' + b"[" * 200 + b"]" * 200 + b',"a":1}'
+    mq.enqueue("q", deep, id="job", content_type="application/json")
+    [message] = mq.receive("q", wait=0)
+    with pytest.raises(mqlite.InvalidArgument, match="an event must be nested less than 100"):
+        emit(mq, message, msgspec.Raw(deep))
+    message.complete(result=msgspec.Raw(deep))
+    assert (message.body, values(mq, "job"), mq.get_job("job").result) == (deep, [], {"a": 1})

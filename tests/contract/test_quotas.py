@@ -313,3 +313,39 @@ def test_many_equal_turns_go_by_arrival(mq):
     names = " ".join(f"{share}1" for share in "zyxwvutsrqponm")
     add(mq, names, 10, concurrency=1, quota=500)
     assert drain(mq) == names
+
+
+@pytest.mark.parametrize("cap", [{}, {"share_concurrency": 1}], ids=["plain", "capped"])
+def test_a_share_in_a_queue_without_a_worker_delays_the_others_once(world, mq, cap):
+    add(mq, "a1 a2", queue="other", concurrency=1, **cap), add(mq, "b0", concurrency=1, **cap)
+    assert drain(mq) == ""
+    world.later(SECOND)
+    assert drain(mq) == "b0"
+    for number in range(1, 5):
+        add(mq, f"b{number}", concurrency=1, **cap)
+        assert drain(mq) == f"b{number}"
+    assert drain(mq, "other") == "a1 a2"
+
+
+@pytest.mark.parametrize("is_worker", [True, False], ids=["worker", "receiver"])
+def test_a_capped_share_whose_receiver_was_busy_gets_its_turn(world, mq, is_worker):
+    numbers = {"concurrency": 1, "share_concurrency": 1}
+    add(mq, "a1", queue="other", **numbers), add(mq, "b1 b2 b3", **numbers)
+    world.later(SECOND)
+    running = one(mq, "q")
+    world.maintain()
+    assert mq.do(Receive(queue="other", worker=is_worker)).messages == []
+    running.complete()
+    assert (drain(mq), one(mq, "other").job_id) == ("", "a1")
+
+
+@pytest.mark.parametrize("numbers", [{"rate": 100}, {"cost": 1}], ids=["rate", "quota"])
+def test_with_a_rate_or_a_quota_a_share_keeps_its_reservation(world, mq, numbers):
+    numbers = {"concurrency": 1, "share_concurrency": 1, "count": "starts"} | numbers
+    add(mq, "a1", queue="other", **numbers), add(mq, "b1", **numbers)
+    world.later(SECOND)
+    running = one(mq, "q")
+    add(mq, "b2", **numbers), world.maintain()
+    assert mq.receive("other", wait=0) == []
+    running.complete()
+    assert (drain(mq), one(mq, "other").job_id) == ("", "a1")
