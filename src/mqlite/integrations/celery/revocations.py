@@ -12,6 +12,14 @@ killed. So it then starts a *quick search*, which reads only the new tasks, and 
 an index that the worker keeps in memory. That index can lack a task whose transaction committed very
 late, so a full search still follows at the end of the pause, or at a shutdown before that.
 
+These limits remain. State any new one here, because further rules have each slowed ordinary workers:
+
+- A revoked task stays scheduled if every worker that knows of the revocation is killed before its
+  search, or if the task is scheduled after they have all forgotten it. It then runs when it is due.
+- A worker learns revoked ids from `--statedb` and from other workers, but never revoked stamps.
+- A worker that has found a task does not search at its shutdown for another with the same id.
+- A shutdown waits for a pending full search, which takes seconds with many scheduled tasks.
+
 The reports run on the consumer's thread, because Celery's event buffer and the application's signal
 handlers expect that.
 """

@@ -10,6 +10,11 @@ So the query also reads the legacy locks; see `locking/key_locks.py`. It can tak
 locked if that shares its bucket with an application's key, or while an application's lock has a
 waiter. It can also take an mqlite process for an application if this role may not see its
 statements. The batch is then split without need.
+
+A plain import into one FIFO group runs in mqlite's own transactions, however long they take.
+A batch that needs that group then waits as a whole, which delays the sends of its other groups. Rules
+that split such batches have more than doubled the commits of busy sites that share a few groups. So
+this limit stays, and the manual advises importing inside a transaction. Add no further rule here.
 """
 
 from __future__ import annotations
