@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from support import postgres
+
 CHECK = """
 import sqlite3, sys, mqlite
 from bench import in_process, rest
@@ -91,3 +93,13 @@ def test_the_ledger_names_each_wrong_delivery(received, fault):
     ledger["verify"]([1, 3, 0, 2], 4, lanes=2)
     with pytest.raises(ledger["WrongDelivery"], match=fault):
         ledger["verify"](received, 4, lanes=2)
+
+
+@pytest.mark.slow
+def test_the_benchmark_of_channels_loses_nothing_in_a_restart():
+    postgres.server()  # This skips the test if PostgreSQL is missing.
+    program = "from bench import channels; del channels.LOADS[1000]; channels.compare(['mqlite'], 1, 0.01)"
+    command = [sys.executable, "-c", program]
+    output = subprocess.check_output(command, cwd=Path(__file__).parents[1], text=True)
+    assert "that reach both | 200 |" in output
+    assert "that were closed | 0 |" in output
