@@ -318,13 +318,21 @@ def test_a_cancelled_receive_is_undone_when_the_broker_is_back() -> None:
 def test_closing_stops_waiting_for_an_undo_after_a_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mqlite.client.asynchronous, "_UNDO_TIME_LIMIT_S", 0.01)
     behaviour = Cancelled()
+    ended: list[str] = []
+
+    def answer(method: str, body: dict[str, Any]) -> stub.Answer:
+        try:
+            return behaviour(method, body)
+        finally:
+            ended.append(method)
 
     async def main(url: str) -> None:
         async with await mqlite.connect_async(url) as client:
             await cancel_a_receive(client, behaviour)
 
-    with stub.serving(behaviour) as broker:
+    with stub.serving(answer) as broker:
         asyncio.run(main(broker.url))
+        assert ended == []
         behaviour.release.set()
 
 

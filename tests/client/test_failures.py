@@ -306,7 +306,11 @@ def test_invalid_options_are_refused_by_name(
 
 
 def test_connect_opens_no_connection(connect: Connect) -> None:
-    connect("http://127.0.0.1:1")
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        connect(f"http://127.0.0.1:{listener.getsockname()[1]}")
+        listener.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            listener.accept()
 
 
 @pytest.mark.parametrize("make", [mqlite.Client, mqlite.AsyncClient])

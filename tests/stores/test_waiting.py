@@ -13,6 +13,7 @@ from mqlite.engine.steps import Operation, OperationSteps
 from mqlite.errors import Closed
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.waiters import ThreadWaiter, Waiters
+from support import insight
 from support.patience import eventually, start
 
 from .toys import put
@@ -30,8 +31,8 @@ def woken(places: list[ThreadWaiter]) -> list[bool]:
 
 
 def test_one_receiver_wakes_per_ready_message_in_order_of_waiting(waiters: Waiters) -> None:
-    places = [waiters.register_thread(1) for _ in range(4)]
-    other = waiters.register_thread(2)
+    places = [insight.add_receiver(waiters, 1) for _ in range(4)]
+    other = insight.add_receiver(waiters, 2)
     waiters.wake_for_new_messages(1, 2)
     assert woken(places) == [True, True, False, False]
     waiters.wake_for_new_messages(1, 1)
@@ -40,7 +41,7 @@ def test_one_receiver_wakes_per_ready_message_in_order_of_waiting(waiters: Waite
 
 
 def test_a_receiver_that_finds_nothing_keeps_its_place(waiters: Waiters) -> None:
-    places = [waiters.register_thread(1) for _ in range(3)]
+    places = [insight.add_receiver(waiters, 1) for _ in range(3)]
     waiters.wake_for_new_messages(1, 1)
     places[0].wait(FAR)
     waiters.wake_for_new_messages(1, 1)
@@ -48,7 +49,7 @@ def test_a_receiver_that_finds_nothing_keeps_its_place(waiters: Waiters) -> None
 
 
 def test_a_wake_up_between_claim_and_wait_is_not_lost(waiters: Waiters) -> None:
-    with waiters.register_thread(1) as place:
+    with insight.add_receiver(waiters, 1) as place:
         waiters.wake_for_new_messages(1, 1)
         place.wait(FAR)
         assert waiters.count_waiters(1) == 1
@@ -56,8 +57,8 @@ def test_a_wake_up_between_claim_and_wait_is_not_lost(waiters: Waiters) -> None:
 
 
 def test_a_receiver_that_leaves_passes_on_its_wake_up(waiters: Waiters) -> None:
-    with waiters.register_thread(1):
-        second = waiters.register_thread(1)
+    with insight.add_receiver(waiters, 1):
+        second = insight.add_receiver(waiters, 1)
         waiters.wake_for_new_messages(1, 1)
         assert not second.woken
     assert second.woken
@@ -66,7 +67,7 @@ def test_a_receiver_that_leaves_passes_on_its_wake_up(waiters: Waiters) -> None:
 def test_unused_wake_ups_are_forwarded_to_other_processes(waiters: Waiters) -> None:
     told: list[int] = []
     waiters.notify_other_processes = told.append
-    with waiters.register_thread(1) as place:
+    with insight.add_receiver(waiters, 1) as place:
         waiters.wake_for_new_messages(1, 1)
         assert (place.woken, told) == (True, [])
         waiters.wake_for_new_messages(1, 1)
@@ -77,8 +78,8 @@ def test_unused_wake_ups_are_forwarded_to_other_processes(waiters: Waiters) -> N
 
 
 def test_deletion_wakes_all_of_the_queue(waiters: Waiters) -> None:
-    places = [waiters.register_thread(1) for _ in range(3)]
-    other = waiters.register_thread(2)
+    places = [insight.add_receiver(waiters, 1) for _ in range(3)]
+    other = insight.add_receiver(waiters, 2)
     waiters.wake_channel(1)
     assert woken(places) == [True] * 3
     assert not other.woken
@@ -87,17 +88,17 @@ def test_deletion_wakes_all_of_the_queue(waiters: Waiters) -> None:
 
 
 def test_closing_wakes_all_receivers_and_refuses_new_ones(waiters: Waiters) -> None:
-    place = waiters.register_thread(1)
+    place = insight.add_receiver(waiters, 1)
     waiters.close()
     with pytest.raises(Closed):
         place.wait(FAR)
     with pytest.raises(Closed):
-        waiters.register_thread(1)
+        insight.add_receiver(waiters, 1)
     place.__exit__(None, None, None)
 
 
 def test_time_ends_a_wait(waiters: Waiters, clock: ManualClock) -> None:
-    with waiters.register_thread(1) as place:
+    with insight.add_receiver(waiters, 1) as place:
         waiting = start(lambda: place.wait(clock.now() + 1000))
         eventually(lambda: clock.waiting == 1)
         clock.advance(999)
@@ -109,7 +110,7 @@ def test_time_ends_a_wait(waiters: Waiters, clock: ManualClock) -> None:
 
 def test_tasks_and_threads_share_one_order_of_waiting(waiters: Waiters, clock: ManualClock) -> None:
     async def scenario() -> None:
-        with waiters.register_task(1) as first, waiters.register_thread(1) as second:
+        with waiters.register_task(1) as first, insight.add_receiver(waiters, 1) as second:
             task = asyncio.ensure_future(first.wait(FAR))
             thread = start(second.wait, FAR)
             await asyncio.sleep(0)
@@ -131,7 +132,7 @@ def test_a_commit_wakes_a_receiver_and_a_deletion_too(any_store: SqliteStore) ->
     def delete() -> OperationSteps[None]:
         yield QueueDeleted(7, "q")
 
-    with any_store.waiters.register_thread(7) as place:
+    with insight.add_receiver(any_store.waiters, 7) as place:
         waiting = start(place.wait, FAR)
         any_store.run(put(b"x", ready=7))
         waiting.result()
@@ -143,14 +144,18 @@ def test_a_commit_wakes_a_receiver_and_a_deletion_too(any_store: SqliteStore) ->
 def test_the_system_clock_waits_for_event_or_time() -> None:
     clock = SystemClock()
     event = threading.Event()
-    clock.wait(clock.now() + 5, event)
+    until = clock.now() + 50
+    clock.wait(until, event)
+    assert clock.now() > until - 25  # A coarse timer can end a wait a little early.
     clock.wait(clock.now() - 5, event)
     event.set()
     clock.wait(FAR, event)
 
     async def scenario() -> None:
         event = asyncio.Event()
-        await clock.wait_async(clock.now() + 5, event)
+        until = clock.now() + 50
+        await clock.wait_async(until, event)
+        assert clock.now() > until - 25
         event.set()
         await clock.wait_async(FAR, event)
 

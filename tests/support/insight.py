@@ -6,9 +6,12 @@ of a store, or a client, stands here; what a test asserts is what users would se
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from mqlite.clock import ManualClock
+from mqlite.engine.effects import CountMessageEvent, Effect
+from mqlite.stores.waiters import ThreadWaiter, Waiters
 
 
 def _without_background_work(store: Any) -> Any:
@@ -19,6 +22,30 @@ def _without_background_work(store: Any) -> Any:
 def record_statements(store: Any, statements: list[str]) -> None:
     """Appends each statement of the connection that writes, from now on."""
     writing(_without_background_work(store)).set_trace_callback(statements.append)
+
+
+def watch_events(
+    store: Any, listen: Callable[[list[CountMessageEvent]], object]
+) -> Callable[[], None]:
+    """Passes each commit's events to `listen` before the commit's caller gets its result. Returns
+    a function that ends this."""
+    publisher = store._effect_publisher
+    publish = publisher.publish
+
+    def publish_and_listen(effects: Sequence[Effect]) -> None:
+        publish(effects)
+        if events := [each for each in effects if isinstance(each, CountMessageEvent)]:
+            listen(events)
+
+    publisher.publish = publish_and_listen
+    return lambda: setattr(publisher, "publish", publish)
+
+
+def add_receiver(waiters: Waiters, queue_id: int) -> ThreadWaiter:
+    """Adds a receiver that claims nothing, so that a test sees whether it is woken."""
+    waiter = ThreadWaiter(waiters, waiters._clock, queue_id)
+    waiters.add_receiver(waiter)
+    return waiter
 
 
 def in_line(store: Any) -> int:

@@ -463,11 +463,14 @@ def test_sqlite_versions_with_the_wal_reset_bug_are_recognized(
 
 
 def test_opening_waits_for_another_connection(path: Path) -> None:
-    SqliteStore(path).close()
+    """The file has no schema yet, so the store needs the write lock."""
     other = foreign(path)
+    other.execute("PRAGMA journal_mode = WAL")
     other.execute("BEGIN IMMEDIATE")
     opening = start(SqliteStore, path)
     eventually(lambda: path.with_name("mq.db.lock").exists())
+    with pytest.raises(TimeoutError):
+        opening.result(0.1)
     other.execute("COMMIT")
     opening.result().close()
     other.close()
