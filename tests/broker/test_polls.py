@@ -20,6 +20,7 @@ from mqlite.broker.server.connection import HttpConnection
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.effects import CountMessageEvent
+from support import insight
 from support.patience import PATIENCE_S, eventually
 
 BOTH_MODES = pytest.mark.parametrize("mode", [0, 1])
@@ -111,10 +112,10 @@ def when_claimed(mq: Embedded, act: Callable[[], object]) -> None:
 
     def tell(events: Sequence[CountMessageEvent]) -> None:
         if any(event.event == "delivered" for event in events):
-            mq.core.store.event_listeners.remove(tell)
+            stop()
             act()
 
-    mq.core.store.event_listeners.append(tell)
+    stop = insight.watch_events(mq.core.store, tell)
 
 
 @BOTH_MODES

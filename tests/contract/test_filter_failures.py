@@ -49,7 +49,7 @@ def failed(world: World) -> Counter[int]:
             if event.event == "filter_failed":
                 seen[event.queue_id] += event.count
 
-    world.core.store.event_listeners.append(listen)
+    insight.watch_events(world.core.store, listen)
     return seen
 
 
@@ -227,7 +227,7 @@ def test_concurrent_publishes_are_routed_independently(tmp_path: Path) -> None:
                 for event in events:
                     seen[event.event] += event.count
 
-            mq.core.store.event_listeners.append(listen)
+            insight.watch_events(mq.core.store, listen)
             results = await asyncio.gather(
                 mq.send("t", b"1", subject="a"),
                 mq.send("t", b"2", subject="c"),

@@ -14,6 +14,7 @@ from contract.ways import World
 from mqlite.engine.effects import CountMessageEvent
 from mqlite.engine.messages import deferred_receives, receive as engine, undo_claims
 from mqlite.errors import Canceled
+from support import insight
 from support.patience import eventually
 
 pytestmark = pytest.mark.parametrize("way", ["async", "http_async"])
@@ -23,7 +24,6 @@ MODES = pytest.mark.parametrize("mode", ["peek_lock", "receive_and_delete"])
 def leave(world: World, call: Callable[[Any], Awaitable[object]]) -> None:
     """Cancel a call of the async handle in the moment when its claim is committed."""
     mq: Any = world.mq
-    listeners = world.core.store.event_listeners
 
     async def calling() -> None:
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
@@ -33,11 +33,11 @@ def leave(world: World, call: Callable[[Any], Awaitable[object]]) -> None:
             if any(each.event == "delivered" for each in events):
                 loop.call_soon_threadsafe(task.cancel)
 
-        listeners.append(cancel)
+        stop = insight.watch_events(world.core.store, cancel)
         try:
             await call(mq.inner)
         finally:
-            listeners.remove(cancel)
+            stop()
 
     with pytest.raises(CancelledError):
         mq.loop.run(calling())

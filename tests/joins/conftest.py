@@ -11,6 +11,7 @@ import pytest
 
 import mqlite
 from mqlite.engine import doctor
+from support import insight
 
 from . import servers
 from .helpers import noticed
@@ -41,8 +42,8 @@ def mq(path: Path) -> Iterator[mqlite.Embedded]:
 def counted(mq: mqlite.Embedded) -> Counter[str]:
     """How many events of each kind were told."""
     seen: Counter[str] = Counter()
-    mq.core.store.event_listeners.append(
-        lambda events: [seen.update({event.event: event.count}) for event in events]
+    insight.watch_events(
+        mq.core.store, lambda events: [seen.update({event.event: event.count}) for event in events]
     )
     return seen
 

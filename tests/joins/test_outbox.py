@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import sqlite3
-from collections import Counter
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -68,13 +67,9 @@ def test_the_next_open_processes_the_effects_of_outbox_sends(closed: Path) -> No
     with closing(sqlite3.connect(closed)) as connection, connection:
         mqlite.outbox(connection).send_batch("q", [b"a", b"b"])
     with mqlite.open(closed) as mq:
-        counted: Counter[str] = Counter()
-        mq.core.store.event_listeners.append(
-            lambda events: [counted.update({event.event: event.count}) for event in events]
-        )
         [message] = mq.receive("q", wait="20s")
         assert message.body == b"a"
-        assert counted["delivered"] == 1
+        assert {each.event: each.count for each in mq.observe().messages}["delivered"] == 1
         with mq.transaction() as tx:
             assert tx.execute("SELECT * FROM mqlite_effects").fetchall() == []
 

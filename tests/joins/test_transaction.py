@@ -18,6 +18,7 @@ import pytest
 import mqlite
 from mqlite.stores.sqlite import SqliteStore
 from mqlite.stores.sqlite.transactions import explicit
+from support import insight
 from support.patience import eventually, start
 
 from . import servers
@@ -226,8 +227,9 @@ def test_an_async_transaction_commits_or_rolls_back(path: Path | str, row: str) 
     async def scenario() -> None:
         async with opened(path) as mq:
             told: Counter[str] = Counter()
-            mq.core.store.event_listeners.append(
-                lambda events: [told.update({event.event: event.count}) for event in events]
+            insight.watch_events(
+                mq.core.store,
+                lambda events: [told.update({event.event: event.count}) for event in events],
             )
             receiving = asyncio.ensure_future(mq.receive("q", wait="20s"))
             with suppress(Undo):

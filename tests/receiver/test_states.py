@@ -12,6 +12,7 @@ from mqlite.receiver.dispatcher.run_loop import Dispatcher
 from mqlite.receiver.options import PoolSettings, validate_receiver_options
 from mqlite.receiver.outcomes import COMPLETE, RELEASE, Abandon
 from mqlite.receiver.state import Claim, ClaimState, LaneGroup, QueueLane
+from support import insight
 
 FINAL = (ClaimState.SETTLED, ClaimState.LOST)
 
@@ -276,7 +277,7 @@ def test_a_worker_without_a_free_slot_passes_its_wake_ups_on(queues):
             pass
         run.set_paused(group, True)
         waiters = mq.core.store.waiters
-        others = [waiters.register_thread(queue_id) for queue_id in waiters.active_channels()]
+        others = [insight.add_receiver(waiters, queue_id) for queue_id in waiters.active_channels()]
         for queue in queues:
             mq.send(queue, "work")
         assert [place.woken for place in others] == [False] * len(queues)

@@ -12,6 +12,7 @@ from broker.support import connect, exchange
 from mqlite.clock import ManualClock
 from mqlite.embedded import Embedded
 from mqlite.engine.ids import encode_row_uuid
+from support import insight
 from support.patience import eventually
 
 from .support import Rest, subscriber_path
@@ -148,10 +149,10 @@ def test_a_message_is_released_when_its_client_disconnects_after_the_claim(
 
     def leave(events: Any) -> None:
         if any(event.event == "delivered" for event in events):
-            mq.core.store.event_listeners.remove(leave)
+            stop()
             connection.close()
 
-    mq.core.store.event_listeners.append(leave)
+    stop = insight.watch_events(mq.core.store, leave)
     connection.sendall(claiming(rest.api.url))
     eventually(lambda: connection.fileno() == -1)
     eventually(lambda: mq.stats("orders/billing").active == 1)

@@ -28,7 +28,7 @@ from mqlite.stores.libsql.hrana import HranaClient, Query, Stream
 from mqlite.stores.libsql.location import TOKEN_ENV_VAR, parse_location
 from mqlite.stores.thread_pool import OperationPool
 from mqlite.stores.tickets import Ticket
-from support import libsql
+from support import insight, libsql
 from support.libsql import HranaServer
 from support.patience import PATIENCE_S, start
 
@@ -676,7 +676,7 @@ def test_receivers_wake_for_a_send_whose_response_was_lost(
     server: HranaServer, mq: mqlite.Embedded
 ) -> None:
     mq.receive("q")
-    with mq.core.store.waiters.register_thread(1) as place:
+    with insight.add_receiver(mq.core.store.waiters, 1) as place:
         cut_commit(server)
         with pytest.raises(mqlite.OutcomeUnknown):
             mq.send("q", "unacknowledged")

@@ -20,7 +20,7 @@ from mqlite.engine import migrations
 from mqlite.engine.effects import WakeWaiters
 from mqlite.engine.migrations import load_migrations
 from mqlite.stores.libsql import signals, watcher
-from support import libsql
+from support import insight, libsql
 from support.libsql import HranaServer
 from support.patience import PATIENCE_S, eventually, start
 
@@ -148,7 +148,7 @@ def test_waiting_callers_are_woken_by_other_processes(started, path: Path):
     """A waiter is used directly, because a long poll would also find the change when it ends."""
 
     def wakes(channel: int, change: Callable[[], object]) -> None:
-        with one.core.store.waiters.register_thread(channel) as place:
+        with insight.add_receiver(one.core.store.waiters, channel) as place:
             change()
             eventually(lambda: place.woken)
 

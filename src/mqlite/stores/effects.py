@@ -53,9 +53,8 @@ def decode(text: str | bytes) -> list[Effect]:
 class EffectPublisher:
     """Publishes committed effects.
 
-    A listener's exception is only logged, because the transaction has committed and its caller must
-    see success. If `publish` is interrupted, call it again with the same effects: a repeated
-    wake-up is harmless, and no event is counted twice.
+    If `publish` is interrupted, call it again with the same effects: a repeated wake-up is
+    harmless, and no event is counted twice.
     """
 
     def __init__(
@@ -66,14 +65,12 @@ class EffectPublisher:
         logger: logging.Logger,
         clock: Clock,
     ) -> None:
-        self.listeners: list[Callable[[Sequence[CountMessageEvent]], None]] = []
         self.count_in_shared_memory: Callable[[CountMessageEvent], None] | None = None
         """An optional function that counts each event in shared memory too, where other processes
         can read the counts."""
         self._waiters = waiters
         self._due_times = due_times
         self._event_counter = event_counter
-        self._logger = logger
         self._clock = clock
         self._filter_failures = FilterFailureLog(logger)
         self._events_counted = 0
@@ -102,8 +99,6 @@ class EffectPublisher:
                 self._filter_failures.add(effect, self._clock.now())
         for queue_id, count in ready_counts.items():
             self._waiters.wake_for_new_messages(queue_id, count)
-        if events and self.listeners:
-            self._notify_listeners(events)
         # After an interrupted call, skip the events that it has already counted.
         for event in events[self._events_counted :]:
             self._event_counter.count_event(event)
@@ -111,13 +106,6 @@ class EffectPublisher:
             if self.count_in_shared_memory is not None:
                 self.count_in_shared_memory(event)
         self._events_counted = 0
-
-    def _notify_listeners(self, events: Sequence[CountMessageEvent]) -> None:
-        for listener in self.listeners:
-            try:
-                listener(events)
-            except Exception:
-                self._logger.exception("a listener for message events failed")
 
 
 class FilterFailureLog:

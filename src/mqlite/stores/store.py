@@ -142,10 +142,7 @@ class Store(ABC):
         self._effect_publisher = EffectPublisher(
             self.waiters, self.due_times, self.meters.message_events, self._logger, self.clock
         )
-        """Wakes receivers, records due times and calls listeners after each commit."""
-        self.event_listeners = self._effect_publisher.listeners
-        """The functions to call after a commit, with events such as the delivery of a message. They
-        can be called on any thread. They must be quick, and must not run an operation."""
+        """Wakes receivers, records due times and counts events after each commit."""
         self._auto_maintenance = clock is None
         """Whether the maintenance passes run without a call of `maintain`."""
         self._pid = forks.reset_if_forked_and_get_pid()

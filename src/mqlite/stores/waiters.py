@@ -68,12 +68,6 @@ class Waiters:
         """The sleeping receivers by queue id, sorted by position. Waking a receiver removes it."""
         self._watchers: dict[int, set[_BaseWaiter]] = {}
 
-    def register_thread(self, queue_id: int) -> ThreadWaiter:
-        """Creates and adds a receiver for the calling thread. Raises Closed."""
-        waiter = ThreadWaiter(self, self._clock, queue_id)
-        self.add_receiver(waiter)
-        return waiter
-
     def register_task(self, queue_id: int) -> TaskWaiter:
         """Creates and adds a receiver for a task of the running event loop. Raises Closed."""
         waiter = TaskWaiter(self, self._clock, queue_id)

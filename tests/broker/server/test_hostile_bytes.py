@@ -116,9 +116,14 @@ def test_a_connection_refused_before_its_body_arrived_is_closed(mq: Embedded) ->
 
 @pytest.mark.costly
 def test_a_stalled_reader_is_dropped_even_with_little_unread_data(
-    mq: Embedded, made: list[HttpConnection]
+    mq: Embedded, made: list[HttpConnection], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It takes a part of an answer, and is told of a close as little as of the rest."""
+    completed: list[None] = []
+    complete = HttpConnection.on_response_complete
+    monkeypatch.setattr(
+        HttpConnection, "on_response_complete", lambda self: completed.append(complete(self))
+    )
     mq.create_queue("q")
     mq.send("q", b"x" * 20_000)
     timeouts = Timeouts(idle=3, stall=0.2)  # it must not end between two requests
@@ -133,8 +138,6 @@ def test_a_stalled_reader_is_dropped_even_with_little_unread_data(
             client.sendall(post_bytes("Peek", b'{"queue":"q"}'))
             answered += 1
             eventually(
-                lambda n=answered: (
-                    made and (made[0].flow.write_paused or made[0].server_state.total_requests == n)
-                )
+                lambda n=answered: made and (made[0].flow.write_paused or len(completed) == n)
             )
         eventually(lambda: made[0] not in made[0].connections)

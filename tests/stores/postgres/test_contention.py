@@ -13,7 +13,7 @@ from mqlite.stores.postgres import pool
 from mqlite.stores.postgres.notifications import wakeups
 from mqlite.stores.postgres.notifications.contention import ClaimContention
 from mqlite.stores.waiters import Waiters
-from support import postgres
+from support import insight, postgres
 from support.patience import eventually, start
 
 QUEUE = 7
@@ -29,7 +29,7 @@ class IdleFleet:
         for _ in range(12):
             waiters = Waiters(mqlite.ManualClock())
             contention = ClaimContention(waiters, self.codes.append, lambda: self.now)
-            self.processes[contention] = waiters, waiters.register_thread(QUEUE)
+            self.processes[contention] = waiters, insight.add_receiver(waiters, QUEUE)
 
     def claim(self, process):
         self.statements += 1

@@ -30,7 +30,7 @@ from mqlite.stores.postgres.connections import connect
 from mqlite.stores.postgres.location import parse_location
 from mqlite.stores.postgres.statements import render
 from plans.statements import declared, hot_plans
-from support import postgres
+from support import insight, postgres
 from support.patience import PATIENCE_S, eventually, start
 
 
@@ -287,8 +287,8 @@ def test_a_job_waiter_is_woken_without_a_notification() -> None:
     url = postgres.fresh_schema()
     with mqlite.open(url) as mq:
         mq.create_queue("q")
-        with mq.core.store.waiters.register_thread(
-            job_ending.job_ended_signal("job").channel
+        with insight.add_receiver(
+            mq.core.store.waiters, job_ending.job_ended_signal("job").channel
         ) as place:
             eventually(lambda: place.woken)
 

@@ -35,7 +35,7 @@ def listening(monkeypatch):
 
 
 def begin_to_listen(receiver):
-    with receiver.core.store.waiters.register_thread(1):
+    with insight.add_receiver(receiver.core.store.waiters, 1):
         pass
 
 

@@ -288,7 +288,7 @@ def test_effects_of_other_connections_commits_are_published(
     store: SqliteStore, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     told: list[CountMessageEvent] = []
-    store.event_listeners.append(told.extend)
+    insight.watch_events(store, told.extend)
     other = foreign(path)
     other.execute("BEGIN IMMEDIATE")
     other.execute(INSERT_EFFECTS, (encode([CountMessageEvent("put", 1), MessagesReady(1, 1)]),))
@@ -301,7 +301,7 @@ def test_effects_of_other_connections_commits_are_published(
     )
     for text in (first, "nonsense", b"\xff", b"[" * 100_000, last):
         other.execute(INSERT_EFFECTS, (text,))
-    with store.waiters.register_thread(1) as place:
+    with insight.add_receiver(store.waiters, 1) as place:
         store.refresh()
         assert place.woken
     assert told == [CountMessageEvent("put", 1), CountMessageEvent("put", 2)]
@@ -327,7 +327,7 @@ def test_a_commit_of_another_connection_is_noticed_automatically(path: Path) -> 
     store.install_maintenance_passes([])
     store.start()
     other = foreign(path)
-    with store.waiters.register_thread(1) as place:
+    with insight.add_receiver(store.waiters, 1) as place:
         waiting = start(place.wait, 2**62)
         store.join_transaction(other)
         other.execute(INSERT_EFFECTS, (encode([MessagesReady(1, 1)]),))

@@ -129,23 +129,12 @@ def test_a_failing_operation_writes_nothing_and_frees_the_writer(
 
 def test_effects_are_published_only_after_the_commit(any_store: SqliteStore) -> None:
     told: list[CountMessageEvent] = []
-    any_store.event_listeners.append(told.extend)
+    insight.watch_events(any_store, told.extend)
     with pytest.raises(NotFound):
         any_store.run(failing(NotFound("no"), after=b"torn"))
     assert told == []
     any_store.run(put(b"a", b"b"))
     assert told == [CountMessageEvent("put", 1, 2)]
-
-
-def test_a_listener_that_fails_does_not_fail_the_caller(
-    any_store: SqliteStore, caplog: pytest.LogCaptureFixture
-) -> None:
-    def listen(events: object) -> None:
-        raise ValueError("listener")
-
-    any_store.event_listeners.append(listen)
-    assert any_store.run(put(b"a")) == [1]
-    assert "listener" in caplog.text
 
 
 def test_a_lease_is_rechecked_after_the_commit(any_store: SqliteStore, clock: Any) -> None:
@@ -174,7 +163,7 @@ def test_tasks_and_threads_share_the_writer(any_store: SqliteStore) -> None:
 
 def test_a_member_of_a_group_fails_alone(any_store: SqliteStore) -> None:
     told: list[CountMessageEvent] = []
-    any_store.event_listeners.append(told.extend)
+    insight.watch_events(any_store, told.extend)
 
     async def group() -> list[Any]:
         with held(any_store) as gate:

@@ -33,7 +33,7 @@ from support.patience import PATIENCE_S, eventually, start
 
 def test_operations_and_the_callers_sql_commit_together(any_store: SqliteStore) -> None:
     told: list[CountMessageEvent] = []
-    any_store.event_listeners.append(told.extend)
+    insight.watch_events(any_store, told.extend)
     tx = any_store.begin()
     tx.connection.execute("CREATE TABLE orders (x)")
     tx.run(put(b"order"))
@@ -47,7 +47,7 @@ def test_operations_and_the_callers_sql_commit_together(any_store: SqliteStore) 
 
 def test_a_rollback_leaves_nothing(any_store: SqliteStore) -> None:
     told: list[CountMessageEvent] = []
-    any_store.event_listeners.append(told.extend)
+    insight.watch_events(any_store, told.extend)
     tx = any_store.begin()
     tx.run(put(b"never"))
     tx.rollback()
@@ -194,7 +194,7 @@ def test_a_long_transaction_is_logged_and_shown_in_the_status(
 def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(
     path: Path, store: SqliteStore
 ) -> None:
-    place = store.waiters.register_thread(1)
+    place = insight.add_receiver(store.waiters, 1)
     poll = start(place.wait, 2**62)
     with held(store) as gate:
         admitted = start(lambda: store.run(put(b"admitted")))
@@ -208,7 +208,7 @@ def test_close_refuses_new_work_finishes_admitted_work_and_frees_the_file(
             lambda: asyncio.run(store.run_async(put(b"late"))),
             store.begin,
             store.status,
-            lambda: store.waiters.register_thread(1),
+            lambda: insight.add_receiver(store.waiters, 1),
         ):
             with pytest.raises(Closed):
                 refused()

@@ -348,7 +348,6 @@ class HttpConnection(LimitedConnection):
         Unlike uvicorn's version, this method creates no timer. It only sets `deadline`, which the
         server checks periodically.
         """
-        self.server_state.total_requests += 1
         if self.transport.is_closing():
             return
         self.flow.resume_reading()
