@@ -34,7 +34,9 @@ from mqlite.stores.sqlite.name_cache import SET_VERSION, SqliteNameCache
 MAX_INSERT_ROWS: Final = MAX_ROWS_PER_INSERT
 """The most rows in one INSERT. Inserting many rows with one statement is faster, because Python
 releases and reacquires the GIL for every statement."""
-_INSERT_LENGTHS: Final = (16, 4)
+_INSERT_LENGTHS: Final = (16, 4) if sqlite3.sqlite_version_info >= (3, 38, 2) else ()
+"""Older versions can fail an INSERT of several rows into a STRICT table, with "cannot store REAL
+value in REAL column". They get one statement for each row."""
 _NUMBERED_PARAMS_NEED_DICT: Final = (3, 12) <= sys.version_info < (3, 12, 4)
 """Whether this Python version mistakes `?1` for a named parameter, and warns unless the values are
 passed in a dict (CPython gh-117995). Ubuntu 24.04's Python has this bug."""
