@@ -97,7 +97,7 @@ test-newest-sample:
 
 # Django 6 needs Python 3.12, so the other targets test Django 5.2.
 test-django6:
-	$(ON_NEWEST) test-slow SLOW=tests/integrations/test_django.py
+	$(ON_NEWEST) test-slow SLOW='tests/integrations/test_django.py tests/integrations/channels'
 	$(VENV)/python$(NEWEST_PYTHON)/bin/python -c 'import django; assert django.VERSION >= (6,)'
 
 # A program that cannot be had skips its tests; with CI=true it fails them. uWSGI embeds the Python

@@ -277,6 +277,25 @@ async def test_a_brokers_lower_limit_raises_channels_error_too():
         await say(Layer(location=url), "room", "x" * 70_000)
 
 
+@in_loop
+async def test_a_named_channels_receive_outlasts_the_404_of_a_restarting_gateway():
+    requests = asyncio.Queue()
+
+    async def respond(reader, writer):
+        requests.put_nowait(await reader.readuntil(b"}"))
+        writer.write(b'HTTP/1.0 404 Not Found\r\n\r\n{"message": "no route matches"}')
+        writer.close()
+
+    async with await asyncio.start_server(respond, "127.0.0.1") as gateway:
+        layer = Layer(location=f"http://127.0.0.1:{gateway.sockets[0].getsockname()[1]}")
+        receiving = asyncio.create_task(layer.receive("named"))
+        retried = asyncio.gather(requests.get(), requests.get())
+        await asyncio.wait([receiving, retried], return_when=asyncio.FIRST_COMPLETED)
+        retried.cancel()
+        assert receiving.cancel(), receiving.exception()
+        await asyncio.wait([receiving, retried])
+
+
 SECRET = "a-secret-of-the-site"
 
 

@@ -110,7 +110,7 @@ class MqliteChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels ha
 
     @property
     def _state(self) -> _LayerState:
-        # The layer starts afresh in three cases. A forked child must not answer to its parent's
+        # The layer starts afresh in three cases. A forked child must not own its parent's
         # channels. After gevent has replaced `threading.Lock`, older locks would block all
         # greenlets. And tests must leave the real database, even if the site used it at its start.
         key = os.getpid(), threading.Lock, location.uses_memory(self._options)

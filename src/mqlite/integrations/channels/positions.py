@@ -1,4 +1,4 @@
-"""Reads the position of the newest broadcast, which tells the earlier sends from the later ones."""
+"""Reads the position of the newest broadcast, which separates earlier sends from later ones."""
 
 from __future__ import annotations
 
