@@ -4,12 +4,17 @@ An iterator remembers its *position* in the broadcast log. Each call returns one
 
 1. If values of the latest page are still unread, the call returns the oldest one.
 2. Otherwise it needs the page after its position. A new iterator, or one that is far behind,
-   requests that page itself. Any other waits in its handle's `Feed`, where one request serves all
-   iterators; see `broadcast_feed.py`.
+   requests that page itself. So does one whose heartbeat is due before the feed can confirm its
+   position. Any other waits in its handle's `Feed`, where one request serves all iterators; see
+   `broadcast_feed.py`.
 3. The iterator moves to the page's end, and keeps the values of its own channels. If there are
    none, it repeats step 2, or returns a heartbeat once that is due.
 
-`_BroadcastCursor` has these rules, and does no I/O: its generators yield requests and pauses. The
+The request, `ReadBroadcasts`, is a long poll. `embedded/watches.py` serves it, in this process or
+in the broker: it reads the log again whenever a commit announces `NEW_BROADCAST`. The iterators and
+their feed always stay in the caller's process.
+
+`_BroadcastCursor` has the three rules, and does no I/O: its generators yield requests and pauses. The
 sync and the async iterator carry them out.
 
 The iterators are classes and not generators, because an exception would end a generator. After a

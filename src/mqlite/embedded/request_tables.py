@@ -1,7 +1,7 @@
 """Maps each type of request to the engine code that serves it. `dispatch.py` uses these tables.
 
 Most requests become an operation; see `operation_builders`. The others become a plan; see
-`build_plan`.
+`build_plan`. `settlements.py` maps a receiver's requests, including those that save and read steps.
 
 If a request's `limit` (how many items to list) is out of range, it is clamped and not refused,
 because existing HTTP clients rely on that. The Python API refuses such a value before it gets here.

@@ -92,11 +92,11 @@ class _EventCondition(_Condition):
 class _BroadcastCondition(_Condition):
     def __init__(self, request: ReadBroadcasts) -> None:
         super().__init__(broadcasts.read(request.after, request.channels), wake_on=[NEW_BROADCAST])
-        self._channels = request.channels
+        self._broadcast_channels = request.channels
 
     def check_result(self, page: BroadcastPage, /) -> bool:
         # The next query need not pass the other channels' values again.
-        self.query = broadcasts.read(page.position, self._channels)
+        self.query = broadcasts.read(page.position, self._broadcast_channels)
         return bool(page.events or page.has_more or page.reset)
 
 

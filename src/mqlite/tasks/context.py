@@ -209,7 +209,7 @@ class TaskContext:
             self._warn_if_context_is_missing("checkpoint", name)
             return
         run, transaction = self._job_run, self._transaction if on is None else on
-        run.load_in_own_transaction(transaction)
+        run.load_if_in_transaction(transaction)
         run.save(run.execute(run.prepare_checkpoint(name, value, transaction)), transaction)
         run.park_after_checkpoint(name)
 
@@ -220,7 +220,7 @@ class TaskContext:
             self._warn_if_context_is_missing("checkpoint", name)
             return
         run, transaction = self._job_run, self._transaction if on is None else on
-        await run.load_in_own_transaction_async(transaction)
+        await run.load_if_in_transaction_async(transaction)
         request = await run.execute_async(run.prepare_checkpoint(name, value, transaction))
         await run.save_async(request, transaction)
         async with run.finish_steps_before_parking():
@@ -236,7 +236,7 @@ class TaskContext:
         """Return the last committed value of a checkpoint, decoded to `type`, or `default` if there
         is none."""
         if self.message is not None:
-            self._job_run.load_in_own_transaction(self._transaction)
+            self._job_run.load_if_in_transaction(self._transaction)
         return self._execute(self._restore_checkpoint(name, default, type))
 
     @overload
@@ -249,7 +249,7 @@ class TaskContext:
     async def arestore(self, name: str, default: Any = None, *, type: Any = Any) -> Any:
         """`restore` for async tasks."""
         if self.message is not None:
-            await self._job_run.load_in_own_transaction_async(self._transaction)
+            await self._job_run.load_if_in_transaction_async(self._transaction)
         return await self._execute_async(self._restore_checkpoint(name, default, type))
 
     def sleep(self, name: str, duration: Duration | datetime) -> None:
@@ -431,7 +431,7 @@ class TaskContext:
             # Waiting outside of a job is an error, which the generator raises when it is run.
             return self._execute(requests)
         with self._job_run.concurrency.wait_in_progress(name), self._job_run.noting_failures():
-            self._job_run.load_in_own_transaction(self._transaction)
+            self._job_run.load_if_in_transaction(self._transaction)
             return self._execute(requests)
 
     async def _wait_async(self, name: str, requests: RequestGenerator[T]) -> T:
@@ -443,7 +443,7 @@ class TaskContext:
         with run.concurrency.wait_in_progress(name), run.noting_failures():
             await asyncio.sleep(0)  # let concurrent steps start before the job can be parked
             async with run.finish_steps_before_parking():
-                await run.load_in_own_transaction_async(self._transaction)
+                await run.load_if_in_transaction_async(self._transaction)
                 if run.is_loading:
                     await run.load_async()
                 return await self._execute_async(requests)

@@ -1,9 +1,11 @@
 """Saves the progress of a running job, so that a later run of the job can resume from there.
 
-Progress is stored as named *checkpoints*, which are rows of `mqlite_checkpoints`. For example, a
-job can save the result of a *step* (a part of the job), so that a later run skips that step.
+Progress is stored as named *records*, whose kinds `tasks/steps/__init__.py` lists. For example, a
+job can save the result of a step, so that a later run skips that step. The table
+`mqlite_checkpoints` and the request `SaveCheckpoint` are named after one kind, but serve the others
+too.
 
-Only the worker that holds the lease may save a checkpoint.
+Only the worker that holds the lease may save a record.
 """
 
 from __future__ import annotations

@@ -10,6 +10,8 @@ looking up named *records* (`JobStep`) in the database. A record holds one of th
   outside), or *gather* child jobs (wait for them to end).
 - A signal that the job has received.
 
+`engine/jobs/checkpoints.py` writes the records, and `engine/jobs/job_history.py` reads them.
+
 During a wait, the job is *parked*: the exception `Parked` ends the run, which frees the worker.
 
 Code that needs the database is a generator. It yields a request, and its caller executes it and

@@ -211,26 +211,30 @@ class JobRun:
     def is_loading(self) -> bool:
         return bool(self._loading_by_loop)
 
-    def load_in_own_transaction(self, on: Any) -> None:
+    def load_if_in_transaction(self, on: Any) -> None:
         """If the caller is inside `mq.transaction()`, loads the records through that transaction,
-        because the worker's handle refuses every request there."""
+        because the worker's handle refuses every request there. Otherwise their first use loads
+        them."""
         if (transaction := self._transaction_to_load_in(on)) is not None:
             transactions.refuse_async(transaction)
             run_requests(transaction, self._load_committed())
 
-    async def load_in_own_transaction_async(self, on: Any) -> None:
+    async def load_if_in_transaction_async(self, on: Any) -> None:
         if (transaction := self._transaction_to_load_in(on)) is None:
             return
         if transactions.is_async_connection(transaction):
             await self.load_async(transaction)
         else:
-            self.load_in_own_transaction(on)
+            self.load_if_in_transaction(on)
 
     def _transaction_to_load_in(self, on: Any) -> Any:
-        return None if self.records.is_loaded else transactions.own_transaction(self.message.mq, on)
+        if self.records.is_loaded:
+            return None
+        return transactions.callers_transaction(self.message.mq, on)
 
     def _load_committed(self) -> RequestGenerator[None]:
-        # Signals are the only records that the transaction may have written, and may roll back.
+        # A run loads before it saves a step. So the only uncommitted records are signals that the
+        # task has sent in this transaction, which may still roll back.
         return self.records.load(with_signals=False)
 
     async def load_async(self, transaction: AsyncRequestRunner | None = None) -> None:

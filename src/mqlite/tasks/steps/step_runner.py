@@ -43,18 +43,18 @@ class StepCall:
         self._transaction = transaction
         self._must_not_repeat = False
         self._errors = run.step_errors
-        self._began_at = self._errors.tick()
-        self._position = run.checkpoints.position()
+        self._began_at_tick = self._errors.tick()
+        self._checkpoint_checksum = run.checkpoints.position()
         handled = sys.exception()
         self._handling = [] if handled is None else self._errors.find(linked_exceptions(handled))
 
     def run(self) -> Any:
         run = self._run
         with run.concurrency.step_in_progress(), run.noting_failures():
-            run.load_in_own_transaction(self._transaction)
+            run.load_if_in_transaction(self._transaction)
             record = run.execute(run.begin("step", self._name))
             with run.freeing_name_on_error(self._name):
-                while error := self._errors.next_to_replay(self._name, self._position):
+                while error := self._errors.next_to_replay(self._name, self._checkpoint_checksum):
                     self._replay(error)
                 value = record.value if record else self._call_and_store()
             return self._decode(value)
@@ -62,11 +62,11 @@ class StepCall:
     async def run_async(self) -> Any:
         run = self._run
         with run.concurrency.step_in_progress(), run.noting_failures():
-            await run.load_in_own_transaction_async(self._transaction)
+            await run.load_if_in_transaction_async(self._transaction)
             await run.load_async()
             record = await run.execute_async(run.begin("step", self._name))
             with run.freeing_name_on_error(self._name):
-                while error := self._errors.next_to_replay(self._name, self._position):
+                while error := self._errors.next_to_replay(self._name, self._checkpoint_checksum):
                     await self._wait_as_before(error)
                     self._replay(error)
                 if record:
@@ -76,7 +76,7 @@ class StepCall:
 
     def _decode(self, value: Any) -> Any:
         is_failing = self._run.failed_in is not None
-        self._errors.note_completed(self._name, self._began_at, self._handling, is_failing)
+        self._errors.note_completed(self._name, self._began_at_tick, self._handling, is_failing)
         return step_calls.decode_step_result(self._name, self._fn, value)
 
     # Replaying an error
@@ -183,7 +183,7 @@ class StepCall:
         try:
             yield
         except BaseException as exception:
-            data = ErrorData(self._name, _describe(self._fn), position=self._position)
+            data = ErrorData(self._name, _describe(self._fn), position=self._checkpoint_checksum)
             if isinstance(exception, Exception):
                 data.exception = encode_exception(exception, _is_applications)
                 if self._must_not_repeat and not _may_store_next_time(exception):

@@ -3,6 +3,9 @@
 The task can pass its open transaction to `current_task().using(on=...)`. A step's result then
 commits together with the task's own writes.
 
+Inside `mq.transaction()`, the worker's handle refuses all requests. A run can still load its records
+through that transaction, but a step that is saved there needs `on=`, or it raises InTransaction.
+
 In this module, `connection` is whatever the task passed as `on=`. That can be a driver's
 connection, an ORM's session, an mqlite transaction, or an mqlite *handle*: an object such as `MQ`
 that runs queue operations.
@@ -68,7 +71,7 @@ def check_transaction(message: AnyDelivery, connection: Any) -> None:
     step fails before it has any effects."""
     if connection is not None:
         refuse_async(connection)
-        with suppress(LockLost):
+        with suppress(LockLost):  # The trial has no lease, so this error means that it has passed.
             _try_writing(message, connection)
 
 
@@ -151,7 +154,7 @@ def _django_holds_lock(path: Any) -> bool:
     )
 
 
-def own_transaction(worker_mq: Any, on: Any) -> Any:
+def callers_transaction(worker_mq: Any, on: Any) -> Any:
     """Returns a handle for the caller's open `mq.transaction()` on the worker's database, or None
     if the caller has none that is safe to use."""
     if worker_mq.remote or (opened := _open_mqlite_transaction(worker_mq)) is None:

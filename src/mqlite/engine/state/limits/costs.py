@@ -1,6 +1,7 @@
 """Reads how much of its limits a weighted key has in use, and stores the costs of its slots.
 
-`weighted_admission.py` defines quotas, costs, caps and bounds. It uses this module in three steps:
+`slot_queries.py` describes the stages of a slot's row. `weighted_admission.py` defines quotas,
+costs, caps and bounds, and uses this module in three steps:
 
 1. `read_holders` and `read_candidates` read the unstarted jobs that have a slot, and those that
    wait for one.
@@ -57,7 +58,8 @@ SELECT_HOLDERS: Final = Sql.no_lock(f"""
      WHERE s.limit_key = ? AND s.free_at IS NULL AND {no_text_index("m.state")} = 'active'
        AND s.attempts = m.delivery_count
 """)
-"""Selects a `WeightedHolder` for each unstarted job of a key."""
+"""Selects a `WeightedHolder` for each unstarted job of a key. A claim increases `delivery_count`, so
+that count equals the slot's `attempts` only until the job starts."""
 SELECT_CANDIDATES: Final = Sql.no_lock(f"""
     SELECT j.seq, j.queue_id, j.priority, j.concurrency, j.rate, j.per_ms, j.missed,
            (SELECT o.share FROM mqlite_job_limits AS o WHERE o.seq = j.seq), c.quota, c.cost, c.share_concurrency
@@ -79,7 +81,7 @@ MOVE_CHARGE: Final = Sql.write("UPDATE mqlite_slot_costs SET id = ? WHERE id = ?
 
 
 class WeightedJob(NamedTuple):
-    """A waiting job, with the numbers that apply to it under its key's override."""
+    """A waiting job, with the numbers that apply to it after any `set_limit` for its key."""
 
     job: WaitingJob
     share: str
@@ -165,7 +167,8 @@ class Usage:
         self.slots_by_share[job.share] += sign
         self.cost += sign * job.cost
         self._key.occupied_slots += sign
-        # A slot without a cost has another row that counts toward the rate; see `starts.py`.
+        # A cost of 0 means that the job's start has moved the cost to another row, which still
+        # counts toward the rate; see `starts.py`.
         self._key.slots_in_rate_period += sign * bool(job.cost)
 
     def make_room(
