@@ -6,8 +6,10 @@ import mqlite
 from contract.looks import HOUR, SECOND, one, states
 from contract.test_limit_options import drain, start_all
 from contract.test_steps import ask
+from mqlite.requests.activity import Heartbeat
 from mqlite.requests.controls import PauseOwnLimit
 from mqlite.requests.receiving import Receive
+from mqlite.types.activity import WorkerReport
 
 MINUTE = 60 * SECOND
 COUNTS = pytest.mark.parametrize("count", ["attempts", "starts"])
@@ -339,9 +341,15 @@ def test_a_capped_share_whose_receiver_was_busy_gets_its_turn(world, mq, is_work
     assert (drain(mq), one(mq, "other").job_id) == ("", "a1")
 
 
-@pytest.mark.parametrize("numbers", [{"rate": 100}, {"cost": 1}], ids=["rate", "quota"])
-def test_with_a_rate_or_a_quota_a_share_keeps_its_reservation(world, mq, numbers):
-    numbers = {"concurrency": 1, "share_concurrency": 1, "count": "starts"} | numbers
+@pytest.mark.parametrize(
+    "numbers", [{"rate": 100}, {"cost": 1}, {}], ids=["a rate", "a quota", "a busy worker"]
+)
+def test_a_capped_share_keeps_its_reservation_with(world, mq, numbers):
+    if numbers:
+        numbers = {"count": "starts"} | numbers
+    else:
+        mq.do(Heartbeat(worker=WorkerReport(id="busy", queues=["other"])))
+    numbers = {"concurrency": 1, "share_concurrency": 1} | numbers
     add(mq, "a1", queue="other", **numbers), add(mq, "b1", **numbers)
     world.later(SECOND)
     running = one(mq, "q")

@@ -49,14 +49,15 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from mqlite.engine.state import follow_ups
+from mqlite.engine.state import follow_ups, older_workers
 from mqlite.engine.state.limits import costs, shares, slot_changes, slot_queries
 from mqlite.engine.state.limits.costs import Usage, WeightedHolder, WeightedJob
 from mqlite.engine.state.limits.slot_changes import SLOT_RESERVATION_MS, TURN_UNUSED
 from mqlite.engine.state.limits.slot_queries import LimitKeyState, UnstartedJob, WaitingJob
 from mqlite.engine.state.limits.weighted_turns import ReadAgain, Turns
 from mqlite.engine.statements import Sql, in_list, no_text_index
-from mqlite.engine.steps import OperationSteps, Statement, fetch
+from mqlite.engine.steps import GetQueueById, OperationSteps, Statement, fetch
+from mqlite.types.activity import served_queues
 
 _FIRST_PAGE_SIZE: Final = 8
 """How many lines of each queue a plan reads at first; see `weighted_turns.py`."""
@@ -286,17 +287,22 @@ def _carry_out(
 
 
 def _mark_unused_turns(plan: _Plan) -> OperationSteps[None]:
-    """Marks the shares' jobs that have lost their slots to other queues, so that a queue without a
-    worker delays the others only once.
+    """Marks the shares' jobs that have lost their slots in a queue without a worker, so that this
+    queue delays the others only once.
 
     With a rate or a quota, they keep their reservations. A slot that another share takes then comes
-    back only after a whole period, so a share whose worker is busy would lose most of its turns.
+    back only after a whole period, so a busy receiver without heartbeats would lose most turns.
     """
-    if any(each.per_ms for each in plan.admitted):
+    winners = {each.job.queue_id for each in plan.admitted}
+    losers = [each for each in plan.revoked if each.share and each.queue_id not in winners]
+    if not losers or any(each.per_ms for each in plan.admitted):
         return
-    served = {each.job.queue_id for each in plan.admitted}
-    if seqs := [each.seq for each in plan.revoked if each.share and each.queue_id not in served]:
-        yield slot_changes.mark_turn_unused(seqs)
+    served = served_queues((yield from older_workers.read_live()))
+    for queue_id in sorted({each.queue_id for each in losers}):
+        queue = yield GetQueueById(queue_id)
+        if queue is None or queue.is_delivery_paused or queue.name not in served:
+            seqs = [each.seq for each in losers if each.queue_id == queue_id]
+            yield slot_changes.mark_turn_unused(seqs)
 
 
 def _lock(
