@@ -104,7 +104,7 @@ def test_l_is_the_last_day_of_the_month(expression: str, days: list[str]) -> Non
 
 @pytest.mark.parametrize("expression", ["L 0 * * *", "0 0 * * L", "0 0 L-1 * *", "0 0 L/2 * *"])
 def test_l_is_refused_in_other_fields_and_in_ranges(expression: str) -> None:
-    with pytest.raises(InvalidArgument, match="is not a valid"):
+    with pytest.raises(InvalidArgument, match=r"valid (minute|day of week|day of month.*L alone)"):
         Cron.parse(expression)
 
 

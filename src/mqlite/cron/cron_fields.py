@@ -64,7 +64,10 @@ class _Field(NamedTuple):
         values: set[int] = set()
         is_star = has_last_day = False
         for item in text.split(","):
-            if item.upper() == "L" and self.name == _DAY_FIELD_NAME and not blockqueue_dialect:
+            if "L" in item.upper() and self.name == _DAY_FIELD_NAME and not blockqueue_dialect:
+                if len(item) > 1:
+                    error = self._invalid_item_error(item)
+                    raise InvalidArgument(f"{error}; L alone is the last day of the month")
                 has_last_day = True
                 continue
             match = _ITEM.fullmatch(item)
