@@ -310,6 +310,7 @@ SECRET = "a-secret-of-the-site"
         ({"channel_capacity": {"a": 0}}, "'channel_capacity' must be a dict"),
         ({"location": [SECRET]}, "'location' must be a path or a URL"),
         ({"location": f"redis://:{SECRET}@localhost"}, "cannot be given as redis: use a path"),
+        ({"location": "127.0.0.1:6754"}, "begin an address with http://"),
         ({"location": f"mqlite+https://{SECRET}@localhost"}, "token in the option 'token'"),
     ],
 )

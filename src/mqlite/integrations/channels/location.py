@@ -7,8 +7,10 @@ It never chooses one of Django's SQLite files. Such a file has one write lock, s
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connections
@@ -26,6 +28,8 @@ from mqlite.runtime.text_input import strip_quotes_and_whitespace
 from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.urls import is_server_url
 from mqlite.transport.endpoint import parse_endpoint, without_credentials
+
+_HOST_AND_PORT: Final = re.compile(r"(?!file:)[\w.-]+:[0-9]+")
 
 
 def uses_memory(options: LayerOptions) -> bool:
@@ -46,6 +50,8 @@ def locate(options: LayerOptions) -> mqlite.App:
             location = strip_quotes_and_whitespace(location).removeprefix("mqlite+")
             if location.lower().startswith(("http:", "https:", "mqlite:", "mqlites:")):
                 return _on_broker(location, options.token)
+            if _HOST_AND_PORT.fullmatch(location):  # It would silently become a file's name.
+                raise mqlite.InvalidArgument("begin an address with http:// or postgresql://")
         if is_server_url(location):
             return mqlite.App(location, token=options.token, schema=options.schema)
         return mqlite.App(_own_file(location), token=options.token)
