@@ -317,8 +317,14 @@ def test_many_equal_turns_go_by_arrival(mq):
     assert drain(mq) == names
 
 
+def report_workers(mq, queues):
+    for queue in queues.split():
+        mq.do(Heartbeat(worker=WorkerReport(id=queue, queues=[queue])))
+
+
 @pytest.mark.parametrize("cap", [{}, {"share_concurrency": 1}], ids=["plain", "capped"])
 def test_a_share_in_a_queue_without_a_worker_delays_the_others_once(world, mq, cap):
+    report_workers(mq, "q")
     add(mq, "a1 a2", queue="other", concurrency=1, **cap), add(mq, "b0", concurrency=1, **cap)
     assert drain(mq) == ""
     world.later(SECOND)
@@ -331,6 +337,7 @@ def test_a_share_in_a_queue_without_a_worker_delays_the_others_once(world, mq, c
 
 @pytest.mark.parametrize("is_worker", [True, False], ids=["worker", "receiver"])
 def test_a_capped_share_whose_receiver_was_busy_gets_its_turn(world, mq, is_worker):
+    report_workers(mq, "q")
     numbers = {"concurrency": 1, "share_concurrency": 1}
     add(mq, "a1", queue="other", **numbers), add(mq, "b1 b2 b3", **numbers)
     world.later(SECOND)
@@ -342,13 +349,16 @@ def test_a_capped_share_whose_receiver_was_busy_gets_its_turn(world, mq, is_work
 
 
 @pytest.mark.parametrize(
-    "numbers", [{"rate": 100}, {"cost": 1}, {}], ids=["a rate", "a quota", "a busy worker"]
+    ("numbers", "served"),
+    [
+        pytest.param({"rate": 100, "count": "starts"}, "q", id="a rate"),
+        pytest.param({"cost": 1, "count": "starts"}, "q", id="a quota"),
+        pytest.param({}, "q other", id="a busy worker"),
+        pytest.param({}, "", id="receivers without heartbeats"),
+    ],
 )
-def test_a_capped_share_keeps_its_reservation_with(world, mq, numbers):
-    if numbers:
-        numbers = {"count": "starts"} | numbers
-    else:
-        mq.do(Heartbeat(worker=WorkerReport(id="busy", queues=["other"])))
+def test_a_capped_share_keeps_its_reservation_with(world, mq, numbers, served):
+    report_workers(mq, served)
     numbers = {"concurrency": 1, "share_concurrency": 1} | numbers
     add(mq, "a1", queue="other", **numbers), add(mq, "b1", **numbers)
     world.later(SECOND)

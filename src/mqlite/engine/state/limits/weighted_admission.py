@@ -287,8 +287,8 @@ def _carry_out(
 
 
 def _mark_unused_turns(plan: _Plan) -> OperationSteps[None]:
-    """Marks the shares' jobs that have lost their slots in a queue without a worker, so that this
-    queue delays the others only once.
+    """Marks the shares' jobs whose slots have moved from a queue without a worker to one that has a
+    worker, so that the first queue delays the others only once.
 
     With a rate or a quota, they keep their reservations. A slot that another share takes then comes
     back only after a whole period, so a busy receiver without heartbeats would lose most turns.
@@ -297,12 +297,19 @@ def _mark_unused_turns(plan: _Plan) -> OperationSteps[None]:
     losers = [each for each in plan.revoked if each.share and each.queue_id not in winners]
     if not losers or any(each.per_ms for each in plan.admitted):
         return
-    served = served_queues((yield from older_workers.read_live()))
-    for queue_id in sorted({each.queue_id for each in losers}):
+    served = yield from _with_live_worker(winners | {each.queue_id for each in losers})
+    if winners & served and (seqs := [each.seq for each in losers if each.queue_id not in served]):
+        yield slot_changes.mark_turn_unused(seqs)
+
+
+def _with_live_worker(queue_ids: set[int]) -> OperationSteps[set[int]]:
+    """Returns those of these queues from which a worker takes jobs, judged by its heartbeats."""
+    names, served = served_queues((yield from older_workers.read_live())), set()
+    for queue_id in queue_ids:
         queue = yield GetQueueById(queue_id)
-        if queue is None or queue.is_delivery_paused or queue.name not in served:
-            seqs = [each.seq for each in losers if each.queue_id == queue_id]
-            yield slot_changes.mark_turn_unused(seqs)
+        if queue is not None and queue.name in names and not queue.is_delivery_paused:
+            served.add(queue_id)
+    return served
 
 
 def _lock(
