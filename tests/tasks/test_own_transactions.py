@@ -108,8 +108,8 @@ def test_a_first_async_checkpoint_or_restore_sees_the_earlier_attempt(app, first
         async with transaction(app, kind) as tx:
             if first == "checkpoint":
                 await current_task().acheckpoint("other", 0, on=tx)
-            task = current_task().using(on=tx)
-            await task.acheckpoint("row", row := await task.arestore("row", 0) + 1)
+            task = current_task()
+            await task.acheckpoint("row", row := await task.arestore("row", 0) + 1, on=tx)
         assert task.attempt == 2
         return row
 

@@ -57,6 +57,8 @@ class HeldTransaction(ABC):
     raise TransactionClosed."""
 
     store: object
+    executor: Executor | None = None
+    """The thread on which all calls must run, if an asyncio task has begun the transaction."""
     release_resources: Callable[[], None]
     """Releases the transaction's lock or connection unconditionally.
 
@@ -226,7 +228,7 @@ class HeldAsyncTransaction:
         self, transaction: HeldTransaction, executor: Executor, owns_executor: bool
     ) -> None:
         self.transaction = transaction
-        self._executor = executor
+        self._executor = transaction.executor = executor
         self._owns_executor = owns_executor
         self._pid = forks.last_seen_pid
 

@@ -216,8 +216,9 @@ class JobRun:
         because the worker's handle refuses every request there. Otherwise their first use loads
         them."""
         if (transaction := self._transaction_to_load_in(on)) is not None:
-            transactions.refuse_async(transaction)
-            run_requests(transaction, self._load_committed())
+            transactions.refuse_async(on)
+            if not transactions.is_async_connection(transaction):
+                run_requests(transaction, self._load_committed())
 
     async def load_if_in_transaction_async(self, on: Any) -> None:
         if (transaction := self._transaction_to_load_in(on)) is None:

@@ -26,8 +26,12 @@ from mqlite.errors import InvalidArgument, LockLost, TransactionConflict
 from mqlite.requests.base import Request, RequestGenerator
 from mqlite.requests.resumable import SaveCheckpoint, SaveStepErrors
 from mqlite.stores.transactions import orm
-from mqlite.stores.transactions.lifecycle import HeldTransaction, get_context_transactions
-from mqlite.tasks.steps.concurrency import current_caller, running_loop
+from mqlite.stores.transactions.lifecycle import (
+    HeldAsyncTransaction,
+    HeldTransaction,
+    get_context_transactions,
+)
+from mqlite.tasks.steps.concurrency import current_caller
 
 if TYPE_CHECKING:
     from mqlite.receiver.deliveries import AnyDelivery
@@ -156,18 +160,18 @@ def _django_holds_lock(path: Any) -> bool:
 
 def callers_transaction(worker_mq: Any, on: Any) -> Any:
     """Returns a handle for the caller's open `mq.transaction()` on the worker's database, or None
-    if the caller has none that is safe to use."""
+    if the caller has none."""
     if worker_mq.remote or (opened := _open_mqlite_transaction(worker_mq)) is None:
         return None
     from mqlite.embedded.transaction import AsyncTransaction, Transaction  # A client needs neither.
 
     if isinstance(on, Transaction | AsyncTransaction):
         return on
-    # An async transaction must be used on its own thread, which only the task's handle can reach.
-    if running_loop() is not None:
-        return None
     core = worker_mq.core
-    return Transaction(opened, worker_mq.clock, core.send_builder, core.store.name_cache)
+    handle = Transaction(opened, worker_mq.clock, core.send_builder, core.store.name_cache)
+    if opened.executor is None:
+        return handle
+    return AsyncTransaction(HeldAsyncTransaction(opened, opened.executor, False), handle)
 
 
 def _open_mqlite_transaction(worker_mq: Any) -> HeldTransaction | None:
