@@ -76,7 +76,12 @@ def export(ending: str) -> None:
     if ending == "socket error":
         raise BrokenPipeError(32, "Broken pipe")
     while True:
-        print(end="\\r", flush=True)
+        try:
+            print(end="\\r", flush=True)
+        except OSError as error:
+            if ending == "wrapped error":
+                raise RuntimeError("the export has failed") from error
+            raise
         time.sleep(0.01)
 """
 LOGIN = "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"
@@ -256,9 +261,11 @@ def state_after_first_error(site):
 
 
 @pytest.mark.parametrize("flags", ["", "--in-process"])
-def test_a_job_that_prints_while_the_terminal_closes_is_retried_despite_retry_on(site, flags):
-    enqueue_export(site, "prints throughout")
+@pytest.mark.parametrize("ending", ["prints throughout", "wrapped error"])
+def test_a_job_that_prints_to_a_closing_terminal_is_retried_despite_retry_on(site, flags, ending):
+    enqueue_export(site, ending)
     worker = close_terminal_during_job(site, "printer:app", *flags.split())
+    site.open("a")
     assert worker.wait(PATIENCE_S) == 129
     assert state_after_first_error(site) == "scheduled"
 

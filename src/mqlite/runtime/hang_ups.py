@@ -104,7 +104,10 @@ def is_caused_by_hang_up(error: BaseException) -> bool:
 
 
 def _is_from_closed_output(error: BaseException) -> bool:
-    """Whether writing to standard output or standard error would now raise the same error."""
+    """Whether writing to standard output or standard error would now raise the same error, or the
+    one from which the job has raised it."""
+    if not isinstance(error, OSError) and error.__cause__ is not None:
+        error = error.__cause__
     if not isinstance(error, OSError) or error.filename is not None:
         return False
     return error.errno in (errno.EIO, errno.EPIPE) and error.errno in map(_probe_output, (1, 2))
