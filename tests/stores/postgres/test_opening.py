@@ -2,6 +2,8 @@
 
 import asyncio
 import logging
+import socket
+import struct
 
 import pytest
 from sqlalchemy import make_url
@@ -113,3 +115,25 @@ def test_the_last_host_hides_no_other_hosts_refusal(order, names_closed_host):
     text = str(refused.value)
     assert (text.count('role "misspelled"'), "hunter2" in text) == (1, False)
     assert ("Connection refused" in text) == names_closed_host
+
+
+def test_a_password_in_a_mistyped_url_reaches_no_error():
+    with Relay(postgres.server()) as relay:
+        hosts = f"127.0.0.1:{relay.port},127.0.0.1:{free_port()}"
+        with pytest.raises(mqlite.Unavailable, match=r'"postgres&password=\*\*\*" does not exist'):
+            mqlite.open(f"postgresql://postgres@{hosts}/postgres&password=hunter2")
+
+
+def test_the_last_host_hides_no_other_hosts_request_for_a_password():
+    with socket.create_server(("127.0.0.1", 0)) as server:
+
+        def ask_for_password():
+            with server.accept()[0] as client:
+                client.recv(1024)
+                client.sendall(b"R" + struct.pack("!II", 8, 3))
+
+        asking = start(ask_for_password)
+        hosts = f"127.0.0.1:{server.getsockname()[1]},127.0.0.1:{free_port()}"
+        with pytest.raises(mqlite.Unavailable, match=r"no password supplied.*Connection refused"):
+            mqlite.open(f"postgresql://app@{hosts}/app?sslmode=disable&gssencmode=disable")
+        asking.result()

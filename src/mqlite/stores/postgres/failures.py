@@ -7,6 +7,7 @@ ended counts as lost, whatever the error's code.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Final, NamedTuple, NoReturn, TypeVar
@@ -313,8 +314,11 @@ def _first_line(error: psycopg.Error) -> str:
     refusals, which psycopg lists below it since 3.2.8, unless they give the same reason."""
     first, *others = str(error).strip().split("\n")
     refusals = {
-        reason: line.removeprefix("- ")
+        refusal[0]: line.removeprefix("- ")
         for line in others
-        if line.startswith("- host:") and (reason := line.partition("FATAL:")[2]) not in first
+        if line.startswith("- host:")
+        and (refusal := re.search("(FATAL|fe_sendauth):.*", line))
+        and refusal[0] not in first
     }
-    return "; ".join([*refusals.values(), first])
+    # In a mistyped URL, a password can become part of the name of the database.
+    return re.sub(r'(?<=password=)[^"]+', "***", "; ".join([*refusals.values(), first]))
