@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import Final
 
-from mqlite.errors import TOKEN_REFUSAL_PHRASE, MqliteError, Unauthenticated, Unavailable
+from mqlite.errors import (
+    OTHER_HOSTS_PHRASE,
+    TOKEN_REFUSAL_PHRASE,
+    MqliteError,
+    Unauthenticated,
+    Unavailable,
+)
 
 LOGIN_RETRY_MS: Final = 10_000
 """How long `mqlite worker` retries refused credentials. A secret store may lag behind the
@@ -27,7 +33,9 @@ text is treated as a transient outage."""
 
 def is_login_refusal(error: BaseException) -> bool:
     if isinstance(error, Unavailable):
-        return any(phrase in str(error) for phrase in _REFUSAL_PHRASES)
+        # A standby may always refuse the login, while the primary is only restarting.
+        text = str(error).partition(OTHER_HOSTS_PHRASE)[0]
+        return any(phrase in text for phrase in _REFUSAL_PHRASES)
     return isinstance(error, Unauthenticated)
 
 

@@ -4,12 +4,14 @@ import asyncio
 import logging
 import socket
 import struct
+import traceback
 
 import pytest
 from sqlalchemy import make_url
 
 import mqlite
 from mqlite.clock import ManualClock
+from mqlite.receiver.logins import is_login_refusal
 from support import configured, postgres
 from support.external import free_port
 from support.patience import start
@@ -115,13 +117,16 @@ def test_the_last_host_hides_no_other_hosts_refusal(order, names_closed_host):
     text = str(refused.value)
     assert (text.count('role "misspelled"'), "hunter2" in text) == (1, False)
     assert ("Connection refused" in text) == names_closed_host
+    # A worker waits for the closed host, which may accept the login after its restart.
+    assert is_login_refusal(refused.value) != names_closed_host
 
 
-def test_a_password_in_a_mistyped_url_reaches_no_error():
-    with Relay(postgres.server()) as relay:
-        hosts = f"127.0.0.1:{relay.port},127.0.0.1:{free_port()}"
-        with pytest.raises(mqlite.Unavailable, match=r'"postgres&password=\*\*\*" does not exist'):
-            mqlite.open(f"postgresql://postgres@{hosts}/postgres&password=hunter2")
+@pytest.mark.parametrize("parameter", ["&password=", ";Password="])
+def test_a_password_in_a_mistyped_url_reaches_no_error(parameter):
+    secret = "hunter2"
+    with pytest.raises(mqlite.InvalidArgument, match=r"parameters begin with \?") as refused:
+        mqlite.open(f"postgresql://app@127.0.0.1:{free_port()}/app{parameter}{secret}")
+    assert secret not in "".join(traceback.format_exception(refused.value))
 
 
 def test_the_last_host_hides_no_other_hosts_request_for_a_password():
@@ -134,6 +139,6 @@ def test_the_last_host_hides_no_other_hosts_request_for_a_password():
 
         asking = start(ask_for_password)
         hosts = f"127.0.0.1:{server.getsockname()[1]},127.0.0.1:{free_port()}"
-        with pytest.raises(mqlite.Unavailable, match=r"no password supplied.*Connection refused"):
+        with pytest.raises(mqlite.Unavailable, match=r"Connection refused.*no password supplied"):
             mqlite.open(f"postgresql://app@{hosts}/app?sslmode=disable&gssencmode=disable")
         asking.result()

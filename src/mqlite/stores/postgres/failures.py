@@ -18,6 +18,7 @@ from psycopg import errors
 from mqlite.engine import doctor
 from mqlite.engine.steps import Row
 from mqlite.errors import (
+    OTHER_HOSTS_PHRASE,
     InvalidArgument,
     MqliteError,
     SchemaMismatch,
@@ -320,5 +321,4 @@ def _first_line(error: psycopg.Error) -> str:
         and (refusal := re.search("(FATAL|fe_sendauth):.*", line))
         and refusal[0] not in first
     }
-    # In a mistyped URL, a password can become part of the name of the database.
-    return re.sub(r'(?<=password=)[^"]+', "***", "; ".join([*refusals.values(), first]))
+    return first + OTHER_HOSTS_PHRASE + "; ".join(refusals.values()) if refusals else first

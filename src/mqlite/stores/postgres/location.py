@@ -96,6 +96,8 @@ def parse_location(url: str) -> PostgresLocation:
         raise InvalidArgument(
             "the database URL is not valid: in a name or password, / is written %2F and @ %40"
         )
+    if "password=" in address.lower():  # The server would quote it as the database's name.
+        raise InvalidArgument("the database URL is not valid: its parameters begin with ?")
     schema = own_options.get("schema", "public")
     check_schema_name(schema)
     pool_size = own_options.get("connections", str(DEFAULT_POOL_SIZE))
