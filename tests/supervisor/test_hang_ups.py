@@ -75,6 +75,8 @@ def export(ending: str) -> None:
         raise OSError(5, "Input/output error")
     if ending == "socket error":
         raise BrokenPipeError(32, "Broken pipe")
+    if ending == "wrapped socket error":
+        raise RuntimeError("the outcome is unknown") from BrokenPipeError(32, "Broken pipe")
     while True:
         try:
             print(end="\\r", flush=True)
@@ -281,11 +283,15 @@ def test_that_job_is_also_retried_if_ctrl_c_has_begun_the_stop(site):
     assert state_after_first_error(site) == "scheduled"
 
 
-def test_that_job_is_also_retried_if_it_prints_into_a_pipe(site):
-    enqueue_export(site, "prints throughout")
+@pytest.mark.parametrize(
+    ("ending", "state"), [("prints throughout", "scheduled"), ("wrapped socket error", "failed")]
+)
+def test_with_its_output_in_a_pipe_only_a_job_that_prints_is_retried(site, ending, state):
+    enqueue_export(site, ending)
     pipeline = ("sh", "-c", '"$@" | cat; exit', "sh")
     close_terminal_during_job(site, "printer:app", within=pipeline)
-    assert state_after_first_error(site) == "scheduled"
+    site.open("a")
+    assert state_after_first_error(site) == state
     eventually(lambda: not alive(site.until("began", "a")))
 
 

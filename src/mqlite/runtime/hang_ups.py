@@ -104,9 +104,9 @@ def is_caused_by_hang_up(error: BaseException) -> bool:
 
 
 def _is_from_closed_output(error: BaseException) -> bool:
-    """Whether writing to standard output or standard error would now raise the same error, or the
-    one from which the job has raised it."""
-    if not isinstance(error, OSError) and error.__cause__ is not None:
+    """Whether writing to standard output or standard error would now raise the same error."""
+    # A job may wrap the terminal's error. A wrapped broken pipe is more likely its own socket's.
+    if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO:
         error = error.__cause__
     if not isinstance(error, OSError) or error.filename is not None:
         return False
