@@ -283,7 +283,8 @@ async def test_a_named_channels_receive_outlasts_the_404_of_a_restarting_gateway
 
     async def respond(reader, writer):
         requests.put_nowait(await reader.readuntil(b"}"))
-        writer.write(b'HTTP/1.0 404 Not Found\r\n\r\n{"message": "no route matches"}')
+        body = b'{"message": "no route matches"}'
+        writer.write(b"HTTP/1.0 404 Not Found\r\nContent-Length: %d\r\n\r\n" % len(body) + body)
         writer.close()
 
     async with await asyncio.start_server(respond, "127.0.0.1") as gateway:
@@ -311,6 +312,7 @@ SECRET = "a-secret-of-the-site"
         ({"location": [SECRET]}, "'location' must be a path or a URL"),
         ({"location": f"redis://:{SECRET}@localhost"}, "cannot be given as redis: use a path"),
         ({"location": "127.0.0.1:6754"}, "begin an address with http://"),
+        ({"location": "[::1]:5432/site"}, "begin an address with http://"),
         ({"location": f"mqlite+https://{SECRET}@localhost"}, "token in the option 'token'"),
     ],
 )

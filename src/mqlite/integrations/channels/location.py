@@ -29,7 +29,7 @@ from mqlite.stores.sqlite.location import parse_location
 from mqlite.stores.urls import is_server_url
 from mqlite.transport.endpoint import parse_endpoint, without_credentials
 
-_HOST_AND_PORT: Final = re.compile(r"(?!file:)[\w.-]+:[0-9]+")
+_HOST_AND_PORT: Final = re.compile(r"(?!file:)([\w.-]+|\[[\w:.]+\]):[0-9]+(/.*)?")
 
 
 def uses_memory(options: LayerOptions) -> bool:
