@@ -8,7 +8,7 @@ from mqlite.stores.postgres.notifications import sender
 
 def test_a_burst_does_not_leave_the_pause_long(monkeypatch):
     rates, pauses, stopped = [5000] * 6 + [100] * 3, [], threading.Event()
-    connection = SimpleNamespace(execute=lambda *_: None)
+    connection = SimpleNamespace(execute=lambda *_: None, info=SimpleNamespace(backend_pid=1))
     outages = SimpleNamespace(disconnected_threads=set())
     notifier = sender.NotificationSender("a", "b", lambda work: work(connection), outages, stopped)
 
