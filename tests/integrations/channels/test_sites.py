@@ -93,7 +93,8 @@ def test_the_layer_works_under_gevent(tmp_path, database, when):
     write_settings(tmp_path, database)
     patch = "from gevent import monkey; monkey.patch_all(ssl=False)\n"
     use = "asyncio.run(echo('hello'))\n"
-    program = patch + START if when == "first" else START + use + patch
+    send = "async_to_sync(layer.group_send)('empty', {})\n"
+    program = patch + START if when == "first" else START + use + patch + send
     done = python(tmp_path, "-c", program + use + "async_to_sync(echo)('from a sync view')")
     assert (done.returncode, done.stderr) == (0, "")
 

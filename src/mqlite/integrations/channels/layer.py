@@ -18,6 +18,7 @@ from channels.layers import BaseChannelLayer
 import mqlite
 from mqlite.integrations.channels import location, messages
 from mqlite.integrations.channels.follower import CommandFollower
+from mqlite.integrations.channels.gevent_timer import waking_loop_under_gevent
 from mqlite.integrations.channels.mailboxes import Mailboxes
 from mqlite.integrations.channels.messages import LayerCommand
 from mqlite.integrations.channels.named_channels import NamedChannels
@@ -47,7 +48,8 @@ class MqliteChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels ha
 
     async def new_channel(self, prefix: str = "specific") -> str:
         """Return the name of a new channel, from which only this process can receive."""
-        channel = await self._state.follower.new_channel(prefix)
+        with waking_loop_under_gevent():
+            channel = await self._state.follower.new_channel(prefix)
         self.require_valid_channel_name(channel)
         return channel
 
@@ -61,7 +63,8 @@ class MqliteChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels ha
         self.require_valid_channel_name(channel)
         state = self._state
         if "!" not in channel:
-            data = await state.named_channels.receive(channel)
+            with waking_loop_under_gevent():
+                data = await state.named_channels.receive(channel)
         elif state.follower.owns(channel):
             data = await state.mailboxes.take(channel)
         else:
@@ -82,13 +85,14 @@ class MqliteChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels ha
     async def flush(self) -> None:
         """Forget this process's messages and groups, and empty the named channels it has used."""
         state = self._state
-        await state.follower.flush()
-        with _errors_for_caller():
+        with waking_loop_under_gevent():
+            await state.follower.flush()
+        with waking_loop_under_gevent(), _errors_for_caller():
             await state.named_channels.flush()
 
     async def _send(self, message: dict[str, Any], *, group: str = "", channel: str = "") -> None:
         data, state = messages.encode(message), self._state
-        with _errors_for_caller():
+        with waking_loop_under_gevent(), _errors_for_caller():
             if group or "!" in channel:
                 await messages.broadcast_message(
                     state.app.amq, self._options.namespace, data, group=group, channel=channel
@@ -103,9 +107,10 @@ class MqliteChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels ha
         # A named channel's membership lives in the process that adds it, so a discard goes to all.
         adds_named_channel = command.action == "add" and "!" not in command.channel
         if adds_named_channel or state.follower.owns(command.channel):
-            await state.follower.change_group(command)
+            with waking_loop_under_gevent():
+                await state.follower.change_group(command)
         else:
-            with _errors_for_caller():
+            with waking_loop_under_gevent(), _errors_for_caller():
                 await state.app.amq.broadcast(self._options.namespace, command)
 
     @property
