@@ -23,6 +23,7 @@ def main(arguments):
     shutil.rmtree(folder / "src")
     shutil.copytree(history.ROOT / "src", folder / "src")
     shutil.copy(history.ROOT / "pyproject.toml", folder)
+    shutil.copy(history.ROOT / "requirements-dev.lock", folder)
     shutil.copy(HERE / "differences.py", folder)
     shutil.copy(HERE / "differences.toml", folder)
     for name in (".cache", ".git"):  # Its tests run still earlier releases from the history.
