@@ -212,7 +212,12 @@ def test_a_value_out_of_range_is_refused_naming_what_is_accepted(
         (("receive", "q", "--max", "0"), "Receive", {"max_messages": 1}),
         (("receive", "q", "--max=-7"), "Receive", {"max_messages": 1}),
         (("receive", "q", "--max", "257"), "Receive", {"max_messages": 256}),
-        (("receive", "q", "--wait", "21s"), "Receive", {"wait_time_ms": 20_000}),
+        # The client subtracts from 20 s the time that has passed since its call began.
+        (
+            ("receive", "q", "--wait", "60s"),
+            "Receive",
+            {"wait_time_ms": pytest.approx(19_500, abs=500)},
+        ),
         (("receive", "q", "--wait", "-1s"), "Receive", {"wait_time_ms": None}),
         (("peek", "q", "--max", "0"), "Peek", {"max": 32}),
         (("peek", "q", "--max", "1001"), "Peek", {"max": 1000}),
