@@ -24,6 +24,7 @@ def waking_loop_under_gevent() -> Generator[None]:
         yield
         return
     loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
 
     def repeat() -> None:
         nonlocal timer
