@@ -13,6 +13,7 @@ import pytest
 import mqlite
 from client import stub
 from mqlite.cli import COMMANDS
+from mqlite.client.call import ClientCall
 
 from .conftest import Run
 
@@ -212,12 +213,7 @@ def test_a_value_out_of_range_is_refused_naming_what_is_accepted(
         (("receive", "q", "--max", "0"), "Receive", {"max_messages": 1}),
         (("receive", "q", "--max=-7"), "Receive", {"max_messages": 1}),
         (("receive", "q", "--max", "257"), "Receive", {"max_messages": 256}),
-        # The client subtracts from 20 s the time that has passed since its call began.
-        (
-            ("receive", "q", "--wait", "60s"),
-            "Receive",
-            {"wait_time_ms": pytest.approx(19_500, abs=500)},
-        ),
+        (("receive", "q", "--wait", "21s"), "Receive", {"wait_time_ms": 20_000}),
         (("receive", "q", "--wait", "-1s"), "Receive", {"wait_time_ms": None}),
         (("peek", "q", "--max", "0"), "Peek", {"max": 32}),
         (("peek", "q", "--max", "1001"), "Peek", {"max": 1000}),
@@ -233,6 +229,9 @@ def test_out_of_range_values_that_scripts_rely_on_are_clamped(
     method: str,
     asked: dict[str, int | None],
 ) -> None:
+    # The client subtracts from a wait the time since its call began, which may be a millisecond.
+    encode = ClientCall.encode_request
+    monkeypatch.setattr(ClientCall, "encode_request", lambda call, waited_ms: encode(call, 0))
     answer = {"messages": [], "seq_numbers": [1], "ok": True}
     with stub.serving(lambda *_: (200, answer)) as broker:
         monkeypatch.setenv("MQLITE_ENDPOINT", broker.url)

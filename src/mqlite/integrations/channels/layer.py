@@ -87,8 +87,8 @@ class MqliteChannelLayer(BaseChannelLayer):  # type: ignore[misc]  # Channels ha
         state = self._state
         with waking_loop_under_gevent():
             await state.follower.flush()
-        with waking_loop_under_gevent(), _errors_for_caller():
-            await state.named_channels.flush()
+            with _errors_for_caller():
+                await state.named_channels.flush()
 
     async def _send(self, message: dict[str, Any], *, group: str = "", channel: str = "") -> None:
         data, state = messages.encode(message), self._state
