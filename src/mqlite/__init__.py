@@ -11,7 +11,7 @@ defines each operation, and `engine/` runs it. `docs/architecture.md` follows a 
 
 from importlib import import_module as _import_module
 
-__version__ = "0.9.0"
+__version__ = "0.10.0"
 
 TYPE_CHECKING = False  # importing `typing` would slow down short commands
 
