@@ -78,6 +78,16 @@ def test_app_names_a_broker_and_its_token(cli, ok, project):
     assert "MQLITE_TOKEN" not in os.environ
 
 
+@pytest.mark.parametrize("words", [["migrate"], ["vacuum"], ["doctor"], ["backup", "copy.db"]])
+def test_a_local_command_advises_db_if_the_app_uses_a_broker(cli, ok, project, words):
+    project("app = mqlite.App('http://127.0.0.1:1')")
+    refused = cli(*words, "--app", "located")
+    assert refused.code == 1
+    assert refused.err.endswith("give the broker's database with --db, instead of --app\n")
+    ok("create-queue", "q", "--db", "jobs.db")
+    assert cli(*words, "--db", "jobs.db").code == 0
+
+
 @pytest.mark.parametrize(
     ("source", "words", "problem"),
     [

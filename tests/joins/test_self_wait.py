@@ -40,12 +40,17 @@ def test_the_timeout_of_every_call_explains_the_fix(mq: mqlite.Embedded, path: P
         raw.execute("BEGIN IMMEDIATE")
         # All at once: each waits for as long as if it were alone.
         others = [start(call, mq) for call in CALLS.values()]
+        broadcast = start(mq.broadcast, "prices")
         with pytest.raises(mqlite.Unavailable, match=CURE) as refused:
             mq.send("q", b"never")
         assert refused.value.reason == "database_locked"
         for other in others:
             with pytest.raises(mqlite.Unavailable, match=CURE):
                 other.result()
+        with pytest.raises(mqlite.Unavailable, match="broadcast after the commit") as refused:
+            broadcast.result()
+        assert (refused.value.reason, refused.value.retry_after) == ("database_locked", 1)
+        assert "join" not in str(refused.value)
         raw.execute("COMMIT")
     mq.send("q", b"free")
     assert bodies(mq) == [b"waits", b"free"]

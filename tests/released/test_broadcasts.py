@@ -57,7 +57,7 @@ def test_a_broker_of_0_8_serves_the_database_and_refuses_broadcasts_by_name(tmp_
         eventually(lambda: responds(client))
         client.send("q", "x")
         assert len(client.receive("q")) == 1
-        with pytest.raises(mqlite.Unsupported, match="does not know the operation SendBroadcast"):
+        with pytest.raises(mqlite.Unsupported, match=r"SendBroadcast .*; upgrade the broker"):
             client.broadcast("a", 2)
         with pytest.raises(mqlite.Unsupported, match="does not know the operation ReadBroadcasts"):
             next(client.follow("a"))

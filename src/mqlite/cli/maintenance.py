@@ -32,9 +32,6 @@ _MAX_SPACE_LINES: Final = 20
 _SYNCHRONOUS_NAMES: Final[dict[str | int, str]] = {0: "OFF", 1: "NORMAL", 2: "FULL", 3: "EXTRA"}
 """The names of the values of SQLite's `PRAGMA synchronous`."""
 _DOCS_HINT: Final = "see 'The database fails' in docs/operations.md"
-_LOCAL_ONLY_ERROR: Final = (
-    "{} opens the database itself, not through a broker: give --endpoint= and MQLITE_DB"
-)
 
 
 @session_command("status", help="Show the database's location, size and contents.")
@@ -51,14 +48,27 @@ def status(session: CommandSession) -> None:
         )
 
 
+def _refuse_broker(session: CommandSession, command_name: str) -> None:
+    if session.uses_broker:
+        raise CommandError(
+            f"{command_name} opens the database itself, not through a broker: {_location_advice()}"
+        )
+
+
+def _location_advice() -> str:
+    # `--app` overrides the variables, so setting MQLITE_DB would not help.
+    if click.get_current_context().params["app"]:
+        return "give the broker's database with --db, instead of --app"
+    return "give --endpoint= and MQLITE_DB"
+
+
 @session_command(
     "vacuum",
     help="Reclaim free space in the database of MQLITE_DB.",
 )
 @flag("--full", help="rewrite the whole file, which locks it meanwhile")
 def vacuum(session: CommandSession, full: bool | None) -> None:
-    if session.uses_broker:
-        raise CommandError(_LOCAL_ONLY_ERROR.format("vacuum"))
+    _refuse_broker(session, "vacuum")
     with embedded_handle() as mq, printing_hints(), ProgressLine() as progress:
         store_status = mq.status()
         progress.show(f"vacuuming {_format_mib(store_status.db_size_bytes)}")
@@ -93,8 +103,7 @@ def vacuum(session: CommandSession, full: bool | None) -> None:
 )
 @config_option
 def migrate(session: CommandSession, config: str | None) -> None:
-    if session.uses_broker:
-        raise CommandError(_LOCAL_ONLY_ERROR.format("migrate"))
+    _refuse_broker(session, "migrate")
     from mqlite.stores.factory import open_store
 
     with (
@@ -128,7 +137,7 @@ def backup(session: CommandSession, file: str, verify: bool | None) -> None:
     if session.uses_broker and not verify:
         raise CommandError(
             "backup reads the local database file, not through an endpoint; a broker may be"
-            " serving it: give --endpoint= and MQLITE_DB"
+            f" serving it: {_location_advice()}"
         )
     if not verify and is_server_url(database_from_env()):
         raise CommandError(
@@ -221,8 +230,7 @@ def _print_copy_result(out: Output, result: CopyResult) -> None:
 )
 @flag("--repair", help="fix what can be fixed without data loss; stop the broker first")
 def doctor(session: CommandSession, repair: bool | None) -> None:
-    if session.uses_broker:
-        raise CommandError(_LOCAL_ONLY_ERROR.format("doctor"))
+    _refuse_broker(session, "doctor")
     from mqlite.stores.factory import examine_database, open_store
 
     repaired: list[str] = []

@@ -87,7 +87,10 @@ def error_from_response(operation_name: str, response: Response) -> MqliteError:
         foreign_error._reason = NOT_A_BROKER
         return foreign_error
     if older_brokers.lacks_operation(status, message):
-        return Unsupported(f"this broker does not know the operation {operation_name} ({message})")
+        return Unsupported(
+            f"this broker does not know the operation {operation_name} ({message}); upgrade the"
+            " broker to this version of mqlite for Python"
+        )
     if code == Unavailable.code:
         retry_after = response.headers.get("retry-after", "")
         return Unavailable(

@@ -20,7 +20,7 @@ from mqlite.engine.messages.views import browse
 from mqlite.engine.schedules import schedules as engine_schedules
 from mqlite.engine.state import broadcasts as engine_broadcasts
 from mqlite.engine.steps import BlockingCall, Operation, TransactionPlan
-from mqlite.errors import InvalidArgument
+from mqlite.errors import InvalidArgument, Unavailable
 from mqlite.requests import (
     broadcasts,
     deadletters,
@@ -40,7 +40,20 @@ def broadcast(database: OpenDatabase, request: broadcasts.SendBroadcast) -> Tran
     # An HTTP client may send no stamp, or JSON that Python cannot decode, such as 1e999. Such a
     # value would fail in every follower.
     data = bytes(broadcasts.encode_value(request.value))
-    return engine_broadcasts.send(request.channel, data, request.stamp or broadcasts.new_stamp())
+    stamp = request.stamp or broadcasts.new_stamp()
+    try:
+        yield from engine_broadcasts.send(request.channel, data, stamp)
+    except Unavailable as error:
+        if error.reason != "database_locked" or database.store.is_on_server:
+            raise
+        # The file's own error advises joining the transaction, which a broadcast cannot do.
+        raise Unavailable(
+            "another connection holds the database file; if it is yours, with a transaction still"
+            " open, broadcast after the commit. Otherwise look for a process that has a long"
+            " transaction, or was suspended in one",
+            reason=error.reason,
+            retry_after=error.retry_after,
+        ) from None
 
 
 def subscribe(database: OpenDatabase, request: topics.Subscribe) -> TransactionPlan[str | None]:

@@ -161,7 +161,7 @@ def _append(channel: str, data: bytes, stamp: int) -> OperationSteps[bool]:
         due_at = now + _MINUTE_MS + _RETAIN_MS
         yield from follow_ups.record(follow_ups.EXPIRE_BROADCASTS, [_LOG_NAME], due_at_ms=due_at)
     # `ExecuteMany` needs no response, so the lock, the row and the commit share one round trip. A
-    # sender that freezes can then never hold the lock.
+    # sender that freezes then holds the lock only if its value exceeds libpq's buffer of 8 KB.
     row = APPEND.bind(lock=_LOG_NAME, stamp=stamp, now=now, channel=channel, data=data)
     yield ExecuteMany(APPEND, [row])
     yield NEW_BROADCAST
