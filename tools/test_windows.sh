@@ -1,6 +1,12 @@
 #!/bin/sh
 # Runs tests on conda-forge's Windows Python in Debian's Wine, and first puts both into .cache/.
 # Needs Debian on x86-64 and micromamba, but no root. Arguments go to pytest, instead of the sample.
+#
+# Wine differs from Windows in ways that the tests meet:
+# - It refuses Ctrl-Break, so the tests kill the worker and the broker.
+# - It creates no symbolic links, and shows Linux's /proc. Files, locks and sockets are Linux's.
+# - A client that closes its socket as a large response begins does not reset the connection. That
+#   response's messages return to their queue only after the stall timeout of 60 seconds.
 set -eu
 cd "$(dirname "$0")/.."
 version=3.13
