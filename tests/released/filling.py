@@ -10,6 +10,7 @@ import hashlib
 from contextlib import closing
 from datetime import date
 from decimal import Decimal
+from importlib.util import find_spec
 from typing import Any
 from unittest.mock import patch
 
@@ -50,6 +51,8 @@ def fill(mq: Any) -> dict[str, Any]:
         notes |= quotas(mq) | canceled_workflow(mq)
     if hasattr(mq, "broadcast"):
         notes |= broadcasts(mq) | reported_costs(mq)
+    if find_spec("mqlite.integrations") and find_spec("mqlite.integrations.channels"):  # 0.10
+        notes |= month_ends(mq)
     with mq.transaction() as tx:
         tx.send("orders", "from a transaction")
     mq.create_queue("deleted")
@@ -517,6 +520,12 @@ def reported_costs(mq: Any) -> dict[str, Any]:
         ids = [prompt.enqueue(used).id for used in (10, 75, 5)]
         testing.work(app)
     return {"reported_costs": ids}
+
+
+def month_ends(mq: Any) -> dict[str, Any]:
+    mq.create_queue("invoices")
+    mq.create_schedule("month end", queue="invoices", cron="0 23 L * *", body="close the books")
+    return {"month_ends": "invoices"}
 
 
 def schedules(mq: Any) -> None:

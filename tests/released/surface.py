@@ -38,6 +38,7 @@ DOCUMENTED = {
 IMPORTABLE = {
     "mqlite.integrations.alembic": "include_name include_object",
     "mqlite.integrations.celery": "transaction",
+    "mqlite.integrations.channels": "MqliteChannelLayer",
     "mqlite.integrations.django": "asignal get_job job signal task_options",
     "mqlite.integrations.django.backend": "MqliteBackend",
     "mqlite.integrations.opentelemetry": "instrument uninstrument",

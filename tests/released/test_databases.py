@@ -6,8 +6,10 @@ import gzip
 import json
 import re
 import sqlite3
+from calendar import monthrange
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import UTC, datetime
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -352,6 +354,18 @@ def test_a_quota_remembers_reported_costs(mq, notes, clock) -> None:
         testing.later(app, "1h")
         testing.work(app)
     assert (mq.get_job(ids[2]).state, used()) == ("completed", 5)
+
+
+def test_a_schedule_fires_on_the_last_day_of_the_month(mq, notes, clock) -> None:
+    queue = (notes if "month_ends" in notes else filling.month_ends(mq))["month_ends"]
+    now = datetime.fromtimestamp(clock.now() / 1000, UTC)
+    due = datetime(now.year, now.month, monthrange(now.year, now.month)[1], 23, tzinfo=UTC)
+    clock.advance(int(due.timestamp()) * 1000 - clock.now() - 1)
+    mq.maintain()
+    assert drained(mq, queue) == []
+    clock.advance(1)
+    mq.maintain()
+    assert drained(mq, queue) == ["close the books"]
 
 
 def test_doctor_checks_the_database_without_upgrading_it(database: str, capsys) -> None:
