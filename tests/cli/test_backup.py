@@ -12,6 +12,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import tracemalloc
 from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
@@ -282,6 +283,25 @@ def test_orphan_rows_fail_the_backup_only_in_the_queues_tables(
     assert result.code == 1
     assert "refer to missing rows" in result.err
     assert not snapshot.with_name("mq-2.db").exists()
+
+
+def test_many_orphan_rows_take_no_memory(filled: Path, snapshot: Path, cli: Run) -> None:
+    with closing(sqlite3.connect(filled)) as connection:
+        connection.executescript(
+            "CREATE TABLE customers (id INTEGER PRIMARY KEY);"
+            "CREATE TABLE orders (customer INTEGER REFERENCES customers);"
+            "WITH RECURSIVE n (i) AS (VALUES (1) UNION ALL SELECT i + 1 FROM n LIMIT 100000)"
+            " INSERT INTO orders SELECT i FROM n;"
+        )
+    assert cli("backup", str(snapshot)).code == 0  # This also imports the command's modules.
+    tracemalloc.start()
+    try:
+        result = cli("backup", "--verify", str(snapshot))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (result.code, "table orders has rows" in result.err) == (0, True)
+    assert peak_bytes < 5_000_000  # A list of the rows takes 17 MB.
 
 
 def test_backup_refuses_an_endpoint(snapshot: Path, cli: Run) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sqlite3
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, NamedTuple
 
@@ -29,6 +29,8 @@ _SELECT_INDEX_COLLATIONS: Final = """
 """
 """Selects the application's collations, and whether each is in the key of a WITHOUT ROWID table. The
 quick check compares such keys, but not those of an index."""
+
+_RowReader = Callable[[sqlite3.Cursor], list[Any]]
 
 
 class CheckResult(NamedTuple):
@@ -74,19 +76,26 @@ def find_damage(connection: sqlite3.Connection) -> CheckResult:
 def find_orphans(connection: sqlite3.Connection) -> CheckResult:
     """Returns rows of a table, its parent, and how many of its rows refer to missing rows of that
     parent. Raises sqlite3.Error."""
-    rows, left_out = _check(connection, "foreign_key_check")
-    counts = Counter((table, parent) for table, _, parent, _ in rows)
-    return CheckResult(sorted((*tables, number) for tables, number in counts.items()), left_out)
+    rows, left_out = _check(connection, "foreign_key_check", read=_count_orphans)
+    return CheckResult(sorted(rows), left_out)
 
 
-def _check(connection: sqlite3.Connection, pragma: str, limit: str = "") -> CheckResult:
+def _count_orphans(cursor: sqlite3.Cursor) -> list[tuple[str, str, int]]:
+    """An application's table can have millions of such rows, so they must not stay in memory."""
+    counts = Counter((table, parent) for table, _, parent, _ in cursor)
+    return [(table, parent, number) for (table, parent), number in counts.items()]
+
+
+def _check(
+    connection: sqlite3.Connection, pragma: str, limit: str = "", read: _RowReader = list
+) -> CheckResult:
     """Runs a check on the whole file, or else on each table."""
     with suppress(_CannotCheckError):
-        return CheckResult(_run(connection, f"PRAGMA {pragma}{limit}"), {})
+        return CheckResult(_run(connection, f"PRAGMA {pragma}{limit}", read), {})
     result = CheckResult([], {})
     for table, is_virtual in connection.execute(_SELECT_TABLES).fetchall():
         try:
-            result.rows.extend(_run(connection, f"PRAGMA {pragma}({_quote(table)})"))
+            result.rows.extend(_run(connection, f"PRAGMA {pragma}({_quote(table)})", read))
         except _CannotCheckError as error:
             # SQLite misses a function before the check starts, so the data causes any later error.
             # Only a virtual table looks for its parts, such as a tokenizer, while the check runs.
@@ -96,12 +105,12 @@ def _check(connection: sqlite3.Connection, pragma: str, limit: str = "") -> Chec
     return result
 
 
-def _run(connection: sqlite3.Connection, sql: str) -> list[Any]:
+def _run(connection: sqlite3.Connection, sql: str, read: _RowReader = list) -> list[Any]:
     """Raises _CannotCheckError, or sqlite3.Error if the file or the disk fails."""
     started: set[str] = set()
     connection.set_trace_callback(started.add)
     try:
-        return connection.execute(sql).fetchall()
+        return read(connection.execute(sql))
     except sqlite3.Error as error:
         if is_statement_error(error):
             raise _CannotCheckError(str(error), has_started=sql in started) from error
