@@ -283,15 +283,13 @@ def test_that_job_is_also_retried_if_ctrl_c_has_begun_the_stop(site):
     assert state_after_first_error(site) == "scheduled"
 
 
-@pytest.mark.parametrize(
-    ("ending", "state"), [("prints throughout", "scheduled"), ("wrapped socket error", "failed")]
-)
-def test_with_its_output_in_a_pipe_only_a_job_that_prints_is_retried(site, ending, state):
+@pytest.mark.parametrize("ending", ["prints throughout", "socket error", "wrapped socket error"])
+def test_with_its_output_in_a_pipe_a_broken_pipe_follows_retry_on(site, ending):
     enqueue_export(site, ending)
     pipeline = ("sh", "-c", '"$@" | cat; exit', "sh")
     close_terminal_during_job(site, "printer:app", within=pipeline)
     site.open("a")
-    assert state_after_first_error(site) == state
+    assert state_after_first_error(site) == "failed"
     eventually(lambda: not alive(site.until("began", "a")))
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import errno
 import os
-import select
 import signal
 import sys
 import threading
@@ -100,32 +99,27 @@ def is_caused_by_hang_up(error: BaseException) -> bool:
     the job again, and repeat its effects up to the same `print`.
     """
     watch = _current_watch
-    return watch is not None and _is_from_closed_output(error) and watch._wait_for_signal()
+    return watch is not None and _is_from_closed_terminal(error) and watch._wait_for_signal()
 
 
-def _is_from_closed_output(error: BaseException) -> bool:
-    """Whether writing to standard output or standard error would now raise the same error."""
-    # A job may wrap the terminal's error. A wrapped broken pipe is more likely its own socket's.
+def _is_from_closed_terminal(error: BaseException) -> bool:
+    """Whether writing to standard output or standard error would now raise the same error.
+
+    A closed pipe, as behind `tee`, does not count: a job's own socket raises the same error.
+    """
     if isinstance(error.__cause__, OSError) and error.__cause__.errno == errno.EIO:
-        error = error.__cause__
-    if not isinstance(error, OSError) or error.filename is not None:
+        error = error.__cause__  # A job may wrap the terminal's error.
+    if not isinstance(error, OSError) or error.errno != errno.EIO or error.filename is not None:
         return False
-    return error.errno in (errno.EIO, errno.EPIPE) and error.errno in map(_probe_output, (1, 2))
+    return _is_closed_terminal(1) or _is_closed_terminal(2)
 
 
-def _probe_output(descriptor: int) -> int | None:
-    """Returns the error number with which a write would fail, or None."""
+def _is_closed_terminal(descriptor: int) -> bool:
     try:
         os.write(descriptor, b"")
     except OSError as error:
-        return error.errno
-    if sys.platform != "win32":
-        # A closing terminal also ends a reader such as `tee`, which an empty write does not show.
-        poller = select.poll()
-        poller.register(descriptor, select.POLLOUT)
-        if any(events & (select.POLLERR | select.POLLHUP) for _, events in poller.poll(0)):
-            return errno.EPIPE
-    return None
+        return error.errno == errno.EIO
+    return False
 
 
 def _swap_handler(
