@@ -233,12 +233,22 @@ def test_the_shared_handle(tmp_path, store, processes):
 def test_a_test_without_database_access_does_not_open_the_real_database(tmp_path):
     write_settings(tmp_path, {"default": SQLITE | {"NAME": "real.db"}})
     (tmp_path / "plain_cases.py").write_text("""
+from unittest.mock import create_autospec
 from django.test import SimpleTestCase
 from integrations.django_cases import note
 class Plain(SimpleTestCase):
     def test_open(self):
         self.assertRaisesRegex(AssertionError, "not allowed", note.get_backend().open)
         self.assertRaisesRegex(AssertionError, "not allowed", lambda: note.get_backend().mq)
+    def test_a_mock_of_the_backend_reads_every_attribute(self):
+        create_autospec(note.get_backend()).open.assert_not_called()
+    def test_a_subclass_has_an_mq_of_its_own(self):
+        class Own(type(note.get_backend())):
+            def __init__(self):
+                super().__init__("default", {})
+                self.mq = "mine"
+        self.assertEqual(Own().mq, "mine")
+        self.assertRaisesRegex(AttributeError, "'Own'.* 'qm'", lambda: Own().qm)
 """)
     assert "\nOK\n" in manage(tmp_path, "test", "plain_cases").stderr
     assert not list(tmp_path.glob("real.db*"))

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cached_property, partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from django.apps import apps
@@ -184,15 +184,21 @@ class MqliteBackend(BaseTaskBackend):
             with backport.raising_for_both():
                 raise exceptions.TaskResultDoesNotExist(result_id) from error
 
-    @property
-    def mq(self) -> mqlite.Embedded:
-        """The handle that all threads of this process share. It is opened at first use, and again
-        if it has been closed. It declares no workers.
+    mq: mqlite.Embedded
+    """The handle that all threads of this process share. It is opened at first use, and again if it
+    has been closed. It declares no workers.
 
-        In a `TestCase`, each test gets its own handle, which works in the test's transaction. Only
-        the test's thread sees that transaction, so async code reads this in `sync_to_async`.
-        """
-        return job_handles.shared_handle(self.config.database, self.config.schema)
+    In a `TestCase`, each test gets its own handle, which works in the test's transaction. Only the
+    test's thread sees that transaction, so async code reads this in `sync_to_async`.
+    """
+
+    if not TYPE_CHECKING:  # A type checker would otherwise accept every misspelled attribute.
+        # A property would keep a subclass from setting its own `mq`, and would open the database
+        # for any code that reads all attributes, such as `mock.create_autospec`.
+        def __getattr__(self, name: str) -> Any:
+            if name == "mq":
+                return job_handles.shared_handle(self.config.database, self.config.schema)
+            return super().__getattribute__(name)
 
     def open(self) -> mqlite.Embedded:
         """Opens the database and returns mqlite's handle for it, with a worker declared for each of
