@@ -72,6 +72,9 @@ def test_unread_responses_count_against_the_budget_but_block_no_small_ones(
             client.connect(address(url))
             client.sendall(post_bytes("Peek", json.dumps(peek).encode()))
         eventually(lambda: api.post("Peek", peek).status == 503)
+        # A redrive lists its messages like this, and must also work on a busy broker.
+        truncated = api.ok("Peek", **peek, body_bytes=1)["messages"]
+        assert [each["body_size"] for each in truncated] == [1_000_000] * 6
         for mode in (0, 1):
             refused = api.post(
                 "Receive", {"queue": "large", "max_messages": 10, "receive_mode": mode}

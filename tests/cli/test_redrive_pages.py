@@ -85,3 +85,44 @@ def test_a_call_that_stops_without_progress_is_an_error(site, cli, monkeypatch):
     result = cli("redrive", "q")
     assert (result.code, result.out) == (1, "")
     assert "stopped early, after 10 messages" in result.err
+
+
+@pytest.mark.parametrize(
+    ("options", "moved", "listed", "calls"),
+    [
+        (["--max", "2"], 2, 2, 1),
+        (["--seq", "1,12,24"], 3, 3, 1),
+        (["--older-than", "3h"], 0, 10, 1),
+        (["--older-than", "1h"], 25, 30, 3),
+    ],
+)
+def test_a_small_selection_reads_and_calls_little(
+    site, ok, clock, monkeypatch, options, moved, listed, calls
+):
+    clock.advance(7_200_000)
+    add_dead_letters(site.mq, "q", 50)
+    post, peeked, redrives = site._post, [], []
+
+    def record(path, body):
+        status, response = post(path, body)
+        if path.endswith("Peek") and not body.get("newest_first"):
+            peeked.extend(response["messages"])
+        return status, response
+
+    monkeypatch.setattr(site, "_post", record)
+    site.before_redrive = lambda: redrives.append(1)
+    monkeypatch.setattr("support.redrives.fail_all", lambda mq, queue: [])  # The fault is repaired.
+    assert ok("redrive", "q", *options) == f"ok: action=redrive moved={moved}\n"
+    assert (len(peeked), len(redrives)) == (listed, calls)
+
+
+def test_old_dead_letters_behind_younger_ones_are_moved(site, ok, clock):
+    """Numbers and ages can have different orders, as when the senders' clocks differ."""
+    site.mq.purge("q")
+    clock.advance(7_200_000)
+    add_dead_letters(site.mq, "q", 25)
+    clock.advance(-7_200_000)
+    old = add_dead_letters(site.mq, "q", 3)
+    clock.advance(7_200_000)
+    assert ok("redrive", "q", "--older-than", "1h") == "ok: action=redrive moved=3\n"
+    assert site.delivered == old

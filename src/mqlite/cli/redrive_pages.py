@@ -25,7 +25,9 @@ def redrive_in_pages(mq: MQ, request: Redrive, page_size: int) -> Iterator[MoveR
     """Does what `request` asks, moves no message twice, and yields the result of each call. Raises
     Unsupported for a broker that refuses sequence numbers."""
     moved = 0
+    is_counted = False
     for page in _list_pages(mq, request, page_size):
+        moved_if_all_match = moved + len(page)
         while page:
             remaining = request.max - moved if request.max else 0
             result = mq.do(replace(request, max=remaining, seq_numbers=[*page]))
@@ -39,24 +41,42 @@ def redrive_in_pages(mq: MQ, request: Redrive, page_size: int) -> Iterator[MoveR
             if len(rest) == len(page):
                 raise CommandError(f"the redrive stopped early, after {moved:,} messages")
             page = rest
+        if request.older_than_ms and moved < moved_if_all_match and not is_counted:
+            # Younger messages have begun. Without a count of the remaining old ones, each further
+            # page would be read, and would get a call that moves nothing.
+            is_counted = True
+            remaining = request.max - moved if request.max else 0
+            if not (left := mq.do(replace(request, max=remaining, dry_run=True)).count):
+                return
+            request = replace(request, max=moved + left)
 
 
 def _list_pages(mq: MQ, request: Redrive, page_size: int) -> Iterator[_Page]:
-    """Yields the dead letters that the request selects by number, up to the newest at the start."""
+    """Yields the dead letters that the request selects by number, up to the newest at the start.
+
+    A peek reads the bodies too, so the first page lists no more than the request can move.
+    """
     last = max(_peek(mq, request.queue, count=1, newest_first=True), default=0)
     chosen = {*(request.seq_numbers or ())}
     ordered = sorted(chosen)
-    first = 1
+    first, wanted = 1, min(request.max or page_size, page_size)
+    page: _Page = {}
     while True:
+        count = wanted - len(page)
         if chosen:
-            # The chosen numbers can be far apart, so skip to the next one.
+            # The chosen numbers can be far apart, so skip to the next one, and to those near it.
             index = bisect_left(ordered, first)
             first = ordered[index] if index < len(ordered) else last + 1
-        # Large bodies also end a page, so only an empty one is known to be the last.
-        if first > last or not (page := _peek(mq, request.queue, page_size, from_seq=first)):
+            count = min(count, bisect_left(ordered, first + count) - index)
+        # Large bodies also end a peek, so only an empty one is known to be the last.
+        if first > last or not (found := _peek(mq, request.queue, count, from_seq=first)):
+            yield page
             return
-        yield {seq: at for seq, at in page.items() if seq <= last and (not chosen or seq in chosen)}
-        first = max(page) + 1
+        page |= {s: at for s, at in found.items() if s <= last and (not chosen or s in chosen)}
+        first = max(found) + 1
+        if len(page) >= wanted:
+            yield page
+            page, wanted = {}, page_size
 
 
 def _find_unmoved(mq: MQ, queue: str, page: _Page, moved: int) -> _Page:
