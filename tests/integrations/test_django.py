@@ -249,6 +249,9 @@ class Plain(SimpleTestCase):
                 self.mq = "mine"
         self.assertEqual(Own().mq, "mine")
         self.assertRaisesRegex(AttributeError, "'Own'.* 'qm'", lambda: Own().qm)
+    def test_a_mixin_supplies_further_attributes(self):
+        mixin = type("Mixin", (), {"__getattr__": lambda self, name: name.upper()})
+        self.assertEqual(type("Own", (type(note.get_backend()), mixin), {})("default", {}).qm, "QM")
 """)
     assert "\nOK\n" in manage(tmp_path, "test", "plain_cases").stderr
     assert not list(tmp_path.glob("real.db*"))

@@ -198,7 +198,8 @@ class MqliteBackend(BaseTaskBackend):
         def __getattr__(self, name: str) -> Any:
             if name == "mq":
                 return job_handles.shared_handle(self.config.database, self.config.schema)
-            return super().__getattribute__(name)
+            # A subclass may have a mixin with its own `__getattr__`. The default raises the error.
+            return getattr(super(), "__getattr__", super().__getattribute__)(name)
 
     def open(self) -> mqlite.Embedded:
         """Opens the database and returns mqlite's handle for it, with a worker declared for each of
