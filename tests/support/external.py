@@ -7,6 +7,7 @@ import os
 import shutil
 import socket
 import subprocess
+from collections import deque
 from pathlib import Path
 from typing import NoReturn
 
@@ -73,8 +74,15 @@ def libraries(cache: Path = CACHE) -> dict[str, str]:
     return os.environ | {"LD_LIBRARY_PATH": os.pathsep.join(filter(None, paths))}
 
 
+_recent_ports: deque[int] = deque(maxlen=100)
+
+
 def free_port() -> int:
-    """One on which nobody listens."""
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port: int = probe.getsockname()[1]
-        return port
+    """Returns a port without a listener. The system can offer the same one twice in a row, before
+    the first caller's server has started, so recent ones are skipped."""
+    while True:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            port: int = probe.getsockname()[1]
+        if port not in _recent_ports:
+            _recent_ports.append(port)
+            return port
