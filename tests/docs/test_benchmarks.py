@@ -17,7 +17,7 @@ def test_the_chart_is_up_to_date():
 def test_more_messages_and_a_shorter_latency_are_both_wins(tmp_path, monkeypatch):
     (tmp_path / "benchmarks.md").write_text(
         "## Peers\n\nThe method.\n\n| | **ours** | peer 2.15 |\n|---|---|---|\n"
-        "| Sends | 3,000 (2,000–4,000) | 1,500 |\n| Latency | 0.5 / 9 | 2.0 / 3 |\n\nA remark.\n"
+        "| Sends | 3,000 (2,000-4,000) | 1,500 |\n| Latency | 0.5 / 9 | 2.0 / 3 |\n\nA remark.\n"
     )
     monkeypatch.setitem(chart["compare"].__globals__, "DOCS", tmp_path)
     ratios = chart["compare"]("Peers", "ours", "peer", {"a": "Sends", "b": "Latency"})
