@@ -17,9 +17,10 @@ COMMITS = {
     "0.7.0": "10ff6388",
     "0.8.0": "895c9e1d",
     "0.9.0": "39e11976",
+    "0.10.0": "eaa56e1f",
 }
-PREVIOUS = "0.9.0"
-COMPATIBLE = (PREVIOUS, "0.8.0", "0.7.0", "0.6.0", "0.5.0")
+PREVIOUS = "0.10.0"
+COMPATIBLE = (PREVIOUS, "0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0")
 """The releases that can share a database with this version."""
 
 
