@@ -5,19 +5,18 @@ Go's syntax, and rewords RE2's error messages to match Go's.
 
 A running search cannot check the budget, so this module splits a search that might be slow into
 steps.
+
+RE2 is loaded only for an expression with `matches`, because loading it switches the GIL on in
+free-threaded Python.
 """
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import cache, lru_cache
+from typing import Any
 
 from .budget import Budget
 from .text import has_invalid_utf8, replace_invalid_utf8
-
-try:
-    import re2
-except ImportError:  # google-re2 has no wheel for Alpine or free-threaded Python
-    re2 = None
 
 _MAX_GROUP_NAME_LENGTH = 1000
 
@@ -57,13 +56,43 @@ _STEPPED_SEARCH_MAX_MEMORY_BYTES = 32 * 1024 * 1024
 """The memory that RE2 may use for a search in steps."""
 
 
+class PatternError(ValueError):
+    """An invalid regular expression. The message is the same as in Go."""
+
+
+class Re2NotInstalled(PatternError):
+    """google-re2 has no wheel for Alpine or free-threaded Python, so users may leave it out."""
+
+
+class Re2LoadError(ImportError):
+    """google-re2 is installed but did not load, for example because no file could be opened."""
+
+
+@cache
+def load_re2() -> Any:
+    """Returns the module `re2`. Raises Re2NotInstalled or Re2LoadError, and then tries again at the
+    next call."""
+    try:
+        import re2
+    except Exception as error:
+        if isinstance(error, ModuleNotFoundError) and error.name == "re2":
+            message = "the operator matches needs google-re2: pip install google-re2"
+            raise Re2NotInstalled(message) from None
+        # The error's own text can name an install path, which must not reach a broker's clients.
+        cause = getattr(error, "strerror", None) or type(error).__name__
+        raise Re2LoadError(
+            f"the operator matches needs google-re2, whose module re2 failed to load ({cause})"
+        ) from error
+    return re2
+
+
 class Pattern:
     __slots__ = ("_compiled", "_instructions", "_seconds_per_byte", "_source")
 
     def __init__(self, source: bytes) -> None:
         """Raises re2.error."""
         self._source = source
-        self._compiled = re2.compile(source, _options())
+        self._compiled = load_re2().compile(source, _options())
         self._instructions: int = self._compiled.programsize
         self._seconds_per_byte = (
             self._instructions + _BASE_INSTRUCTIONS
@@ -96,7 +125,7 @@ class Pattern:
         ordinary compiled pattern, RE2 may give up on the cache and switch to a slower algorithm.
         """
         budget.charge_work(_STEPPED_SEARCH_COST + self._instructions)
-        pattern_set = re2.Set.SearchSet(_options(_STEPPED_SEARCH_MAX_MEMORY_BYTES))
+        pattern_set = load_re2().Set.SearchSet(_options(_STEPPED_SEARCH_MAX_MEMORY_BYTES))
         pattern_set.Add(self._source)
         pattern_set.Compile()
         step_bytes = int(_STEP_FRACTION * budget.allowed_seconds / self._seconds_per_byte) + 1
@@ -111,8 +140,8 @@ class Pattern:
         return found is not None
 
 
-def _options(max_memory_bytes: int | None = None) -> re2.Options:
-    options = re2.Options()
+def _options(max_memory_bytes: int | None = None) -> Any:
+    options = load_re2().Options()
     options.log_errors = False
     # Only the existence of a match matters.
     options.never_capture = True
@@ -121,14 +150,10 @@ def _options(max_memory_bytes: int | None = None) -> re2.Options:
     return options
 
 
-class PatternError(ValueError):
-    """An invalid regular expression. The message is the same as in Go."""
-
-
 def compile(pattern: str) -> Pattern:
-    """Compiles a pattern for unanchored, linear-time matching. Raises PatternError."""
-    if re2 is None:
-        raise PatternError("the operator matches needs google-re2: pip install google-re2")
+    """Compiles a pattern for unanchored, linear-time matching. Raises PatternError or
+    Re2LoadError."""
+    load_re2()
     if has_invalid_utf8(pattern):
         raise PatternError("error parsing regexp: invalid UTF-8")
     if "\\C" in pattern or not pattern.isascii():
@@ -143,7 +168,7 @@ def _compile(pattern: str) -> Pattern:
     try:
         # Use bytes, because RE2 would encode a str again for each search.
         return Pattern(pattern.encode())
-    except re2.error as error:
+    except load_re2().error as error:
         raise PatternError(_go_message(error.args[0].decode("utf-8", "replace"))) from None
 
 
