@@ -1,9 +1,9 @@
-"""Single-message Send over HTTP against a bare application on the same kind of server.
+"""Single-message Send over HTTP against a bare application on uvicorn.
 
     python bench/http_send.py [--token both] [--rounds 5] [--seconds 3] [--connections 64]
                               [--db PATH]
 
-Both run on uvicorn, in processes of their own, and are loaded in turns, by wrk where it is installed,
+Both run in processes of their own, and are loaded in turns, by wrk where it is installed,
 else by a small generator here. The broker authenticates, logs every request and commits
 each message to a file (WAL, NORMAL); the bare application decodes the same request and
 answers. The broker is asked with a configured token, and with an access key, which it looks up

@@ -138,7 +138,7 @@ def _serve(stack: ExitStack, folder: Path, command: list[str], variables: dict, 
 
 SIDES = {
     "file": Side(on_file, ("pydantic",)),
-    "broker": Side(on_broker, ("pydantic", "uvicorn")),
+    "broker": Side(on_broker, ("pydantic",)),
     "PostgreSQL": Side(on_postgres, ("pydantic", "psycopg")),
     "JetStream": Side(jetstream, ("nats", "faststream")),
     "RabbitMQ": Side(rabbitmq, ("aio_pika", "faststream")),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -20,12 +21,29 @@ from mqlite.embedded import Embedded
 from support.clock import IdleClock
 
 
+@pytest.fixture(params=["default loop", "asyncio"])
+def either_loop(request, monkeypatch):
+    """Runs a test with and without uvloop. Returns a line that makes a program choose the same."""
+    if request.param == "default loop":
+        return ""
+    monkeypatch.setitem(sys.modules, "uvloop", None)
+    return "import sys; sys.modules['uvloop'] = None\n"
+
+
 @pytest.fixture(scope="package")
-def shared_url() -> Iterator[str]:
-    """A broker for tests that leave nothing behind which another could trip over."""
+def package_url() -> Iterator[str]:
     clock = ManualClock()
     with mqlite.open(":memory:", clock=clock) as mq, serving(mq, tokens=TOKENS) as where:
         yield where
+
+
+@pytest.fixture
+def shared_url(request) -> str:
+    """A broker for tests that leave nothing behind which another could trip over. A test that
+    chooses its event loop gets a broker of its own."""
+    return request.getfixturevalue(
+        "url" if "either_loop" in request.fixturenames else "package_url"
+    )
 
 
 @pytest.fixture

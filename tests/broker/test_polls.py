@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -22,6 +21,8 @@ from mqlite.embedded import Embedded
 from mqlite.engine.effects import CountMessageEvent
 from support import insight
 from support.patience import PATIENCE_S, eventually
+
+pytestmark = pytest.mark.usefixtures("either_loop")
 
 BOTH_MODES = pytest.mark.parametrize("mode", [0, 1])
 POLL = b'{"queue":"q","wait_time_ms":20000}'
@@ -96,6 +97,18 @@ def test_stopping_the_broker_ends_polls_with_nothing(mq: Embedded, clock: Manual
     assert clock.waiting == 0
 
 
+def test_polls_get_their_response_even_without_a_grace_period(mq, clock, caplog):
+    mq.create_queue("q")
+    with ExitStack() as clients:
+        with serving(mq, tokens=[TOKEN], timeouts=Timeouts(grace=0)) as url:
+            polls = [clients.enter_context(connect(url)) for _ in range(5)]
+            for poll in polls:
+                poll.sendall(post_bytes("Receive", POLL))
+            eventually(lambda: clock.waiting == len(polls))
+        assert all(read_all(poll).endswith(b'{"messages":[]}\n') for poll in polls)
+    assert "cutting off" not in caplog.text
+
+
 def test_closing_the_queue_ends_polls_with_nothing_and_the_broker(clock: ManualClock) -> None:
     with mqlite.open(":memory:", clock=clock) as mq, serving(mq, tokens=[TOKEN]) as url:
         api = Api(url)
@@ -134,12 +147,7 @@ def test_a_poll_returns_what_it_has_claimed_during_a_shutdown(
 
 @BOTH_MODES
 @pytest.mark.parametrize("wait", [0, 20_000])
-@pytest.mark.parametrize("has_uvloop", [True, False], ids=["default loop", "asyncio"])
-def test_a_message_is_released_when_its_client_disconnects_after_the_claim(
-    mq, mode, wait, has_uvloop, monkeypatch
-):
-    if not has_uvloop:
-        monkeypatch.setitem(sys.modules, "uvloop", None)
+def test_a_message_is_released_when_its_client_disconnects_after_the_claim(mq, mode, wait):
     body = b'{"queue":"q","wait_time_ms":%d,"receive_mode":%d}' % (wait, mode)
     mq.create_queue("q")
     mq.send("q", b"a")

@@ -5,11 +5,12 @@ from __future__ import annotations
 import errno
 import http.client
 import logging
+import signal
 import socket
 import subprocess
 import sys
 import threading
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 
@@ -48,6 +49,7 @@ with mqlite.open(":memory:") as mq, mq.serving(tokens="off"), asyncio.Runner() a
     assert subprocess.check_output([sys.executable, "-c", program]).startswith(b"asyncio.")
 
 
+@pytest.mark.usefixtures("either_loop")
 def test_the_broker_stops_when_the_serving_block_ends(mq: Embedded) -> None:
     before = broker_threads()
     with serving(mq, tokens=[TOKEN]) as url:
@@ -64,6 +66,7 @@ def test_an_error_inside_the_block_is_not_hidden(mq: Embedded) -> None:
         raise ZeroDivisionError
 
 
+@pytest.mark.usefixtures("either_loop")
 def test_idle_connections_do_not_hold_up_the_stop(mq: Embedded) -> None:
     with serving(mq, tokens=[TOKEN]) as url:
         idle = http.client.HTTPConnection(*address(url))
@@ -76,6 +79,7 @@ def test_idle_connections_do_not_hold_up_the_stop(mq: Embedded) -> None:
     idle.close()
 
 
+@pytest.mark.usefixtures("either_loop")
 def test_a_request_that_is_being_read_is_finished_before_the_stop(mq: Embedded) -> None:
     sent = post_bytes("CreateQueue", b'{"name":"late"}')
     stop = threading.Event()
@@ -104,6 +108,7 @@ def test_a_request_that_is_being_read_is_finished_before_the_stop(mq: Embedded) 
     assert stopped.is_set()
 
 
+@pytest.mark.usefixtures("either_loop")
 def test_an_unfinished_request_does_not_block_the_stop_after_the_grace_period(mq: Embedded) -> None:
     timeouts = Timeouts(grace=0.2)
     with serving(mq, tokens=[TOKEN], timeouts=timeouts) as url:
@@ -115,8 +120,10 @@ def test_an_unfinished_request_does_not_block_the_stop_after_the_grace_period(mq
 
 @pytest.mark.parametrize("second", [False, True])
 @pytest.mark.costly
-def test_a_signal_ends_polls_and_the_process_with_success(tmp_path: object, second: bool) -> None:
-    command = [sys.executable, "-c", SERVE, f"{tmp_path}/mq.db"]
+def test_a_signal_ends_polls_and_the_process_with_success(
+    tmp_path: object, second: bool, either_loop: str
+) -> None:
+    command = [sys.executable, "-c", either_loop + SERVE, f"{tmp_path}/mq.db"]
     with ExitStack() as stack:
         process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
         stack.callback(process.kill)
@@ -138,6 +145,7 @@ def test_a_signal_ends_polls_and_the_process_with_success(tmp_path: object, seco
         assert process.wait(60) == 0
 
 
+@pytest.mark.usefixtures("either_loop")
 def test_serve_returns_when_the_queue_is_closed(
     mq: Embedded, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -156,6 +164,33 @@ def test_serve_returns_when_the_queue_is_closed(
         "broker stopping: the queue is closed",
         "broker stopped",
     ]
+
+
+@pytest.mark.usefixtures("either_loop")
+def test_a_client_that_connects_during_the_stop_is_not_left_waiting(mq):
+    for _ in range(20):
+        with serving(mq, tokens=[TOKEN]) as url:
+            client = connect(url)
+        with client, suppress(ConnectionError):
+            assert read_all(client) == b""
+
+
+@pytest.mark.usefixtures("either_loop")
+def test_serve_gives_the_programs_signal_handlers_back_also_after_an_error(mq):
+    def handlers():
+        return signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM)
+
+    def ready(url):
+        served.append(url)
+        assert not {*handlers()} & {*before}
+        raise ZeroDivisionError
+
+    before, served = handlers(), []
+    with pytest.raises(ZeroDivisionError):
+        serve(mq, "127.0.0.1:0", tokens="off", ready=ready)
+    assert handlers() == before
+    with pytest.raises(ConnectionRefusedError):
+        connect(served[0])
 
 
 def test_leaving_the_serving_block_is_logged_as_the_stop_reason(

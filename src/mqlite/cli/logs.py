@@ -87,4 +87,3 @@ def configure_logging(
         JsonFormatter() if log_format == "json" else LineFormatter(color=stream.isatty())
     )
     logging.basicConfig(level=level.upper(), handlers=[handler])
-    logging.getLogger("uvicorn").setLevel(logging.WARNING)

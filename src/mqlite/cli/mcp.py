@@ -63,8 +63,4 @@ def _start_local_broker(stack: ExitStack) -> tuple[str, str]:
     token."""
     mq = stack.enter_context(open_existing_database())
     token = generate_token()
-    try:
-        url = stack.enter_context(mq.serving(tokens=[token]))
-    except ImportError as error:
-        raise CommandError(str(error)) from None
-    return url, token
+    return stack.enter_context(mq.serving(tokens=[token])), token

@@ -35,8 +35,8 @@ Running = tuple[subprocess.Popen[str], str]
 
 
 @pytest.fixture
-def running() -> Iterator[Running]:
-    command = [sys.executable, "-c", BROKER]
+def running(either_loop: str) -> Iterator[Running]:
+    command = [sys.executable, "-c", either_loop + BROKER]
     env = os.environ | {"TOKEN": TOKEN}
     with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None

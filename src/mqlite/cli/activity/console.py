@@ -63,8 +63,6 @@ def console(
         for address in [addr] if addr else [DEFAULT_ADDR, "127.0.0.1:0"]:
             try:
                 return serve(mq, address, tokens=[token], ready=ready, read_only=bool(read_only))
-            except ImportError as error:
-                raise CommandError(str(error)) from None
             except OSError as error:
                 can_fall_back = not addr and error.errno == errno.EADDRINUSE
                 if not can_fall_back:
