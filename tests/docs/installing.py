@@ -27,12 +27,12 @@ def shared_wheel(tmp_path_factory):
     return wheel.as_uri()
 
 
-def install(requirement, folder):
+def install(requirement, folder, *others):
     """Returns the Python of a new environment with nothing else in it."""
     environment = EnvBuilder(symlinks=os.name != "nt")
     environment.create(folder)
     python = environment.ensure_directories(folder).env_exe
-    _pip("--python", python, "install", requirement)
+    _pip("--python", python, "install", requirement, *others)
     return python
 
 

@@ -22,7 +22,8 @@ from .installing import install, shared_wheel
 
 def run(command, folder, python):
     environment = {name: value for name, value in os.environ.items() if "MQLITE_" not in name}
-    environment["PATH"] = f"{Path(python).parent}{os.pathsep}{environment['PATH']}"
+    folders = [folder.parent / "wrapper", Path(python).parent, environment["PATH"]]
+    environment["PATH"] = os.pathsep.join(map(str, folders))
     with open(folder.parent / "output", "w+") as output:
         process = psutil.Popen(
             command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, stdout=output
@@ -37,9 +38,18 @@ def run(command, folder, python):
         return output.read()
 
 
+def record_stderr(folder, python):
+    """Makes each `mqlite COMMAND` append its standard error to the file COMMAND in the folder."""
+    folder.mkdir()
+    real = Path(python).with_name("mqlite")
+    (folder / "mqlite").write_text(f'#!/bin/sh\nexec "{real}" "$@" 2>> "{folder}/$1"\n')
+    (folder / "mqlite").chmod(0o755)
+
+
 @pytest.fixture(params=["wheel", pytest.param("git", marks=pytest.mark.repeat)])
 def python(request, tmp_path, tmp_path_factory):
-    """A new environment with nothing but mqlite and its broker. From git it is the last commit."""
+    """A new environment with nothing but mqlite and its broker, and the versions that a user gets
+    today. From git it is the last commit."""
     if request.param == "wheel":
         source = shared_wheel(tmp_path_factory)
     else:
@@ -54,6 +64,7 @@ def python(request, tmp_path, tmp_path_factory):
 def test_every_block_runs(python, tmp_path):
     folder = tmp_path / "empty"
     folder.mkdir()
+    record_stderr(tmp_path / "wrapper", python)
     text = pages.text("README.md").replace("6754", str(free_port()))
     queue, make, setup, *blocks = re.findall(
         r"^```(\w*)[^\n]*\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
@@ -79,6 +90,14 @@ def test_every_block_runs(python, tmp_path):
         "ok: action=replay subscription=review replayed=1 until=now",
     ]
     assert result.startswith("5\n")
+    for command, sign_of_life in {"serve": "ready: ", "worker": "working on "}.items():
+        log = (tmp_path / "wrapper" / command).read_text()
+        assert sign_of_life in log
+        assert not re.search("warn|error", log, re.IGNORECASE), log
+    assert "warning" in (tmp_path / "wrapper/replay").read_text()
+    manual = re.search(r"\S+\.md", run([python, "-m", "mqlite", "--help"], folder, python))[0]
+    assert Path(manual).is_relative_to(tmp_path / "clean")
+    assert Path(manual).read_text().startswith("# mqlite")
     events = ["-m", "mqlite", "jobs", "events", "order-7", "--app", "orders:app"]
     assert (
         sum("charged" in line for line in run([python, *events], folder, python).splitlines()) == 1

@@ -4,13 +4,18 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 import tomllib
+from itertools import chain
 from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
+from docs import pages
+from docs.installing import install
+from support.environment import ORIGINAL
 from support.external import optional_program
 
 ROOT = Path(__file__).parents[2]
@@ -45,6 +50,33 @@ def test_the_lock_file_pins_every_tool_and_names_no_index(python):
             pinned = versions.get(canonicalize_name(needed.name))
             is_met = pinned and pinned in needed.specifier
             assert is_met, f"{needed} is not pinned; run `make lock`"
+
+
+@pytest.mark.slow
+def test_the_development_groups_hold_back_only_what_the_manual_explains(tmp_path):
+    """Otherwise the tests would pass on versions that no user gets, whatever the lock file says."""
+    uv = Path(install("uv", tmp_path / "env")).with_name("uv")
+
+    def resolve(*options):
+        command = [uv, "pip", "compile", "--quiet", "--no-header", "--no-annotate", "--all-extras"]
+        command += ["--python", sys.executable, *options, "pyproject.toml"]
+        return {*subprocess.check_output(command, cwd=ROOT, env=ORIGINAL, text=True).split()}
+
+    for_users = resolve()
+    assert any(each.startswith("uvicorn==") for each in for_users)
+    for_tests = resolve(*(f"--group={name}" for name in PROJECT["dependency-groups"]))
+    held_back = {each.partition("==")[0] for each in for_users - for_tests}
+    explained = pages.section("docs/dependencies.md", "Versions that the tests hold back")
+    assert held_back <= {*pages.quoted(explained)}
+
+
+def test_no_group_has_a_lower_upper_bound_than_users_have():
+    project = PROJECT["project"]
+    run_time = [*chain(project["dependencies"], *project["optional-dependencies"].values())]
+    for_users = {each.name: {*each.specifier} for each in map(Requirement, run_time)}
+    for each in map(Requirement, chain(*PROJECT["dependency-groups"].values())):
+        upper_bounds = {bound for bound in each.specifier if not bound.operator.startswith(">")}
+        assert upper_bounds <= for_users.get(each.name, upper_bounds), each
 
 
 @pytest.mark.costly
