@@ -7,14 +7,16 @@ import json
 import os
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
+import mqlite
 from support import postgres
-from support.patience import PATIENCE_S
+from support.patience import PATIENCE_S, eventually, lines
 
 SQLITE = {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db"}
 SETTINGS = """
@@ -25,6 +27,16 @@ TASKS = {
         "QUEUES": ["default", "mail"],
     }
 }
+"""
+SAGA = """
+from mqlite.integrations.django import task_options
+from mqlite.integrations.django.compat import base
+from tasks import refunds
+
+@base.task
+@task_options(strict_steps=True, retries=3, backoff="10ms")
+def deliver():
+    return refunds.deliver(["hangs", "raises"])
 """
 REPEATABLE_READ = 3
 APPS = {
@@ -161,6 +173,31 @@ def test_interleavings_next_to_a_busy_worker_give_results_that_are_possible_with
             worker.kill()
     found = json.loads(ran.stdout)
     assert (found["impossible"], found["failed with"]) == ([], 0)
+
+
+def test_a_strict_task_keeps_its_branch_after_a_kill_during_its_fallback(tmp_path: Path) -> None:
+    more = "INSTALLED_APPS += ['shop']\n"
+    more += "TASKS['default']['OPTIONS'] = {'QUEUE': {'lock_duration': '2s'}}\n"
+    write_settings(tmp_path, {"default": SQLITE}, more)
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop/tasks.py").write_text(SAGA)
+    assert manage(tmp_path, "migrate").returncode == 0
+    prelude = "import django; django.setup(); from shop.tasks import deliver"
+    job_id = python(tmp_path, "-c", f"{prelude}; print(deliver.enqueue().id)").stdout.strip()
+    command = [sys.executable, "-m", "django", "mqlite_worker", "--in-process"]
+
+    def kill_a_worker_once(condition: Callable[[], object]) -> None:
+        with subprocess.Popen(command, cwd=tmp_path, env=environment()) as worker:
+            try:
+                eventually(condition)
+            finally:
+                worker.kill()
+
+    kill_a_worker_once(lambda: "refund" in lines(tmp_path / "calls"))
+    with mqlite.open(tmp_path / "site.db") as mq:
+        kill_a_worker_once(lambda: mq.get_job(job_id).finished)
+        assert mq.get_job(job_id).result["return_value"] == "refunded"
+    assert lines(tmp_path / "calls") == ["ship"] + ["refund"] * 3
 
 
 @pytest.mark.parametrize(("database", "place"), [("file", 0), ("postgres", 2)])

@@ -10,6 +10,7 @@ from urllib.parse import parse_qs
 
 import mqlite
 from mqlite import current_task
+from tasks import refunds
 
 
 @contextmanager
@@ -97,6 +98,7 @@ def make_app(location, database="", folder="."):
     def blocks() -> str:
         return label.enqueue(0, 0).result()
 
+    app.task(name="deliver", strict_steps=True)(refunds.deliver)
     return app
 
 

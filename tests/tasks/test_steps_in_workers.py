@@ -105,6 +105,24 @@ def test_the_times_of_steps_reach_the_supervisor_and_survive_a_crash(shop):
         assert unfinished == [("download", False), ("convert", crashes)]
 
 
+@pytest.mark.parametrize("shop", ["file", "postgres", "http"], indirect=True)
+def test_a_strict_job_keeps_its_branch_after_a_kill_during_its_fallback(shop):
+    shop.app.mq.create_queue("default", lock_duration="2s", max_delivery_count=10**6)
+    worker, job = shop.worker(), shop.tasks["deliver"].enqueue(["hangs", "raises"])
+    eventually(lambda: "refund" in lines(shop.folder / "calls"))
+    kill(worker)
+
+    # The next run does not reach the fallback, so only the database knows that it was called.
+    (shop.folder / "broken").touch()
+    shop.worker()
+    with pytest.raises(mqlite.JobFailed, match=r"StepWouldRepeat.*'ship'.*'refund'"):
+        job.result(PATIENCE_S)
+    (shop.folder / "broken").unlink()
+    job.retry()
+    assert job.result(PATIENCE_S) == "refunded"
+    assert lines(shop.folder / "calls") == ["ship"] + ["refund"] * 3
+
+
 @pytest.mark.parametrize("shop", ["file", "postgres"], indirect=True)
 def test_order_flows_end_correctly_while_workers_are_killed(shop):
     dice, mq = random.Random(SEED), shop.app.mq
