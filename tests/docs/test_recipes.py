@@ -4,6 +4,7 @@ import asyncio
 import socket
 from collections import defaultdict
 from contextlib import suppress
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
@@ -84,12 +85,51 @@ def test_a_workflow_passes_on_a_book_of_a_realistic_size(app, tmp_path, monkeypa
     assert last.result() == 60_000
 
 
+@pytest.mark.parametrize(
+    ("function", "refusing", "fallback", "expected"),
+    [
+        ("pay", "charge_card", "send_invoice", ["send_invoice"]),
+        ("checkout", "charge_card", "send_invoice", ["send_invoice", "ship"]),
+        ("deliver", "ship", "refund", ["charge_card", "refund"]),
+    ],
+)
+def test_a_lost_response_changes_no_branch_and_each_call_has_its_own_key(
+    app, function, refusing, fallback, expected
+):
+    refusals, effect_by_key = [LookupError()], {}
+
+    def call(service, order, key):
+        if service == refusing and refusals:
+            raise refusals.pop()
+        if key not in effect_by_key:
+            effect_by_key[key] = service
+            if service == fallback:
+                raise TimeoutError("no response")
+
+    def charge_card(order, key):
+        try:
+            return call("charge_card", order, key) or "payment"
+        except LookupError:
+            raise task.__wrapped__.__globals__["CardDeclined"] from None
+
+    names = {name: partial(call, name) for name in ("send_invoice", "ship", "refund")}
+    names |= {"charge_card": charge_card, "CardDeclined": type("CardDeclined", (Exception,), {})}
+    task = recipe("docs/step-errors.md", function, app=app, **names)
+    job = task.enqueue(7)
+    with suppress(mqlite.JobFailed):
+        job.result()
+    assert [*effect_by_key.values()] == expected
+    assert (job.status().attempts, job.status().error) == (2, "Refunded" * (function == "deliver"))
+
+
 def declare_buy(app, get_quote):
     """Returns the task, and the quotes that each job has reserved and paid."""
-    taken = defaultdict(list)
+    taken, keys = defaultdict(list), set()
 
     async def take(quote, key):
-        taken[key].append(quote)
+        if key not in keys:  # A vendor acts once for each key.
+            keys.add(key)
+            taken[mqlite.current_task().id].append(quote)
 
     names = {"get_quote": get_quote, "reserve_quote": take, "pay_quote": take}
     return recipe("docs/steps.md", "buy", app=app, **names), taken
