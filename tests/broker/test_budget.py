@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+import tracemalloc
 from contextlib import ExitStack
 
 import pytest
@@ -90,6 +91,32 @@ def test_unread_responses_count_against_the_budget_but_block_no_small_ones(
         assert api.send("large", b"a" * 1000)
         unread.close()
         eventually(lambda: api.post("Peek", peek).status == 200)
+
+
+@pytest.mark.costly
+@pytest.mark.parametrize("name", ["all", "events"])
+def test_a_truncated_peek_is_refused_before_it_reads(
+    mq: Embedded, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    monkeypatch.setattr(budgets, "_MAX_WAIT_SECONDS", 0.01)
+    mq.create_topic("events", retain="1h")
+    mq.subscribe("events", "all")
+    mq.send_batch("events", [b"a" * 1_000_000] * 6)
+    limits = Limits(pending_bytes=20_000_000)
+    with serving(mq, tokens=[TOKEN], limits=limits) as url, socket.socket() as unread:
+        api = Api(url)
+        unread.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        unread.connect(address(url))
+        unread.sendall(post_bytes("Peek", json.dumps({"queue": name}).encode()))
+        assert unread.recv(12) == b"HTTP/1.1 200"
+        assert len(api.ok("Peek", queue=name, body_bytes=300)["messages"]) == 6
+        tracemalloc.start()
+        try:
+            reply = api.post("Peek", {"queue": name, "body_bytes": 999_999})
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert (reply.status, peak_bytes < 999_999) == (503, True)
 
 
 def test_a_large_response_waits_until_the_budget_is_free(mq: Embedded, broker: Broker) -> None:

@@ -151,6 +151,7 @@ def browsing(mq, name):
     mq.peek("strict", message_id=name)
     mq.peek("strict", group_id=name)
     mq.do(receiving.Peek(queue="strict", explain=True))
+    mq.peek("strict", body_bytes=1)
     mq.stats("strict")
     mq.failure_groups("strict", fresh=True)
     mq.status()
