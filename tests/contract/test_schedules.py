@@ -477,3 +477,27 @@ def test_the_runs_of_a_schedule_may_be_jobs(world: World, mq: MQ) -> None:
     assert mq.get_job(run.message_id).state == "failed"
     with pytest.raises(mqlite.InvalidArgument, match="is a topic"):
         mq.do(CreateSchedule(queue="events", schedule=config))
+
+
+@pytest.mark.parametrize(
+    ("cron", "is_misleading"),
+    [
+        *((cron, True) for cron in ("*/90 * * * *", "0 */36 * * *", "0 0 1,2/45 * *")),
+        *((cron, False) for cron in ("*/60 * * * *", "0 */24 * * *", "*/7 * * * *", "@every 90m")),
+    ],
+)
+def test_a_step_larger_than_its_field_logs_one_warning_for_each_call(
+    world: World, mq: MQ, caplog: pytest.LogCaptureFixture, cron: str, is_misleading: bool
+) -> None:
+    mq.create_schedule("s", queue="reports", cron=cron)
+    assert caplog.text.count("is larger than") == is_misleading
+    mq.update_schedule("s", cron=cron, overlap_policy="allow")
+    for _ in range(3):
+        world.later(32 * DAY)
+    assert mq.stats("reports").active == 3
+    mq.pause_schedule("s")
+    mq.resume_schedule("s")
+    assert [each.cron for each in mq.list_schedules()] == [cron]
+    with pytest.raises(mqlite.InvalidArgument, match="five fields"):
+        mq.update_schedule("s", cron="*/90 * * *")
+    assert caplog.text.count("is larger than") == 2 * is_misleading
