@@ -158,6 +158,56 @@ def test_a_damaged_page_still_fails(database, cli, kind, name):
     assert_all_report_damage(database, cli)
 
 
+UNCHECKED_TABLES = {
+    "virtual column": "(code UNIQUE, number, short TEXT AS (mine(code)))",
+    "no rowid": "(code UNIQUE, number PRIMARY KEY, short TEXT AS (mine(code))) WITHOUT ROWID",
+    "collated key": "(code UNIQUE, number COLLATE backwards PRIMARY KEY, short) WITHOUT ROWID",
+    "collated column": "(code COLLATE backwards UNIQUE, number, short TEXT AS (mine(code)))",
+}
+"""Tables that cannot pass even a quick check."""
+INDEXES = {
+    "sqlite_autoindex_codes_1": "",
+    "plain": "(number)",
+    "customer's": "(short)",
+    "expression": "(mine(number))",
+    "collated": "(code COLLATE backwards)",
+}
+
+
+def create_with_indexes(database, kind):
+    """Each index gets several pages."""
+    mqlite.open(database).close()
+    with application(database) as connection:
+        connection.execute(f"CREATE TABLE codes {UNCHECKED_TABLES[kind]}")
+        connection.execute("CREATE INDEX partial ON codes (number) WHERE mine(code) > '5'")
+        for name, key in INDEXES.items():
+            if key:
+                connection.execute(f'CREATE INDEX "{name}" ON codes {key}')
+        connection.execute("""WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000)
+            INSERT INTO codes (code, number) SELECT 'c' || i, 'n' || i FROM n""")
+
+
+@pytest.mark.parametrize("kind", UNCHECKED_TABLES)
+@pytest.mark.parametrize("name", INDEXES)
+def test_a_damaged_index_of_an_unchecked_table_fails(database, cli, kind, name):
+    create_with_indexes(database, kind)
+    root = root_page(database, name)
+    size, header = root.stop - root.start, database.read_bytes()[root][:12]
+    assert header[0] == 2  # an interior page, whose header ends with the number of its last child
+    last_leaf = int.from_bytes(header[8:])
+    change_bytes(database, slice((last_leaf - 1) * size, last_leaf * size), lambda _: bytes(size))
+    assert_all_report_damage(database, cli)
+
+
+@pytest.mark.parametrize("kind", UNCHECKED_TABLES)
+def test_healthy_indexes_of_an_unchecked_table_cause_one_warning(database, tmp_path, cli, ok, kind):
+    create_with_indexes(database, kind)
+    ok("backup", str(tmp_path / "snapshot.db"))
+    report = json.loads(ok("doctor", "--output", "json"))
+    assert report["problems"] == []
+    assert ["integrity of the table codes" in each for each in report["warnings"]] == [True]
+
+
 def test_a_damaged_list_of_free_pages_still_fails(database, cli):
     create(database, SCHEMAS["collated key"], "CREATE TABLE t AS SELECT zeroblob(50000)")
     with application(database) as connection:
