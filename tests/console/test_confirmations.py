@@ -52,7 +52,7 @@ def snapshot(mq):
     """Returns everything that an action can touch, by name."""
     found = {}
     for queue in mq.list_queues():
-        found[f"queue {queue.name}"] = "exists"
+        found[f"queue {queue.name}"] = "paused" if queue.paused else "exists"
         found |= {f"{queue.name}.{k}": v for k, v in msgspec.to_builtins(queue.config).items()}
         copies = Counter()
         for message in mq.peek(queue.name, max_messages=100):
@@ -86,13 +86,16 @@ def changes(before, after):
 class Case:
     address: str
     steps: list
-    """How to open the dialog: a button to click, a (label, text) to fill in, or a pattern to wait for."""
+    """How to open the dialog: a button to click, a (label, text) to fill in, a pattern to wait for,
+    or a function of the tab and the site."""
     meanwhile: Callable
     touched: dict
     """What the action changes in the end."""
     asks_again: str = ""
     """The reason that the dialog gives for not acting at the first confirmation."""
     refuses: str = ""
+    says: str = ""
+    """A text that the page shows after the action."""
     before: Callable = field(default=lambda mq: None)
     """Adds to the site. Its result replaces any braces in the address."""
 
@@ -107,6 +110,88 @@ def tick(*names):
 
 def typed(name):
     return (f"Type {name} to confirm", name)
+
+
+def refreshed(change):
+    """A step that changes the site after the ticks, and waits until the page shows that."""
+
+    def step(tab, mq):
+        change(mq)
+        # A row may look the same after its change, so a new row shows that the refresh has arrived.
+        queue = "orders" if "orders" in tab.page.url else "work"
+        mq.enqueue(queue, subject="mark", priority=99)
+        mq.receive(queue)[0].reject("mark")
+        tab.renew()
+        expect(tab.page.locator("tbody")).to_contain_text("mark")
+
+    return step
+
+
+def searched(text, other):
+    def step(tab, mq):
+        tab.page.get_by_role("searchbox").fill(text)
+        hidden(other)(tab, mq)
+
+    return step
+
+
+def hidden(name):
+    return lambda tab, _: expect(tab.page.get_by_label(f"Choose {name}", exact=True)).to_have_count(
+        0
+    )
+
+
+def nothing(mq, _):
+    pass
+
+
+def run_f1(mq):
+    mq.retry_job("f1")
+    mq.update_job("f1", priority=9)
+    return mq.receive("work")[0]
+
+
+def fail_f1_again(mq):
+    run_f1(mq).reject("still broken")
+
+
+def fail_dead1_again(mq):
+    mq.redrive("orders", [2])
+    mq.receive("orders")[0].reject("again")
+
+
+def rerun(mq, *outcomes, id_="f1"):
+    """Reruns a job, then that rerun, and so on. Each outcome is the name of a settlement."""
+    for number, outcome in enumerate(outcomes, 1):
+        id_ = mq.rerun_job(id_, id=f"r{number}").id
+        mq.update_job(id_, priority=9)
+        getattr(mq.receive("work")[0], outcome)()
+
+
+def fail_step_and_its_rerun(mq):
+    mq.enqueue("work", id="step", after=["q1"], priority=9)
+    mq.receive("work")[0].complete()
+    mq.maintain()
+    mq.receive("work")[0].reject()
+    rerun(mq, "reject", id_="step")
+
+
+def pause_two(mq):
+    for name in "orders", "work":
+        mq.pause_queue(name)
+
+
+def create_many_queues(mq):
+    for number in range(100):
+        mq.create_queue(f"a{number}")
+        mq.pause_queue(f"a{number}")
+    pause_two(mq)
+
+
+def add_plain_dead_letter(mq):
+    mq.send("work", "plain", priority=9)
+    mq.receive("work")[0].reject()
+    rerun(mq, "complete")
 
 
 def enqueue(id_, subject="pay", **options):
@@ -177,6 +262,9 @@ def receive_elsewhere(mq, _):
 DEAD = "#/queues/orders?state=dead_lettered"
 QUEUED = "#/jobs?queue=work&state=queued"
 FAILED = "#/jobs?queue=work&state=failed"
+WORK = "#/queues/work"
+CHANGED = "that had changed meanwhile"
+RERUN = "1 job that a rerun has made unnecessary"
 SCHEDULE = "#/schedules/orders/nightly"
 DELETE_QUEUED = ["Delete matching", shows("2 jobs will be deleted"), typed("delete")]
 ARRIVED = "messages have arrived"
@@ -282,6 +370,97 @@ CASES = {
     "update a job": Case(
         "#/jobs/q1", ["Update job", ("Priority", "3")],
         lambda mq, _: mq.update_job("q1", at="1h"), {"priority q1": 3},
+    ),
+    # Ticks that outlast a refresh
+    "delete ticked jobs, one is shown as running": Case(
+        "#/jobs", [*tick("f1", "f2"), refreshed(run_f1), "Delete 2 jobs"], nothing, {"job f2": GONE}, says=CHANGED
+    ),
+    "delete ticked jobs, one is shown with a new failure": Case(
+        FAILED, [*tick("f1"), refreshed(fail_f1_again), *tick("all"), "Delete 3 jobs"],
+        lambda mq, _: mq.delete_matching(task="mark"), {"job f2": GONE}, says=CHANGED,
+    ),
+    "delete a job that was ticked again after it changed": Case(
+        FAILED,
+        [*tick("f1"), refreshed(fail_f1_again), lambda tab, _: tab.page.get_by_label("Choose f1").uncheck(), *tick("f1"), "Delete 1 job"],
+        nothing, {"job f1": GONE, "priority f1": GONE},
+    ),
+    "retry ticked jobs, one is shown with a new failure": Case(
+        FAILED, [*tick("f1", "f2"), refreshed(fail_f1_again), "Retry 2 jobs"], nothing, {"job f2": "queued"}, says=CHANGED
+    ),
+    "retry ticked jobs, one is shown as another job": Case(
+        FAILED, [*tick("f1", "f2"), refreshed(lambda mq: reuse_f1(mq, None)), "Retry 2 jobs"], nothing, {"job f2": "queued"}
+    ),
+    "cancel a ticked job that is shown as running": Case(
+        "#/jobs", [*tick("f1"), refreshed(run_f1), "Cancel 1 job"], nothing, {"job f1": "canceled", "priority f1": GONE}
+    ),
+    "retry ticked dead letters, one is shown as running": Case(
+        WORK, [*tick(5, 6), refreshed(run_f1), "Retry 2"], nothing, {"job f2": "queued"}, says=CHANGED
+    ),
+    "retry ticked dead letters, one has failed again": Case(
+        WORK, [*tick(5, 6), "Retry 2"], lambda mq, _: fail_f1_again(mq), {"job f2": "queued"}, says=CHANGED
+    ),
+    "retry a ticked dead letter whose id is another job's": Case(WORK, [*tick(5), "Retry"], reuse_f1, {}, says=CHANGED),
+    "purge ticked, a job is shown with a new failure": Case(
+        WORK, [*tick(5), refreshed(fail_f1_again), "Purge"], nothing, {}, says=CHANGED
+    ),
+    "purge ticked, one is shown with a new failure": Case(
+        DEAD, [*tick(2, 3), refreshed(fail_dead1_again), "Purge 2"], nothing, {"orders/dead2": GONE}, says=CHANGED
+    ),
+    "redrive ticked, one has failed again": Case(
+        DEAD, [*tick(2, 3), "Redrive 2"], lambda mq, _: fail_dead1_again(mq), {"orders/dead2": "active"}, says=CHANGED
+    ),
+    # Ticked rows that the page hides
+    "resume ticked queues, the search hides one": Case(
+        "#/queues", [*tick("orders", "work"), searched("work", "orders"), "Resume 1"], nothing,
+        {"queue work": "exists"}, before=pause_two,
+    ),
+    "resume all queues, some are not shown yet": Case(
+        "#/queues", [*tick("all"), "Resume 100"], nothing,
+        {f"queue a{number}": "exists" for number in range(100)}, before=create_many_queues,
+    ),
+    "resume ticked queues, the order hides one": Case(
+        "#/queues", [*tick("a0"), lambda tab, _: tab.go("#/queues?sort=-queue"), hidden("a0"), *tick("work"), "Resume 1"], nothing,
+        {"queue work": "exists"}, before=create_many_queues,
+    ),
+    "pause a ticked queue that was resumed": Case(
+        "#/queues", [*tick("work"), "Pause 1"], lambda mq, _: mq.resume_queue("work"), {"queue work": "paused"}, before=pause_two
+    ),
+    "delete ticked jobs, a filter hides one": Case(
+        "#/jobs", [*tick("f1", "q1"), lambda tab, _: tab.go(FAILED), hidden("q1"), "Delete 1 job"], nothing, {"job f1": GONE}
+    ),
+    "cancel ticked messages, paging hides one": Case(
+        WORK, [*tick(7, 8), lambda tab, _: tab.go(f"{WORK}?from=7"), hidden(8), "Cancel"], nothing, {"job q1": "canceled"}
+    ),
+    # Ticked jobs with reruns
+    "retry ticked jobs, a rerun has completed": Case(
+        FAILED, [*tick("all"), "Retry 2 jobs"], nothing, {"job f2": "queued"}, says=RERUN,
+        before=lambda mq: rerun(mq, "complete"),
+    ),
+    "retry ticked jobs, a rerun is queued by now": Case(
+        FAILED, [*tick("all"), "Retry 2 jobs"], lambda mq, _: mq.rerun_job("f1"), {"job f2": "queued"}, says=RERUN
+    ),
+    "retry a ticked job whose rerun has failed": Case(
+        FAILED, [*tick("f1"), "Retry 1 job"], lambda mq, _: rerun(mq, "reject"), {"job f1": "queued"}
+    ),
+    "retry a ticked job whose rerun was canceled": Case(
+        FAILED, [*tick("f1"), "Retry 1 job"], lambda mq, _: mq.cancel_job(mq.rerun_job("f1").id), {"job f1": "queued"}
+    ),
+    "retry a ticked job whose rerun's rerun has completed": Case(
+        FAILED, [*tick("f1"), "Retry 1 job"], lambda mq, _: rerun(mq, "reject", "complete"), {}, says=RERUN
+    ),
+    "retry a ticked job and its failed rerun": Case(
+        FAILED, [*tick("f1", "r1"), "Retry 2 jobs"], nothing, {"job f1": "queued"}, says=RERUN,
+        before=lambda mq: rerun(mq, "reject"),
+    ),
+    "retry a ticked step whose rerun has failed": Case(
+        FAILED, [*tick("step"), "Retry 1 job"], nothing, {"job step": "queued"}, before=fail_step_and_its_rerun
+    ),
+    "retry ticked dead letters, one was rerun": Case(
+        WORK, [*tick(5, 6), "Retry 2"], lambda mq, _: rerun(mq, "complete"), {"job f2": "queued"}, says=RERUN
+    ),
+    "redrive ticked, one is a job that was rerun": Case(
+        f"{WORK}?state=dead_lettered", [*tick("all"), "Redrive 3"], nothing,
+        {"job f2": "queued", "work/plain": "active"}, says=RERUN, before=add_plain_dead_letter,
     ),
     # Queues
     "delete an empty queue": Case(
@@ -407,12 +586,14 @@ CASES = {
 }  # fmt: skip
 
 
-def open_dialog(tab, steps):
+def open_dialog(tab, mq, steps):
     for step in steps:
         if isinstance(step, re.Pattern):
             expect(tab.page.get_by_role("dialog")).to_contain_text(step)
         elif isinstance(step, str):
             tab.click(step)
+        elif callable(step):
+            step(tab, mq)
         elif step[1] is True:
             tab.page.get_by_label(step[0], exact=True).check()
         else:
@@ -428,7 +609,7 @@ def test_an_action_touches_only_what_its_dialog_showed(guarded, mq, case):
     guarded.click("Sign in")
     guarded.see("Administrator")
     guarded.go(address)
-    open_dialog(guarded, case.steps)
+    open_dialog(guarded, mq, case.steps)
     dialog = guarded.page.get_by_role("dialog")
     confirm = dialog.locator("footer button").last
 
@@ -445,16 +626,41 @@ def test_an_action_touches_only_what_its_dialog_showed(guarded, mq, case):
         confirm.click()
     if not case.refuses:
         expect(dialog).to_have_count(0)
+    if case.says:
+        guarded.see(case.says)
     assert changes(before, snapshot(mq)) == case.touched
 
 
-def test_a_child_that_is_ticked_with_its_parent_is_retried_once(chromium):
+def test_a_page_of_ticked_jobs_that_have_not_changed_is_retried_after_refreshes(tab, mq):
+    mq.create_queue("work")
+    for number in range(50):
+        mq.enqueue("work", id=f"job{number}")
+    for address, button in (FAILED, "Retry 50 jobs"), (WORK, "Retry 50"):
+        fail_all(mq, "work")
+        tab.go(address)
+        tab.page.reload()
+        tab.page.get_by_label("Choose all").check()
+        with tab.page.expect_response(re.compile("FindJobs|Peek")):
+            tab.renew()
+        tab.click(button)
+        tab.answer(button)
+        tab.see("50 retried")
+        assert [job.state for job in mq.list_jobs()] == ["queued"] * 50
+        expect(tab.page.locator("#toasts .warn")).to_have_count(0)
+
+
+@pytest.mark.parametrize(
+    ("address", "button"), [("#/jobs", "Retry 3 jobs"), ("#/queues/default", "Retry 3")]
+)
+@pytest.mark.parametrize("is_rerun", [False, True])
+def test_a_child_that_is_ticked_with_its_parent_runs_once_more(chromium, address, button, is_rerun):
     app, runs = mqlite.App(retries=0), Counter()
 
     @app.task
     def child(number: int) -> None:
         runs[number] += 1
-        raise OSError
+        if not is_rerun or runs[number] == 1:
+            raise OSError
 
     @app.task
     def parent() -> None:
@@ -475,12 +681,16 @@ def test_a_child_that_is_ticked_with_its_parent_is_retried_once(chromium):
         app.mq.serving(tokens="off") as url,
         Tab.opened(chromium, url) as tab,
     ):
-        parent.enqueue()
+        job = parent.enqueue()
         run_all()
+        if is_rerun:
+            app.mq.rerun_job(job.id)
+            run_all()
         tab.page.route("**/*AdminService/BulkStep", respond_after_work)
-        tab.go("#/jobs?state=failed")
+        tab.go(address)
         tab.page.get_by_label("Choose all").check()
-        tab.click("Retry 3 jobs")
-        tab.answer("Retry 3 jobs")
-        tab.see("3 retried")
+        tab.click(button)
+        tab.answer(button)
+        tab.see("0 of 3 retried" if is_rerun else "3 retried")
+        expect(tab.page.locator("#toasts .warn")).to_have_count(int(is_rerun))
     assert runs == {1: 2, 2: 2}

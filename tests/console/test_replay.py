@@ -1,5 +1,7 @@
 """The console sets a topic's `retain`, shows its history, and replays it after a preview."""
 
+from playwright.sync_api import expect
+
 from console.test_queue import HOSTILE
 from mqlite.requests.topics import DeclareSubscription
 
@@ -27,7 +29,7 @@ def test_a_history_is_kept_searched_and_replayed(tab, mq):
     tab.check_looks()
     assert mq.stats("billing").total == 0
     tab.page.get_by_role("dialog").get_by_role("button", name="Replay").click()
-    tab.see("2 messages replayed")
+    expect(tab.see("2 messages replayed")).to_contain_text("reaches back only to")
     assert [each.replayed for each in mq.peek("billing")] == [True, True]
 
 

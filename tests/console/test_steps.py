@@ -93,3 +93,28 @@ def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded
         tab.answer(confirm)
         tab.see("Retried" if button == "Retry" else "1 retried")
         assert [job.state for job in mq.list_jobs()] == ["queued", "queued"]
+
+
+def test_a_job_that_sleeps_after_a_failed_attempt_awaits_no_retry(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders", lock_duration="1h")
+    mq.enqueue("orders", id="sleeper", subject="sleeper")
+    mq.receive("orders")[0].abandon(error="no answer")
+    mq.do(Park(**held(mq), kind="sleep", name="cool off", after_ms=3_600_000))
+    mq.enqueue("orders", id="failing", subject="failing")
+    mq.receive("orders")[0].abandon(error="no answer", delay="1h")
+    tab.go("#/queues/orders/1")
+    expect(tab.page.locator("main p", has_text="scheduled")).to_contain_text("due in")
+    for address in "#/queues/orders", "#/jobs":
+        tab.go(address)
+        rows = tab.page.get_by_role("row")
+        expect(rows.filter(has_text="failing")).to_contain_text("will be retried")
+        expect(rows.filter(has_text="sleeper")).to_contain_text("due in")
+
+    checks = []
+    tab.page.on("request", lambda each: "ListSteps" in each.url and checks.append(each))
+    mq.enqueue("orders", id="newest")
+    tab.renew()
+    tab.see("newest")
+    assert checks == []
+    tab.page.get_by_label("Choose all").check()
+    expect(tab.page.get_by_role("button", name="Retry 1 job")).to_be_visible()

@@ -142,3 +142,13 @@ def test_a_new_subscription_does_not_replace_the_one_of_its_name(tab: Tab, mq: E
     tab.answer("Subscribe")
     tab.see("billing exists already")
     assert mq.list_subscriptions()[0].expr == "subject == 'order'"
+
+
+def test_a_new_topic_is_refused_if_its_name_exists(tab: Tab, mq: Embedded) -> None:
+    mq.subscribe("events", "billing")
+    tab.go("#/topics")
+    tab.see("billing")
+    tab.click("New topic")
+    tab.fill("Name", "events")
+    tab.click("Create topic")
+    tab.see("events exists already")

@@ -63,7 +63,7 @@ export function statusText(job, known) {
   if (job.awaited_signal) return ["waits for ", h("b", job.awaited_signal)];
   switch (job.state) {
     case "scheduled":
-      return [job.attempts && job.error ? "will be retried " : "due ", time(job.due_at_ms)];
+      return [job.awaits_retry ? "will be retried " : "due ", time(job.due_at_ms)];
     case "blocked":
       if (job.waiting_for) return `waits for ${counted(job.waiting_for, "job")}`;
       // Another broker may be too old to name a signal.

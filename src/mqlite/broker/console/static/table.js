@@ -15,18 +15,31 @@ const STEP = 100;
  * - key(row): identifies a row.
  * - sort: the initial order, such as "name", or "-name" for descending.
  * - filter: the placeholder of the search field; without it there is no field.
- * - chosen: a Set of selected keys; if given, rows get checkboxes.
  * - tools: further elements above the table.
+ * - ticked(ticks, clear): gives the rows checkboxes, and renders the actions that replace `tools` while a displayed
+ *   row is ticked. `ticks` has a {was, now} for each such row: the row when it was ticked, and as it is displayed.
+ *   A hidden row keeps its tick, but no action gets it. `clear` removes all ticks.
  * - id: distinguishes several tables on one page.
  * - empty: shown if there are no rows.
  */
-export function table(page, { rows, columns, key, sort = "", filter, chosen, tools, id = "", empty, label }) {
+export function table(page, { rows, columns, key, sort = "", filter, ticked, tools, id = "", empty, label }) {
   const part = page.part(`table${id}`);
   const order = page.query[`sort${id}`] ?? sort;
   const sought = page.query[`find${id}`] ?? "";
   const found = arrange(part, { rows, columns, order, sought });
   const shown = found.slice(0, (part.limit ??= STEP));
-  const keys = chosen && found.map(key);
+  const remembered = (part.ticks ??= new Map());
+  const ticks = ticked ? shown.map((now) => ({ was: remembered.get(key(now)), now })).filter(({ was }) => was) : [];
+  const actions = ticks.length ? ticked(ticks, () => (remembered.clear(), redraw())) : tools;
+
+  const tick = (some, label) => {
+    const all = some.length > 0 && some.every((row) => remembered.has(key(row)));
+    const change = () => {
+      for (const row of some) all ? remembered.delete(key(row)) : remembered.set(key(row), remembered.get(key(row)) ?? row);
+      redraw();
+    };
+    return h("input", { type: "checkbox", "aria-label": label, checked: all, onchange: change });
+  };
 
   const head = (column) => {
     const by = order.replace("-", "") === column.name;
@@ -43,11 +56,11 @@ export function table(page, { rows, columns, key, sort = "", filter, chosen, too
     h(
       "tr",
       { key: key(row) },
-      chosen && h("td.choose", tick(chosen, [key(row)], `Choose ${key(row)}`)),
+      ticked && h("td.choose", tick([row], `Choose ${key(row)}`)),
       columns.map((column) => h("td", { class: classes(column) }, (column.cell ?? column.value)(row))),
     );
 
-  const bar = (filter || tools) &&
+  const bar = (filter || actions) &&
     h(
       "div.tools",
       filter &&
@@ -58,7 +71,7 @@ export function table(page, { rows, columns, key, sort = "", filter, chosen, too
           value: sought,
           oninput: ({ target }) => page.show({ [`find${id}`]: target.value }),
         }),
-      tools,
+      actions,
     );
   if (!rows.length && empty) return h("div.table", bar, empty);
   return h(
@@ -69,7 +82,7 @@ export function table(page, { rows, columns, key, sort = "", filter, chosen, too
       { tabindex: 0, role: "region", "aria-label": label ?? "Table" },
       h(
         "table",
-        h("thead", h("tr", chosen && h("th.choose", tick(chosen, keys, "Choose all")), columns.map(head))),
+        h("thead", h("tr", ticked && h("th.choose", tick(shown, "Choose all")), columns.map(head))),
         h("tbody", shown.map(line)),
       ),
     ),
@@ -84,15 +97,6 @@ export function table(page, { rows, columns, key, sort = "", filter, chosen, too
 }
 
 const classes = ({ number, wide }) => [number && "number", wide && "wide"].filter(Boolean).join(" ");
-
-function tick(chosen, keys, label) {
-  const all = keys.length > 0 && keys.every((key) => chosen.has(key));
-  const change = () => {
-    for (const key of keys) all ? chosen.delete(key) : chosen.add(key);
-    redraw();
-  };
-  return h("input", { type: "checkbox", "aria-label": label, checked: all, onchange: change });
-}
 
 const text = new Intl.Collator("en", { numeric: true, sensitivity: "base" });
 

@@ -10,13 +10,18 @@ import { lookUp, messageActions, messageBadge, why } from "../messages.js";
 import { href } from "../page.js";
 import { card, empty, facts, heading } from "../parts.js";
 import { receive, settling } from "../receive.js";
+import { markRetries } from "../retries.js";
 import { sendTo } from "../send.js";
 
 export const message = {
   path: "queues/:queue/:number",
   title: ({ params }) => `Message ${params.number}`,
   needs: "manage",
-  load: (page) => lookUp(page, page.params.queue, Number(page.params.number)),
+  async load(page) {
+    const found = await lookUp(page, page.params.queue, Number(page.params.number));
+    if (found.message) await markRetries(page, [found.message]);
+    return found;
+  },
   view(page) {
     const { queue, number } = page.params;
     const { message, attempts } = page.data;

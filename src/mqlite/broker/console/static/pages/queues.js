@@ -13,8 +13,6 @@ export const queues = {
   path: "queues",
   name: "Queues",
   view(page) {
-    const chosen = can("manage") ? (page.part("chosen").queues ??= new Set()) : undefined;
-    const change = async (resume) => (await pause([...chosen], resume)) && chosen.clear();
     const create = can("manage") && h("button.changes.primary", { type: "button", onclick: createQueue }, "New queue");
     return [
       heading("Queues", create),
@@ -25,11 +23,7 @@ export const queues = {
           key: ({ queue }) => queue,
           sort: "queue",
           filter: "Find by name, topic, or paused",
-          chosen,
-          tools: chosen?.size > 0 && [
-            h("button.changes", { type: "button", onclick: () => change(false) }, `Pause ${count(chosen.size)}`),
-            h("button.changes", { type: "button", onclick: () => change(true) }, `Resume ${count(chosen.size)}`),
-          ],
+          ticked: can("manage") && pauseButtons,
           label: "Queues",
           columns: COLUMNS,
           empty: empty("No queues yet", "A queue must exist before a program can send to it."),
@@ -38,6 +32,14 @@ export const queues = {
     ];
   },
 };
+
+function pauseButtons(ticks, clear) {
+  const change = async (resume) => (await pause(ticks.map(({ now }) => now.queue), resume)) && clear();
+  return [
+    h("button.changes", { type: "button", onclick: () => change(false) }, `Pause ${count(ticks.length)}`),
+    h("button.changes", { type: "button", onclick: () => change(true) }, `Resume ${count(ticks.length)}`),
+  ];
+}
 
 const NONE = "–";
 
