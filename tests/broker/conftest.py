@@ -31,19 +31,11 @@ def either_loop(request, monkeypatch):
 
 
 @pytest.fixture(scope="package")
-def package_url() -> Iterator[str]:
+def shared_url() -> Iterator[str]:
+    """A broker for tests that leave nothing behind which another could trip over."""
     clock = ManualClock()
     with mqlite.open(":memory:", clock=clock) as mq, serving(mq, tokens=TOKENS) as where:
         yield where
-
-
-@pytest.fixture
-def shared_url(request) -> str:
-    """A broker for tests that leave nothing behind which another could trip over. A test that
-    chooses its event loop gets a broker of its own."""
-    return request.getfixturevalue(
-        "url" if "either_loop" in request.fixturenames else "package_url"
-    )
 
 
 @pytest.fixture

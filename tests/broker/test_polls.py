@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import socket
+import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
 import pytest
@@ -201,6 +202,25 @@ def test_messages_return_to_the_queue_when_a_shutdown_cuts_off_the_response(
         with suppress(ConnectionError):
             assert len(read_all(connection)) < 12_000_000
     are_there_again(mq, sent)
+
+
+@BOTH_MODES
+@pytest.mark.parametrize("wait", [0, 20_000])
+@pytest.mark.costly
+def test_a_claim_that_commits_after_the_broker_has_stopped_is_undone(tmp_path, mode, wait):
+    body = b'{"queue":"q","wait_time_ms":%d,"receive_mode":%d}' % (wait, mode)
+    path = tmp_path / "mq.db"
+    with mqlite.open(path) as mq, closing(sqlite3.connect(path)) as other, ExitStack() as clients:
+        mq.create_queue("q", lock_duration="1h")
+        sent = mq.send_batch("q", [b"a"] * 3)
+        with serving(mq, tokens=[TOKEN], timeouts=Timeouts(grace=0)) as url:
+            other.execute("BEGIN IMMEDIATE")
+            for _ in sent:
+                clients.enter_context(connect(url)).sendall(post_bytes("Receive", body))
+            assert Api(url).request("GET", "/healthz").status == 200  # It has read the receives.
+        other.rollback()
+        mq.create_queue("later")  # This write follows the claims.
+        are_there_again(mq, sent)
 
 
 def test_too_many_polls_are_refused(mq: Embedded, clock: ManualClock) -> None:

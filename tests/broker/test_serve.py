@@ -145,6 +145,25 @@ def test_a_signal_ends_polls_and_the_process_with_success(
         assert process.wait(60) == 0
 
 
+@pytest.mark.costly
+@pytest.mark.skipif(sys.platform == "win32", reason="needs signals")
+def test_polls_get_their_response_after_two_signals_in_a_row(tmp_path, either_loop):
+    command = [sys.executable, "-c", either_loop + SERVE, f"{tmp_path}/mq.db"]
+    with ExitStack() as stack:
+        process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        stack.callback(process.kill)
+        api = Api(process.stdout.readline().strip(), None)
+        api.ok("CreateQueue", name="q")
+        polls = [stack.enter_context(connect(api.url)) for _ in range(5)]
+        for poll in polls:
+            poll.sendall(post_bytes("Receive", b'{"queue":"q","wait_time_ms":20000}'))
+        assert api.receive("q", wait_time_ms=50) == []  # By now the others are waiting.
+        process.terminate()
+        process.send_signal(signal.SIGINT)
+        assert all(read_all(poll).endswith(b'{"messages":[]}\n') for poll in polls)
+        assert process.wait(60) == 0
+
+
 @pytest.mark.usefixtures("either_loop")
 def test_serve_returns_when_the_queue_is_closed(
     mq: Embedded, caplog: pytest.LogCaptureFixture
