@@ -95,6 +95,6 @@ def test_until_it_is_installed_only_the_subscription_with_matches_misses_message
     with failing_import(NOT_INSTALLED):
         for _ in range(100):
             mq.publish("orders", "before", **MESSAGE)
-    assert "'new'" in caplog.text
+    assert "pip install google-re2" in caplog.text
     mq.publish("orders", "after", **MESSAGE)
     assert (mq.stats("all").total, [each.text for each in mq.peek("new")]) == (101, ["after"])
