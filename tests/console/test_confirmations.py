@@ -141,6 +141,10 @@ def hidden(name):
     )
 
 
+def hints_at_one_change(tab, _):
+    tab.see("1 row ticked in an earlier state")
+
+
 def nothing(mq, _):
     pass
 
@@ -176,6 +180,12 @@ def fail_step_and_its_rerun(mq):
     rerun(mq, "reject", id_="step")
 
 
+def fail_sibling_reruns(mq):
+    for id_ in "r1", "r2":
+        mq.update_job(mq.rerun_job("f1", id=id_).id, priority=9)
+        mq.receive("work")[0].reject()
+
+
 def pause_two(mq):
     for name in "orders", "work":
         mq.pause_queue(name)
@@ -188,10 +198,10 @@ def create_many_queues(mq):
     pause_two(mq)
 
 
-def add_plain_dead_letter(mq):
+def add_plain_dead_letter(mq, outcome="complete"):
     mq.send("work", "plain", priority=9)
     mq.receive("work")[0].reject()
-    rerun(mq, "complete")
+    rerun(mq, outcome)
 
 
 def enqueue(id_, subject="pay", **options):
@@ -322,6 +332,18 @@ CASES = {
         DEAD, ["Redrive all", "Continue", shows("2 dead letters")], fail_slow,
         {"orders/dead1": "active", "orders/dead2": "active"},
     ),
+    "purge all, one has failed again": Case(
+        DEAD, ["Purge all", "Continue", shows("2 dead letters"), typed("orders")],
+        lambda mq, _: fail_dead1_again(mq), {"orders/dead2": GONE}, says=f"1 message {CHANGED}",
+    ),
+    "redrive all, one has failed again": Case(
+        DEAD, ["Redrive all", "Continue", shows("2 dead letters")],
+        lambda mq, _: fail_dead1_again(mq), {"orders/dead2": "active"}, says=f"1 message {CHANGED}",
+    ),
+    "redrive all, one is a job that was rerun": Case(
+        f"{WORK}?state=dead_lettered", ["Redrive all", "Continue", shows("2 dead letters")],
+        lambda mq, _: rerun(mq, "complete"), {"job f1": "queued", "job f2": "queued"},
+    ),
     "redrive ticked": Case(DEAD, [*tick(3), "Redrive"], fail_slow, {"orders/dead2": "active"}),
     "purge ticked, one was redriven": Case(
         DEAD, [*tick(2, 3), "Purge 2"], lambda mq, _: mq.redrive("orders", [2]), {"orders/dead2": GONE}
@@ -346,6 +368,10 @@ CASES = {
     ),
     "cancel ticked jobs, one has completed": Case(
         "#/jobs", [*tick("q1", "q2"), "Cancel 2 jobs"], replace_q1, {"job q2": "canceled"}
+    ),
+    "cancel a ticked job whose id is another job's": Case(
+        "#/jobs", [*tick("q1"), "Cancel 1 job"],
+        lambda mq, _: (mq.delete_matching(job="q1"), enqueue("q1")(mq, _)), {}, says="deleted or replaced",
     ),
     "delete ticked jobs, one was retried": Case(
         "#/jobs", [*tick("f1", "f2", "q2"), "Delete 3 jobs"], lambda mq, _: mq.retry_job("f1"),
@@ -376,7 +402,7 @@ CASES = {
         "#/jobs", [*tick("f1", "f2"), refreshed(run_f1), "Delete 2 jobs"], nothing, {"job f2": GONE}, says=CHANGED
     ),
     "delete ticked jobs, one is shown with a new failure": Case(
-        FAILED, [*tick("f1"), refreshed(fail_f1_again), *tick("all"), "Delete 3 jobs"],
+        FAILED, [*tick("f1"), refreshed(fail_f1_again), hints_at_one_change, *tick("all"), "Delete 3 jobs"],
         lambda mq, _: mq.delete_matching(task="mark"), {"job f2": GONE}, says=CHANGED,
     ),
     "delete a job that was ticked again after it changed": Case(
@@ -404,7 +430,7 @@ CASES = {
         WORK, [*tick(5), refreshed(fail_f1_again), "Purge"], nothing, {}, says=CHANGED
     ),
     "purge ticked, one is shown with a new failure": Case(
-        DEAD, [*tick(2, 3), refreshed(fail_dead1_again), "Purge 2"], nothing, {"orders/dead2": GONE}, says=CHANGED
+        DEAD, [*tick(2, 3), refreshed(fail_dead1_again), hints_at_one_change, "Purge 2"], nothing, {"orders/dead2": GONE}, says=CHANGED
     ),
     "redrive ticked, one has failed again": Case(
         DEAD, [*tick(2, 3), "Redrive 2"], lambda mq, _: fail_dead1_again(mq), {"orders/dead2": "active"}, says=CHANGED
@@ -449,8 +475,39 @@ CASES = {
         FAILED, [*tick("f1"), "Retry 1 job"], lambda mq, _: rerun(mq, "reject", "complete"), {}, says=RERUN
     ),
     "retry a ticked job and its failed rerun": Case(
-        FAILED, [*tick("f1", "r1"), "Retry 2 jobs"], nothing, {"job f1": "queued"}, says=RERUN,
+        FAILED, [*tick("f1", "r1"), "Retry 2 jobs"], nothing, {"job r1": "queued"}, says=RERUN,
         before=lambda mq: rerun(mq, "reject"),
+    ),
+    "retry a ticked job and its rerun, which has failed again": Case(
+        FAILED, [*tick("f1", "r1"), "Retry 2 jobs"],
+        lambda mq, _: (mq.retry_job("r1"), mq.receive("work")[0].reject()), {}, says=RERUN,
+        before=lambda mq: rerun(mq, "reject"),
+    ),
+    "retry both ends of a chain of failed reruns": Case(
+        FAILED, [*tick("f1", "r2"), "Retry 2 jobs"], nothing, {"job r2": "queued"}, says=RERUN,
+        before=lambda mq: rerun(mq, "reject", "reject"),
+    ),
+    "retry two ticked reruns of one job": Case(
+        FAILED, [*tick("r1", "r2"), "Retry 2 jobs"], nothing, {"job r2": "queued"}, says=RERUN, before=fail_sibling_reruns
+    ),
+    "retry a ticked job and the earlier of its reruns": Case(
+        FAILED, [*tick("f1", "r1"), "Retry 2 jobs"], nothing, {"job r1": "queued"}, says=RERUN, before=fail_sibling_reruns
+    ),
+    "retry a ticked rerun whose original was retried": Case(
+        FAILED, [*tick("r1"), "Retry 1 job"], lambda mq, _: mq.retry_job("f1"), {}, says=RERUN,
+        before=lambda mq: rerun(mq, "reject"),
+    ),
+    "retry a ticked step and its failed rerun": Case(
+        FAILED, [*tick("step", "r1"), "Retry 2 jobs"], nothing, {"job r1": "queued"}, says=RERUN, before=fail_step_and_its_rerun
+    ),
+    "retry ticked dead letters, one is a failed rerun": Case(
+        f"{WORK}?state=dead_lettered", [*tick("all"), "Retry 3"], nothing, {"job f2": "queued", "job r1": "queued"}, says=RERUN,
+        before=lambda mq: rerun(mq, "reject"),
+    ),
+    "redrive ticked, one is a failed rerun": Case(
+        f"{WORK}?state=dead_lettered", [*tick("all"), "Redrive 4"], nothing,
+        {"job f2": "queued", "job r1": "queued", "work/plain": "active"}, says=RERUN,
+        before=lambda mq: add_plain_dead_letter(mq, "reject"),
     ),
     "retry a ticked step whose rerun has failed": Case(
         FAILED, [*tick("step"), "Retry 1 job"], nothing, {"job step": "queued"}, before=fail_step_and_its_rerun
@@ -694,3 +751,96 @@ def test_a_child_that_is_ticked_with_its_parent_runs_once_more(chromium, address
         tab.see("0 of 3 retried" if is_rerun else "3 retried")
         expect(tab.page.locator("#toasts .warn")).to_have_count(int(is_rerun))
     assert runs == {1: 2, 2: 2}
+
+
+@pytest.mark.filterwarnings("ignore:.*(an id of its own|a rerun has taken over)")
+@pytest.mark.parametrize("rerun_id", ["parent", "parent-1"])
+def test_ticking_a_family_and_a_failed_rerun_retries_what_retry_matching_does(chromium, rerun_id):
+    def retried_by(act):
+        app = mqlite.App(retries=0)
+
+        @app.task
+        def child() -> None:
+            raise OSError
+
+        @app.task
+        def parent() -> None:
+            prefix = mqlite.current_task().id
+            jobs = [child.using(id=f"{prefix}-{number}").job() for number in (1, 2)]
+            mqlite.current_task().gather("children", jobs)
+
+        with testing.open_app(app):
+            parent.using(id="parent").enqueue()
+            patience.start(lambda: testing.work(app)).result(patience.PATIENCE_S)
+            app.mq.rerun_job(rerun_id, id="rerun")
+            patience.start(lambda: testing.work(app)).result(patience.PATIENCE_S)
+            assert {job.state for job in app.mq.list_jobs()} == {"failed"}
+            act(app.mq)
+            return {job.id for job in app.mq.list_jobs() if job.state != "failed"}
+
+    def retry_ticked(mq):
+        with mq.serving(tokens="off") as url, Tab.opened(chromium, url) as tab:
+            button = f"Retry {len(mq.list_jobs())} jobs"
+            tab.go("#/jobs")
+            tab.page.get_by_label("Choose all").check()
+            tab.click(button)
+            tab.answer(button)
+            tab.see("a rerun has made unnecessary")
+
+    expected = retried_by(lambda mq: mq.retry_matching(queue="default", restore=True))
+    assert "rerun" in expected
+    assert retried_by(retry_ticked) == expected
+
+
+@pytest.mark.parametrize(
+    ("verb", "method"), [("Retry", "BulkStep"), ("Delete", "BulkStep"), ("Cancel", "CancelJob")]
+)
+def test_a_stopped_action_does_not_report_the_rest_as_changed(tab, mq, verb, method):
+    mq.create_queue("work")
+    for _ in range(3):
+        mq.enqueue("work")
+    if verb != "Cancel":
+        fail_all(mq, "work")
+
+    def stop(route):
+        tab.answer("Stop")
+        expect(tab.page.locator("dialog")).to_have_count(0)
+        route.continue_()
+
+    tab.go("#/jobs")
+    tab.page.get_by_label("Choose all").check()
+    tab.click(f"{verb} 3 jobs")
+    tab.page.route(f"**/*Service/{method}", stop, times=1)
+    tab.answer(f"{verb} 3 jobs")
+    tab.see("Stopped after 1 of 3")
+    assert tab.page.locator("#toasts .warn").count() == 0
+
+
+@pytest.mark.parametrize(
+    ("verb", "done", "expected"),
+    [
+        ("Purge", "purged", {"Peek": 1, "Purge": 1}),
+        ("Retry", "retried", {"GetJob": 50, "BulkStep": 100}),
+    ],
+)
+def test_the_requests_for_a_page_of_ticked_dead_letters(tab, mq, verb, done, expected):
+    mq.create_queue("work")
+    for _ in range(50):
+        mq.enqueue("work")
+    fail_all(mq, "work")
+    sent = Counter()
+
+    def note(request):
+        method = request.url.rpartition("/")[2]
+        # The page's own refreshes also peek, but they read the bodies.
+        is_check = method == "Peek" and request.post_data_json.get("body_bytes") == 1
+        if is_check or method in ("GetJob", "BulkStep", "Purge"):
+            sent[method] += 1
+
+    tab.go(WORK)
+    tab.page.get_by_label("Choose all").check()
+    tab.click(f"{verb} 50")
+    tab.page.on("request", note)
+    tab.answer(f"{verb} 50")
+    tab.see(f"50 {done}")
+    assert sent == expected
