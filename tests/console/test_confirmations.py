@@ -828,7 +828,14 @@ def test_the_requests_for_a_page_of_ticked_dead_letters(tab, mq, verb, done, exp
     for _ in range(50):
         mq.enqueue("work")
     fail_all(mq, "work")
-    sent = Counter()
+    sent, expected = Counter(), Counter(expected)
+    if verb == "Retry":
+        # The clock can tick between a job's end and its dead letter, which must then be read.
+        letters = mq.peek("work", state="dead_lettered", max_messages=50)
+        assert len(letters) == 50
+        expected["Peek"] = sum(
+            each.dead_lettered_at_ms != mq.get_job(each.job_id).finished_at_ms for each in letters
+        )
 
     def note(request):
         method = request.url.rpartition("/")[2]
