@@ -5,12 +5,11 @@ import { timeline } from "../attempts.js";
 import { body, labels } from "../content.js";
 import { h } from "../dom.js";
 import { count, time } from "../format.js";
-import { jobLink } from "../jobs.js";
+import { jobLink, markRetries } from "../jobs.js";
 import { lookUp, messageActions, messageBadge, why } from "../messages.js";
 import { href } from "../page.js";
 import { card, empty, facts, heading } from "../parts.js";
 import { receive, settling } from "../receive.js";
-import { markRetries } from "../retries.js";
 import { sendTo } from "../send.js";
 
 export const message = {
