@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from mqlite.embedded import activity_plans, plans, settlements
 from mqlite.embedded.core import OpenDatabase
@@ -85,8 +85,25 @@ from mqlite.types.limits import ReserveMemory
 from mqlite.types.messages import is_follower_token
 from mqlite.types.schedules import DEFAULT_LISTED_RUNS, MAX_LISTED_RUNS
 
+R = TypeVar("R", bound=Request[Any])
+
 _OperationBuilders = dict[type[Request[Any]], Callable[[Any], Operation[Any]]]
 """For each type of request, the function that takes the request and returns its operation."""
+
+
+def _operation(
+    request_type: type[R], build: Callable[[R], Operation[Any]]
+) -> tuple[type[Request[Any]], Callable[[Any], Operation[Any]]]:
+    """Returns an entry of a table. In a plain dict, a lambda's request would have the type `Any`, and
+    mypy would not check its fields."""
+    return request_type, build
+
+
+def _plan(
+    request_type: type[R], build: Callable[[OpenDatabase, R], TransactionPlan[Any]]
+) -> tuple[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]:
+    """Like `_operation`, for an entry of `_PLANS`."""
+    return request_type, build
 
 
 def _create_queue(request: queues.CreateQueue) -> Operation[Any]:
@@ -116,112 +133,175 @@ def _schedule_runs(request: schedules.ScheduleRuns) -> Operation[Any]:
     return run_history.list_runs(_schedule_ref(request), request.before_ms, limit)
 
 
-_OPERATION_BUILDERS: Final[_OperationBuilders] = {
-    sending.Cancel: lambda r: job_inspection.wrap_to_record_operator(
-        send.cancel(r.queue, r.seq_number), r.seq_number, current_operator()
-    ),
-    sending.DeliverNow: lambda r: delayed.deliver_now(r.queue, r.seq_numbers),
-    sending.ForceCancel: lambda r: job_inspection.wrap_to_record_operator(
-        deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
-        r.seq_number,
-        current_operator(),
-    ),
-    receiving.CancelReceive: lambda r: undo_claims.cancel_receive(
-        r.queue, r.receive_attempt_id, repeated=r.repeated
-    ),
-    receiving.ReceiveDeferred: lambda r: deferred_receives.receive_deferred(r.queue, r.seq_numbers),
-    receiving.Stats: lambda r: queue_stats.stats(r.queue),
-    receiving.Failures: lambda r: failure_history.failures(r.queue, r.seq_number),
-    **settlements.OPERATION_BUILDERS,
-    jobs.ListJobs: lambda r: activity_plans.list_jobs(r),
-    jobs.FindJobs: lambda r: activity_plans.find_jobs(r),
-    activity.ListWorkers: lambda r: workers.list_workers(),
-    activity.DrainWorker: lambda r: workers.drain_worker(r.id),
-    reruns.GetRerunCalls: lambda r: job_reruns.read_rerun_calls(r),
-    reruns.ListRerunSteps: lambda r: job_reruns.list_rerun_steps(r.id),
-    activity.GetTimeline: lambda r: related_jobs.read_timeline(r.id, r.related),
-    activity.ListAttempts: lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
-    activity.RequestStack: lambda r: job_inspection.request_stack(r.id),
-    activity.SaveSnapshot: lambda r: job_inspection.save_snapshot(
-        r.seq_number, r.lock_token, r.attempt
-    ),
-    controls.ListPausedTasks: lambda r: task_pauses.list_paused(),
-    controls.ListPausedProperties: lambda r: property_pauses.list_paused(),
-    controls.SetLimit: lambda r: limit_overrides.set_limit(
-        r.key,
-        r.concurrency,
-        r.rate,
-        r.per_ms,
-        r.paused,
-        r.pause_ms,
-        current_operator(),
-        r.quota,
-        r.share_concurrency,
-    ),
-    controls.ResetLimit: lambda r: limit_overrides.reset_limit(r.key),
-    controls.ListLimits: lambda r: limit_overrides.list_limits(r.after_key, r.only_overridden),
-    controls.ReportCost: lambda r: cost_reports.report_cost(
-        r.queue, r.seq_number, r.lock_token, r.cost, r.received_at_ms
-    ),
-    controls.PauseOwnLimit: lambda r: limit_overrides.pause_own_limit(
-        r.queue, r.seq_number, r.lock_token, r.pause_ms
-    ),
-    activity.HasWork: lambda r: readiness.has_work(r.queues, r.max_pause_ms),
-    jobs.CancelJob: lambda r: job_inspection.cancel_job(r.id, r.reason, current_operator()),
-    resumable.SignalJob: lambda r: job_signals.signal(
-        r.id,
-        r.name,
-        settlements.encode_result_or_empty(r.value, field="the signal's value") or None,
-        r.call_id,
-    ),
-    resumable.ListSteps: lambda r: checkpoint_listing.list_steps(
-        r.id, r.name, max(r.after, 0), r.limit, r.latest
-    ),
-    resumable.ListChildren: lambda r: checkpoint_listing.list_children(
-        r.id, r.name, r.offset, r.limit, r.details
-    ),
-    jobs.ReportProgress: lambda r: job_tracking.report_progress(
-        r.queue, r.seq_number, r.lock_token, r.progress, r.note
-    ),
-    queues.CreateQueue: _create_queue,
-    queues.UpdateQueue: lambda r: declarations.update_queue(
-        r.name, settings.explicit_settings(r.config)
-    ),
-    receiving.HasSuccessors: lambda r: successors.has_successors(r.queue, r.seq_numbers),
-    queues.DeleteQueue: lambda r: engine_queues.delete_queue(
-        r.name, r.generation, r.discard_messages, temporary=r.temporary
-    ),
-    queues.PauseQueue: lambda r: engine_queues.set_paused(r.name, paused=True),
-    queues.ResumeQueue: lambda r: engine_queues.set_paused(r.name, paused=False),
-    reports.ListStats: lambda r: inventory.list_stats(),
-    queues.ListQueues: lambda r: engine_queues.list_queues(),
-    publishing.GetMessage: lambda r: delivery_status.get_message(r.topic, r.message_id),
-    publishing.CancelMessage: lambda r: delivery_status.cancel_message(
-        r.topic, r.message_id, r.reason
-    ),
-    topics.DeleteTopic: lambda r: engine_topics.delete_topic(r.name),
-    topics.PauseTopic: lambda r: engine_topics.set_topic_paused(r.name, paused=True),
-    topics.ResumeTopic: lambda r: engine_topics.set_topic_paused(r.name, paused=False),
-    topics.ListTopics: lambda r: engine_topics.list_topics(),
-    topics.Unsubscribe: lambda r: engine_topics.unsubscribe(
-        r.topic, r.name, r.generation, r.discard_messages
-    ),
-    topics.ListSubscriptions: lambda r: engine_topics.list_subscriptions(),
-    schedules.PauseSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=True),
-    schedules.ResumeSchedule: lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=False),
-    schedules.DeleteSchedule: lambda r: engine_schedules.delete(_schedule_ref(r)),
-    schedules.GetSchedule: lambda r: engine_schedules.get(_schedule_ref(r)),
-    schedules.ListSchedules: lambda r: engine_schedules.list_all(),
-    schedules.PageSchedules: _page_schedules,
-    schedules.ScheduleRuns: _schedule_runs,
-    values.DeleteValues: lambda r: stored_values.delete_values(r.keys),
-    values.ListItems: lambda r: stored_values.list_items(r.key, r.offset),
-    keys.CreateKey: lambda r: engine_keys.create(
-        r.id, r.name, r.permissions, r.expires_at_ms, r.queues
-    ),
-    keys.ListKeys: lambda r: engine_keys.list_page(r.after_id, r.limit, r.sort),
-    keys.RevokeKey: lambda r: engine_keys.revoke(r.id),
-}
+_OPERATION_BUILDERS: Final[_OperationBuilders] = dict(
+    [
+        _operation(
+            sending.Cancel,
+            lambda r: job_inspection.wrap_to_record_operator(
+                send.cancel(r.queue, r.seq_number), r.seq_number, current_operator()
+            ),
+        ),
+        _operation(sending.DeliverNow, lambda r: delayed.deliver_now(r.queue, r.seq_numbers)),
+        _operation(
+            sending.ForceCancel,
+            lambda r: job_inspection.wrap_to_record_operator(
+                deliveries.cancel_by_number(r.queue, r.seq_number, r.reason),
+                r.seq_number,
+                current_operator(),
+            ),
+        ),
+        _operation(
+            receiving.CancelReceive,
+            lambda r: undo_claims.cancel_receive(
+                r.queue, r.receive_attempt_id, repeated=r.repeated
+            ),
+        ),
+        _operation(
+            receiving.ReceiveDeferred,
+            lambda r: deferred_receives.receive_deferred(r.queue, r.seq_numbers),
+        ),
+        _operation(receiving.Stats, lambda r: queue_stats.stats(r.queue)),
+        _operation(receiving.Failures, lambda r: failure_history.failures(r.queue, r.seq_number)),
+        *settlements.OPERATION_BUILDERS.items(),
+        _operation(jobs.ListJobs, lambda r: activity_plans.list_jobs(r)),
+        _operation(jobs.FindJobs, lambda r: activity_plans.find_jobs(r)),
+        _operation(activity.ListWorkers, lambda r: workers.list_workers()),
+        _operation(activity.DrainWorker, lambda r: workers.drain_worker(r.id)),
+        _operation(reruns.GetRerunCalls, lambda r: job_reruns.read_rerun_calls(r)),
+        _operation(reruns.ListRerunSteps, lambda r: job_reruns.list_rerun_steps(r.id)),
+        _operation(activity.GetTimeline, lambda r: related_jobs.read_timeline(r.id, r.related)),
+        _operation(
+            activity.ListAttempts,
+            lambda r: timeline.attempts(r.id, r.queue, r.seq_number, r.uncounted),
+        ),
+        _operation(activity.RequestStack, lambda r: job_inspection.request_stack(r.id)),
+        _operation(
+            activity.SaveSnapshot,
+            lambda r: job_inspection.save_snapshot(r.seq_number, r.lock_token, r.attempt),
+        ),
+        _operation(controls.ListPausedTasks, lambda r: task_pauses.list_paused()),
+        _operation(controls.ListPausedProperties, lambda r: property_pauses.list_paused()),
+        _operation(
+            controls.SetLimit,
+            lambda r: limit_overrides.set_limit(
+                r.key,
+                r.concurrency,
+                r.rate,
+                r.per_ms,
+                r.paused,
+                r.pause_ms,
+                current_operator(),
+                r.quota,
+                r.share_concurrency,
+            ),
+        ),
+        _operation(controls.ResetLimit, lambda r: limit_overrides.reset_limit(r.key)),
+        _operation(
+            controls.ListLimits,
+            lambda r: limit_overrides.list_limits(r.after_key, r.only_overridden),
+        ),
+        _operation(
+            controls.ReportCost,
+            lambda r: cost_reports.report_cost(
+                r.queue, r.seq_number, r.lock_token, r.cost, r.received_at_ms
+            ),
+        ),
+        _operation(
+            controls.PauseOwnLimit,
+            lambda r: limit_overrides.pause_own_limit(
+                r.queue, r.seq_number, r.lock_token, r.pause_ms
+            ),
+        ),
+        _operation(activity.HasWork, lambda r: readiness.has_work(r.queues, r.max_pause_ms)),
+        _operation(
+            jobs.CancelJob, lambda r: job_inspection.cancel_job(r.id, r.reason, current_operator())
+        ),
+        _operation(
+            resumable.SignalJob,
+            lambda r: job_signals.signal(
+                r.id,
+                r.name,
+                settlements.encode_result_or_empty(r.value, field="the signal's value") or None,
+                r.call_id,
+            ),
+        ),
+        _operation(
+            resumable.ListSteps,
+            lambda r: checkpoint_listing.list_steps(
+                r.id, r.name, max(r.after, 0), r.limit, r.latest
+            ),
+        ),
+        _operation(
+            resumable.ListChildren,
+            lambda r: checkpoint_listing.list_children(r.id, r.name, r.offset, r.limit, r.details),
+        ),
+        _operation(
+            jobs.ReportProgress,
+            lambda r: job_tracking.report_progress(
+                r.queue, r.seq_number, r.lock_token, r.progress, r.note
+            ),
+        ),
+        _operation(queues.CreateQueue, _create_queue),
+        _operation(
+            queues.UpdateQueue,
+            lambda r: declarations.update_queue(r.name, settings.explicit_settings(r.config)),
+        ),
+        _operation(
+            receiving.HasSuccessors, lambda r: successors.has_successors(r.queue, r.seq_numbers)
+        ),
+        _operation(
+            queues.DeleteQueue,
+            lambda r: engine_queues.delete_queue(
+                r.name, r.generation, r.discard_messages, temporary=r.temporary
+            ),
+        ),
+        _operation(queues.PauseQueue, lambda r: engine_queues.set_paused(r.name, paused=True)),
+        _operation(queues.ResumeQueue, lambda r: engine_queues.set_paused(r.name, paused=False)),
+        _operation(reports.ListStats, lambda r: inventory.list_stats()),
+        _operation(queues.ListQueues, lambda r: engine_queues.list_queues()),
+        _operation(
+            publishing.GetMessage, lambda r: delivery_status.get_message(r.topic, r.message_id)
+        ),
+        _operation(
+            publishing.CancelMessage,
+            lambda r: delivery_status.cancel_message(r.topic, r.message_id, r.reason),
+        ),
+        _operation(topics.DeleteTopic, lambda r: engine_topics.delete_topic(r.name)),
+        _operation(
+            topics.PauseTopic, lambda r: engine_topics.set_topic_paused(r.name, paused=True)
+        ),
+        _operation(
+            topics.ResumeTopic, lambda r: engine_topics.set_topic_paused(r.name, paused=False)
+        ),
+        _operation(topics.ListTopics, lambda r: engine_topics.list_topics()),
+        _operation(
+            topics.Unsubscribe,
+            lambda r: engine_topics.unsubscribe(r.topic, r.name, r.generation, r.discard_messages),
+        ),
+        _operation(topics.ListSubscriptions, lambda r: engine_topics.list_subscriptions()),
+        _operation(
+            schedules.PauseSchedule,
+            lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=True),
+        ),
+        _operation(
+            schedules.ResumeSchedule,
+            lambda r: engine_schedules.set_paused(_schedule_ref(r), paused=False),
+        ),
+        _operation(schedules.DeleteSchedule, lambda r: engine_schedules.delete(_schedule_ref(r))),
+        _operation(schedules.GetSchedule, lambda r: engine_schedules.get(_schedule_ref(r))),
+        _operation(schedules.ListSchedules, lambda r: engine_schedules.list_all()),
+        _operation(schedules.PageSchedules, _page_schedules),
+        _operation(schedules.ScheduleRuns, _schedule_runs),
+        _operation(values.DeleteValues, lambda r: stored_values.delete_values(r.keys)),
+        _operation(values.ListItems, lambda r: stored_values.list_items(r.key, r.offset)),
+        _operation(
+            keys.CreateKey,
+            lambda r: engine_keys.create(r.id, r.name, r.permissions, r.expires_at_ms, r.queues),
+        ),
+        _operation(keys.ListKeys, lambda r: engine_keys.list_page(r.after_id, r.limit, r.sort)),
+        _operation(keys.RevokeKey, lambda r: engine_keys.revoke(r.id)),
+    ]
+)
 
 
 @cache
@@ -241,12 +321,17 @@ def operation_builders(merges_operations: bool, max_result_bytes: int) -> _Opera
             )
         return settlements.complete(request, max_result_bytes)
 
-    return _OPERATION_BUILDERS | {
-        settling.Complete: complete,
-        resumable.SaveCheckpoint: lambda r: settlements.save_checkpoint(r, max_result_bytes),
-        resumable.SaveCountedCheckpoint: lambda r: settlements.save_checkpoint(r, max_result_bytes),
-        settling.CompleteBatch: lambda r: settlements.complete_batch(r, max_result_bytes),
-    }
+    save_checkpoint = partial(settlements.save_checkpoint, max_bytes=max_result_bytes)
+    return _OPERATION_BUILDERS | dict(
+        [
+            _operation(settling.Complete, complete),
+            _operation(resumable.SaveCheckpoint, save_checkpoint),
+            _operation(resumable.SaveCountedCheckpoint, save_checkpoint),
+            _operation(
+                settling.CompleteBatch, lambda r: settlements.complete_batch(r, max_result_bytes)
+            ),
+        ]
+    )
 
 
 def write_value(request: values.SetValue | values.AppendItem, max_bytes: int) -> Operation[Any]:
@@ -260,87 +345,135 @@ def write_value(request: values.SetValue | values.AppendItem, max_bytes: int) ->
     )
 
 
-_SINGLE_ACTION_BUILDERS: Final[
-    dict[type[Request[Any]], Callable[[OpenDatabase, Any], Operation[Any] | BlockingCall[Any]]]
-] = {
-    activity.Heartbeat: lambda database, r: activity_plans.heartbeat(database, r),
-    values.SetValue: lambda database, r: write_value(r, database.max_message_bytes),
-    values.AppendItem: lambda database, r: write_value(r, database.max_message_bytes),
-    controls.UpdateJob: lambda database, r: job_updates.update_job(
-        r.id,
-        kwargs=r.kwargs,
-        unset={*r.unset},
-        secret={*r.secret},
-        priority=r.priority,
-        at_ms=r.scheduled_at_ms,
-        delay_ms=r.delay_ms,
-        max_bytes=database.max_message_bytes,
-        operator=current_operator(),
-    ),
-    resumable.Gather: lambda database, r: settlements.gather(r, database.max_message_bytes),
-    schedules.CreateSchedule: lambda database, r: engine_schedules.create(
-        r.queue, r.schedule, database.max_message_bytes
-    ),
-    schedules.UpdateSchedule: lambda database, r: engine_schedules.update(
-        _schedule_ref(r), r.schedule, r.version, database.max_message_bytes
-    ),
-    reports.GetResultLimit: lambda database, r: BlockingCall(
-        lambda: database.send_builder.max_result_bytes
-    ),
-    reports.Status: lambda database, r: BlockingCall(partial(database.observer.status, r.space)),
-    reports.Observe: lambda database, r: BlockingCall(database.observer.observe),
-    reports.History: lambda database, r: BlockingCall(
-        partial(database.observer.history, r.queue, r.since_ms)
-    ),
-    maintenance.Vacuum: lambda database, r: BlockingCall(
-        partial(database.store.vacuum, full=r.full)
-    ),
-    maintenance.Examine: lambda database, r: BlockingCall(database.store.find_problems),
-    maintenance.Repair: lambda database, r: BlockingCall(database.store.repair),
-    maintenance.Maintain: lambda database, r: BlockingCall(database.store.maintain),
-}
-"""The requests that need only one action: an operation or a `BlockingCall`. `build_plan` wraps the
-action in a plan. Unlike the functions in `_OPERATION_BUILDERS`, these functions receive the
-database, for example to read its size limit."""
-
-_PLANS: Final[dict[type[Request[Any]], Callable[[OpenDatabase, Any], TransactionPlan[Any]]]] = {
-    CheckName: lambda database, r: name_hints.get_hint(r.kind, r.name, r.value),
-    broadcasts.SendBroadcast: plans.broadcast,
-    topics.Subscribe: plans.subscribe,
-    topics.DeclareSubscription: plans.declare_subscription,
-    topics.CheckSubscription: plans.check_subscription,
-    topics.CreateTopic: lambda database, r: retaining.create_topic(r.name, r.retain_ms),
-    replays.Replay: plans.replay,
-    replays.CancelReplay: lambda database, r: replay_cancels.cancel(r.queue, r.id, r.cursor),
-    replays.ContinueReplay: lambda database, r: engine_replays.advance(r.queue, r.cursor),
-    topics.TestFilter: plans.test_filter,
-    schedules.RunSchedule: lambda database, r: runs.run_now(_schedule_ref(r), force=r.force),
-    schedules.NextRuns: plans.next_runs,
-    jobs.RetryJob: lambda database, r: job_retry.retry_job(r.id),
-    controls.PauseTask: lambda database, r: activity_plans.change_counts(
-        database, task_pauses.pause(r.name, current_operator())
-    ),
-    controls.ResumeTask: lambda database, r: activity_plans.change_counts(
-        database, task_pauses.resume(r.name)
-    ),
-    controls.PauseProperty: lambda database, r: activity_plans.change_counts(
-        database, property_pauses.pause(r.name, r.value, current_operator())
-    ),
-    controls.ResumeProperty: lambda database, r: activity_plans.change_counts(
-        database, property_pauses.resume(r.name, r.value)
-    ),
-    reruns.RerunJob: lambda database, r: job_reruns.rerun_job(r, database.max_message_bytes).run(),
-    reruns.PreviewRerun: lambda database, r: job_reruns.preview_rerun(
-        r, database.max_message_bytes
-    ).run(),
-    deadletters.Redrive: plans.redrive,
-    deadletters.Purge: plans.purge,
-    activity.ListFailureGroups: activity_plans.list_failure_groups,
-    activity.ListTaskStats: activity_plans.list_task_stats,
-    bulk.BulkStep: lambda database, r: activity_plans.bulk_step(database, r, current_operator()),
-    reports.ObserveRecent: activity_plans.observe_recent,
-    reports.ListRecentStats: activity_plans.list_recent_stats,
-}
+_PLANS: Final = dict(
+    [
+        _plan(activity.Heartbeat, lambda database, r: activity_plans.heartbeat(database, r).run()),
+        _plan(
+            values.SetValue, lambda database, r: write_value(r, database.max_message_bytes).run()
+        ),
+        _plan(
+            values.AppendItem, lambda database, r: write_value(r, database.max_message_bytes).run()
+        ),
+        _plan(
+            controls.UpdateJob,
+            lambda database, r: job_updates.update_job(
+                r.id,
+                kwargs=r.kwargs,
+                unset={*r.unset},
+                secret={*r.secret},
+                priority=r.priority,
+                at_ms=r.scheduled_at_ms,
+                delay_ms=r.delay_ms,
+                max_bytes=database.max_message_bytes,
+                operator=current_operator(),
+            ).run(),
+        ),
+        _plan(
+            resumable.Gather,
+            lambda database, r: settlements.gather(r, database.max_message_bytes).run(),
+        ),
+        _plan(
+            schedules.CreateSchedule,
+            lambda database, r: engine_schedules.create(
+                r.queue, r.schedule, database.max_message_bytes
+            ).run(),
+        ),
+        _plan(
+            schedules.UpdateSchedule,
+            lambda database, r: engine_schedules.update(
+                _schedule_ref(r), r.schedule, r.version, database.max_message_bytes
+            ).run(),
+        ),
+        _plan(
+            reports.GetResultLimit,
+            lambda database, r: BlockingCall(lambda: database.send_builder.max_result_bytes).run(),
+        ),
+        _plan(
+            reports.Status,
+            lambda database, r: BlockingCall(partial(database.observer.status, r.space)).run(),
+        ),
+        _plan(reports.Observe, lambda database, r: BlockingCall(database.observer.observe).run()),
+        _plan(
+            reports.History,
+            lambda database, r: BlockingCall(
+                partial(database.observer.history, r.queue, r.since_ms)
+            ).run(),
+        ),
+        _plan(
+            maintenance.Vacuum,
+            lambda database, r: BlockingCall(partial(database.store.vacuum, full=r.full)).run(),
+        ),
+        _plan(
+            maintenance.Examine,
+            lambda database, r: BlockingCall(database.store.find_problems).run(),
+        ),
+        _plan(maintenance.Repair, lambda database, r: BlockingCall(database.store.repair).run()),
+        _plan(
+            maintenance.Maintain, lambda database, r: BlockingCall(database.store.maintain).run()
+        ),
+        _plan(CheckName, lambda database, r: name_hints.get_hint(r.kind, r.name, r.value)),
+        _plan(broadcasts.SendBroadcast, plans.broadcast),
+        _plan(topics.Subscribe, plans.subscribe),
+        _plan(topics.DeclareSubscription, plans.declare_subscription),
+        _plan(topics.CheckSubscription, plans.check_subscription),
+        _plan(topics.CreateTopic, lambda database, r: retaining.create_topic(r.name, r.retain_ms)),
+        _plan(replays.Replay, plans.replay),
+        _plan(
+            replays.CancelReplay, lambda database, r: replay_cancels.cancel(r.queue, r.id, r.cursor)
+        ),
+        _plan(
+            replays.ContinueReplay, lambda database, r: engine_replays.advance(r.queue, r.cursor)
+        ),
+        _plan(topics.TestFilter, plans.test_filter),
+        _plan(
+            schedules.RunSchedule, lambda database, r: runs.run_now(_schedule_ref(r), force=r.force)
+        ),
+        _plan(schedules.NextRuns, plans.next_runs),
+        _plan(jobs.RetryJob, lambda database, r: job_retry.retry_job(r.id)),
+        _plan(
+            controls.PauseTask,
+            lambda database, r: activity_plans.change_counts(
+                database, task_pauses.pause(r.name, current_operator())
+            ),
+        ),
+        _plan(
+            controls.ResumeTask,
+            lambda database, r: activity_plans.change_counts(database, task_pauses.resume(r.name)),
+        ),
+        _plan(
+            controls.PauseProperty,
+            lambda database, r: activity_plans.change_counts(
+                database, property_pauses.pause(r.name, r.value, current_operator())
+            ),
+        ),
+        _plan(
+            controls.ResumeProperty,
+            lambda database, r: activity_plans.change_counts(
+                database, property_pauses.resume(r.name, r.value)
+            ),
+        ),
+        _plan(
+            reruns.RerunJob,
+            lambda database, r: job_reruns.rerun_job(r, database.max_message_bytes).run(),
+        ),
+        _plan(
+            reruns.PreviewRerun,
+            lambda database, r: job_reruns.preview_rerun(r, database.max_message_bytes).run(),
+        ),
+        _plan(deadletters.Redrive, plans.redrive),
+        _plan(deadletters.Purge, plans.purge),
+        _plan(activity.ListFailureGroups, activity_plans.list_failure_groups),
+        _plan(activity.ListTaskStats, activity_plans.list_task_stats),
+        _plan(
+            bulk.BulkStep,
+            lambda database, r: activity_plans.bulk_step(database, r, current_operator()),
+        ),
+        _plan(reports.ObserveRecent, activity_plans.observe_recent),
+        _plan(reports.ListRecentStats, activity_plans.list_recent_stats),
+    ]
+)
+"""The requests that need several transactions, a `BlockingCall`, or the database itself, for example
+to read its size limit."""
 
 
 def build_plan(
@@ -350,11 +483,4 @@ def build_plan(
     `reserve_memory`, to charge the messages that it reads to the broker's memory budget."""
     if isinstance(request, receiving.Peek):
         return plans.peek(request, reserve_memory)
-    build_action = _SINGLE_ACTION_BUILDERS.get(type(request))
-    if build_action is not None:
-        return _wrap_in_plan(build_action(database, request))
     return _PLANS[type(request)](database, request)
-
-
-def _wrap_in_plan(action: Operation[Any] | BlockingCall[Any]) -> TransactionPlan[Any]:
-    return (yield from action.run())
