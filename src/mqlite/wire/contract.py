@@ -9,12 +9,11 @@ from __future__ import annotations
 
 from enum import Enum, auto
 from functools import cached_property, partial
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast, get_args
 
 import msgspec
 
 from mqlite.errors import MqliteError, NotFound, QueueChanged
-from mqlite.observation.schema import Observation, Samples
 from mqlite.requests import (
     activity,
     broadcasts,
@@ -38,35 +37,7 @@ from mqlite.requests import (
     values,
 )
 from mqlite.requests.base import CheckName, Request
-from mqlite.types.activity import (
-    BulkProgress,
-    FailureGroup,
-    HeartbeatReply,
-    JobAttempt,
-    TaskStats,
-    WorkerInfo,
-)
-from mqlite.types.broadcasts import BroadcastPage
-from mqlite.types.controls import LimitInfo, LimitSaved, PausedProperty, PausedTask
-from mqlite.types.job_events import EventPage
-from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
-from mqlite.types.jobs import Job, JobPage
-from mqlite.types.keys import CreatedKey, KeyPage
-from mqlite.types.messages import DeliveryStatus, Failure, MessageStatus, SettleResult
-from mqlite.types.queues import (
-    FilterTest,
-    QueueOverview,
-    QueueStats,
-    ReplayResult,
-    SubscriptionInfo,
-    TopicInfo,
-)
-from mqlite.types.reruns import RerunCalls, RerunPlan, RerunSteps
-from mqlite.types.schedules import Schedule, ScheduleRun
-from mqlite.types.timelines import Timeline
-from mqlite.types.values import StoredValue
 from mqlite.wire import responses
-from mqlite.wire.responses import single_field_response_type
 
 PREFIX: Final = "/mqlite.v1."
 RequiredPermission = Literal[
@@ -134,10 +105,25 @@ class Rpc(msgspec.Struct, frozen=True, dict=True):
         return msgspec.json.Decoder(self.response_type)
 
 
+RESULT: Final = None
+_Response = type[msgspec.Struct] | str | None
+"""An RPC's response body: a class of its own, the name of a single field that holds the request's
+result, or `RESULT` if the result itself is the body."""
+
+
+def _response_type(request: Any, response: _Response) -> type[msgspec.Struct]:
+    if isinstance(response, type):
+        return response
+    [result_type] = get_args(request.__orig_bases__[0])  # the `T` of `Request[T]`
+    if response is RESULT:
+        return cast(type[msgspec.Struct], result_type)
+    return responses.single_field_response_type(response, result_type)
+
+
 def _rpc(
     service: str,
     request: type[Request[Any]],
-    response_type: type[msgspec.Struct],
+    response: _Response,
     safety: RetrySafety,
     permission: RequiredPermission,
     method: str = "",
@@ -145,7 +131,7 @@ def _rpc(
 ) -> Rpc:
     """Builds an RPC. Its `method` defaults to the name of the request's class."""
     name = f"{service}/{method or request.__name__}"
-    return Rpc(name, request, response_type, permission, safety, **options)
+    return Rpc(name, request, _response_type(request, response), permission, safety, **options)
 
 
 # Shorthands for the table, each with a service and its default permission.
@@ -155,11 +141,9 @@ _admin_rpc = partial(_rpc, "AdminService", permission="manage")
 _key_rpc = partial(_rpc, "AuthService", permission="keys")
 
 
-def _settlement_rpc(
-    request: type[Request[Any]], response_type: type[msgspec.Struct] = responses.Settled
-) -> Rpc:
+def _settlement_rpc(request: type[Request[Any]], response: _Response = responses.Settled) -> Rpc:
     """Builds an RPC on a leased message. These are always safe to retry."""
-    return _queue_rpc(request, response_type, REPEATABLE, settles=True)
+    return _queue_rpc(request, response, REPEATABLE, settles=True)
 
 
 _MOVE_BACKLOG_MS: Final = 300_000
@@ -181,9 +165,7 @@ RPCS: Final = (
     _queue_rpc(sending.Send, responses.Sent, UNSAFE, permission="send"),
     _queue_rpc(receiving.Receive, responses.Claimed, REPEATABLE),
     _settlement_rpc(settling.Complete),
-    _settlement_rpc(
-        settling.CompleteBatch, single_field_response_type("results", list[SettleResult])
-    ),
+    _settlement_rpc(settling.CompleteBatch, "results"),
     _settlement_rpc(settling.RenewBatch, responses.Renewed),
     _settlement_rpc(settling.Abandon, responses.Abandoned),
     _settlement_rpc(settling.Reject),
@@ -195,16 +177,12 @@ RPCS: Final = (
     ),
     _queue_rpc(sending.Cancel, responses.Settled, UNSAFE, permission="send"),
     _queue_rpc(receiving.Peek, responses.Peeked, READ),
-    _queue_rpc(receiving.Stats, QueueStats, READ),
+    _queue_rpc(receiving.Stats, RESULT, READ),
     _admin_rpc(queues.CreateQueue, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.Subscribe, responses.QueueSaved, REPEATABLE),
     _admin_rpc(queues.ListQueues, responses.Queues, READ),
-    _admin_rpc(
-        topics.ListSubscriptions,
-        single_field_response_type("subscriptions", list[SubscriptionInfo]),
-        READ,
-    ),
-    _admin_rpc(topics.TestFilter, FilterTest, READ),
+    _admin_rpc(topics.ListSubscriptions, "subscriptions", READ),
+    _admin_rpc(topics.TestFilter, RESULT, READ),
     _admin_rpc(
         deadletters.Redrive,
         responses.Redriven,
@@ -230,166 +208,111 @@ RPCS: Final = (
     _admin_rpc(queues.PauseQueue, responses.Done, REPEATABLE),
     _admin_rpc(queues.ResumeQueue, responses.QueueSaved, REPEATABLE),
     _settlement_rpc(settling.Release),
-    _settlement_rpc(
-        settling.ReleaseBatch, single_field_response_type("results", list[SettleResult])
-    ),
+    _settlement_rpc(settling.ReleaseBatch, "results"),
     _settlement_rpc(receiving.CancelReceive),
-    _admin_rpc(reports.Observe, Observation, READ, permission="observe"),
-    _admin_rpc(reports.History, Samples, READ, permission="observe"),
-    _admin_rpc(
-        reports.ListStats,
-        single_field_response_type("queues", list[QueueOverview]),
-        READ,
-        permission="observe",
-    ),
+    _admin_rpc(reports.Observe, RESULT, READ, permission="observe"),
+    _admin_rpc(reports.History, RESULT, READ, permission="observe"),
+    _admin_rpc(reports.ListStats, "queues", READ, permission="observe"),
     _queue_rpc(publishing.Publish, responses.PublishedBatch, UNSAFE, permission="send"),
-    _queue_rpc(publishing.GetMessage, MessageStatus, READ),
-    _queue_rpc(receiving.Failures, single_field_response_type("failures", list[Failure]), READ),
-    _admin_rpc(sending.DeliverNow, single_field_response_type("moved", int), REPEATABLE),
+    _queue_rpc(publishing.GetMessage, RESULT, READ),
+    _queue_rpc(receiving.Failures, "failures", READ),
+    _admin_rpc(sending.DeliverNow, "moved", REPEATABLE),
     _admin_rpc(sending.ForceCancel, responses.Settled, UNSAFE),
-    _admin_rpc(
-        publishing.CancelMessage,
-        single_field_response_type("deliveries", list[DeliveryStatus]),
-        UNSAFE,
-    ),
+    _admin_rpc(publishing.CancelMessage, "deliveries", UNSAFE),
     _admin_rpc(topics.CreateTopic, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.DeleteTopic, responses.Deleted, UNSAFE),
     _admin_rpc(topics.PauseTopic, responses.Done, REPEATABLE),
     _admin_rpc(topics.ResumeTopic, responses.Done, REPEATABLE),
-    _admin_rpc(topics.ListTopics, single_field_response_type("topics", list[TopicInfo]), READ),
-    _admin_rpc(schedules.CreateSchedule, Schedule, UNSAFE),
-    _admin_rpc(schedules.GetSchedule, Schedule, READ),
-    _admin_rpc(schedules.UpdateSchedule, Schedule, UNSAFE),
+    _admin_rpc(topics.ListTopics, "topics", READ),
+    _admin_rpc(schedules.CreateSchedule, RESULT, UNSAFE),
+    _admin_rpc(schedules.GetSchedule, RESULT, READ),
+    _admin_rpc(schedules.UpdateSchedule, RESULT, UNSAFE),
     _admin_rpc(schedules.DeleteSchedule, responses.Done, UNSAFE),
     _admin_rpc(schedules.PauseSchedule, responses.Done, REPEATABLE),
     _admin_rpc(schedules.ResumeSchedule, responses.Done, REPEATABLE),
-    _admin_rpc(schedules.RunSchedule, ScheduleRun, UNSAFE),
-    _admin_rpc(schedules.ScheduleRuns, single_field_response_type("runs", list[ScheduleRun]), READ),
-    _admin_rpc(schedules.NextRuns, single_field_response_type("at_ms", list[int]), READ),
-    _admin_rpc(
-        schedules.ListSchedules, single_field_response_type("schedules", list[Schedule]), READ
-    ),
-    _admin_rpc(
-        schedules.PageSchedules, single_field_response_type("schedules", list[Schedule]), READ
-    ),
+    _admin_rpc(schedules.RunSchedule, RESULT, UNSAFE),
+    _admin_rpc(schedules.ScheduleRuns, "runs", READ),
+    _admin_rpc(schedules.NextRuns, "at_ms", READ),
+    _admin_rpc(schedules.ListSchedules, "schedules", READ),
+    _admin_rpc(schedules.PageSchedules, "schedules", READ),
     # Our clients give every job an id, so a retry cannot enqueue it twice.
-    _queue_rpc(
-        jobs.Enqueue, single_field_response_type("jobs", list[Job]), REPEATABLE, permission="send"
-    ),
-    _queue_rpc(jobs.GetJob, Job, READ, permission="send or listen"),
+    _queue_rpc(jobs.Enqueue, "jobs", REPEATABLE, permission="send"),
+    _queue_rpc(jobs.GetJob, RESULT, READ, permission="send or listen"),
     _queue_rpc(jobs.ListJobs, responses.ListedJobs, READ),
-    _queue_rpc(jobs.CancelJob, Job, REPEATABLE, permission="send"),
-    _queue_rpc(jobs.CanceledJobs, single_field_response_type("ids", list[str]), READ),
+    _queue_rpc(jobs.CancelJob, RESULT, REPEATABLE, permission="send"),
+    _queue_rpc(jobs.CanceledJobs, "ids", READ),
     _settlement_rpc(jobs.ReportProgress),
-    _queue_rpc(receiving.WaitForMessages, receiving.Readiness, READ),
-    _value_rpc(values.SetValue, single_field_response_type("version", int), UNSAFE),
-    _value_rpc(values.GetValues, single_field_response_type("values", list[StoredValue]), READ),
+    _queue_rpc(receiving.WaitForMessages, RESULT, READ),
+    _value_rpc(values.SetValue, "version", UNSAFE),
+    _value_rpc(values.GetValues, "values", READ),
     _value_rpc(values.DeleteValues, responses.Done, REPEATABLE),
-    _value_rpc(values.AppendItem, single_field_response_type("position", int), REPEATABLE),
-    _value_rpc(values.ListItems, single_field_response_type("items", list[bytes]), READ),
-    _queue_rpc(jobs.FindJobs, JobPage, READ),
-    _queue_rpc(activity.Heartbeat, HeartbeatReply, REPEATABLE),
-    _queue_rpc(
-        activity.ListAttempts, single_field_response_type("attempts", list[JobAttempt]), READ
-    ),
-    _queue_rpc(
-        activity.ListFailureGroups, single_field_response_type("groups", list[FailureGroup]), READ
-    ),
-    _admin_rpc(
-        activity.ListWorkers,
-        single_field_response_type("workers", list[WorkerInfo]),
-        READ,
-        permission="listen or observe",
-    ),
-    _admin_rpc(
-        activity.ListTaskStats,
-        single_field_response_type("tasks", list[TaskStats]),
-        READ,
-        permission="listen or observe",
-    ),
+    _value_rpc(values.AppendItem, "position", REPEATABLE),
+    _value_rpc(values.ListItems, "items", READ),
+    _queue_rpc(jobs.FindJobs, RESULT, READ),
+    _queue_rpc(activity.Heartbeat, RESULT, REPEATABLE),
+    _queue_rpc(activity.ListAttempts, "attempts", READ),
+    _queue_rpc(activity.ListFailureGroups, "groups", READ),
+    _admin_rpc(activity.ListWorkers, "workers", READ, permission="listen or observe"),
+    _admin_rpc(activity.ListTaskStats, "tasks", READ, permission="listen or observe"),
     _admin_rpc(activity.DrainWorker, responses.Done, REPEATABLE),
-    _admin_rpc(jobs.RetryJob, Job, UNSAFE),
-    _admin_rpc(bulk.BulkStep, BulkProgress, UNSAFE),
-    _admin_rpc(reports.ObserveRecent, Observation, READ, permission="observe"),
-    _admin_rpc(
-        reports.ListRecentStats,
-        single_field_response_type("queues", list[QueueOverview]),
-        READ,
-        permission="observe",
-    ),
-    _queue_rpc(reports.GetResultLimit, single_field_response_type("max_result_bytes", int), READ),
-    _settlement_rpc(resumable.SaveCheckpoint, single_field_response_type("stored", bool)),
+    _admin_rpc(jobs.RetryJob, RESULT, UNSAFE),
+    _admin_rpc(bulk.BulkStep, RESULT, UNSAFE),
+    _admin_rpc(reports.ObserveRecent, RESULT, READ, permission="observe"),
+    _admin_rpc(reports.ListRecentStats, "queues", READ, permission="observe"),
+    _queue_rpc(reports.GetResultLimit, "max_result_bytes", READ),
+    _settlement_rpc(resumable.SaveCheckpoint, "stored"),
     _settlement_rpc(resumable.Park),
     # With Gather, a running job enqueues child jobs, so the RPC needs "send". The RPC does not need
     # "listen", because the request's lock token proves that the client has received the running
     # job.
     _queue_rpc(resumable.Gather, responses.Settled, REPEATABLE, permission="send"),
-    _queue_rpc(resumable.SignalJob, Job, REPEATABLE, permission="send"),
-    _queue_rpc(resumable.ListSteps, StepPage, READ),
-    _queue_rpc(resumable.ListChildren, ChildPage, READ),
-    _queue_rpc(resumable.ReadHistory, HistoryPage, READ),
+    _queue_rpc(resumable.SignalJob, RESULT, REPEATABLE, permission="send"),
+    _queue_rpc(resumable.ListSteps, RESULT, READ),
+    _queue_rpc(resumable.ListChildren, RESULT, READ),
+    _queue_rpc(resumable.ReadHistory, RESULT, READ),
     _settlement_rpc(resumable.SaveStepErrors),
     # A request for a stack counts as a read: it changes no job, and expires.
-    _queue_rpc(activity.RequestStack, single_field_response_type("after", int), READ),
-    _queue_rpc(activity.GetStack, single_field_response_type("attempt", JobAttempt | None), READ),
+    _queue_rpc(activity.RequestStack, "after", READ),
+    _queue_rpc(activity.GetStack, "attempt", READ),
     _queue_rpc(activity.SaveSnapshot, responses.Done, REPEATABLE),
-    _queue_rpc(activity.HasWork, single_field_response_type("has_work", bool), READ),
-    _admin_rpc(
-        controls.PauseTask,
-        single_field_response_type("warning", str),
-        REPEATABLE,
-        work_ms=_MOVE_BACKLOG_MS,
-    ),
+    _queue_rpc(activity.HasWork, "has_work", READ),
+    _admin_rpc(controls.PauseTask, "warning", REPEATABLE, work_ms=_MOVE_BACKLOG_MS),
     _admin_rpc(controls.ResumeTask, responses.Done, REPEATABLE, work_ms=_MOVE_BACKLOG_MS),
-    _admin_rpc(
-        controls.ListPausedTasks,
-        single_field_response_type("tasks", list[PausedTask]),
-        READ,
-        permission="listen or observe",
-    ),
-    _admin_rpc(controls.SetLimit, LimitSaved, REPEATABLE),
+    _admin_rpc(controls.ListPausedTasks, "tasks", READ, permission="listen or observe"),
+    _admin_rpc(controls.SetLimit, RESULT, REPEATABLE),
     _admin_rpc(controls.ResetLimit, responses.Done, REPEATABLE),
-    _admin_rpc(controls.UpdateJob, Job, UNSAFE),
+    _admin_rpc(controls.UpdateJob, RESULT, UNSAFE),
     # A limit's key can contain a job's arguments, so a monitor may not list it.
-    _queue_rpc(controls.ListLimits, single_field_response_type("limits", list[LimitInfo]), READ),
+    _queue_rpc(controls.ListLimits, "limits", READ),
     _settlement_rpc(controls.PauseOwnLimit),
     _settlement_rpc(controls.ReportCost),
-    _admin_rpc(CheckName, single_field_response_type("hint", str), READ),
+    _admin_rpc(CheckName, "hint", READ),
     _admin_rpc(queues.UpdateQueue, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.DeclareSubscription, responses.QueueSaved, REPEATABLE),
-    _queue_rpc(topics.CheckSubscription, topics.SubscriptionCheck, READ),
-    _queue_rpc(receiving.HasSuccessors, single_field_response_type("has_successors", bool), READ),
+    _queue_rpc(topics.CheckSubscription, RESULT, READ),
+    _queue_rpc(receiving.HasSuccessors, "has_successors", READ),
     # Our clients give every replay an id, so a retry cannot start a second one.
-    _admin_rpc(replays.Replay, ReplayResult, REPEATABLE),
-    _admin_rpc(replays.ContinueReplay, ReplayResult, REPEATABLE),
-    _admin_rpc(replays.CancelReplay, ReplayResult, REPEATABLE),
+    _admin_rpc(replays.Replay, RESULT, REPEATABLE),
+    _admin_rpc(replays.ContinueReplay, RESULT, REPEATABLE),
+    _admin_rpc(replays.CancelReplay, RESULT, REPEATABLE),
     # Our clients give every rerun an id, so a retry cannot enqueue it twice.
-    _admin_rpc(reruns.RerunJob, Job, REPEATABLE),
-    _admin_rpc(
-        controls.PauseProperty,
-        single_field_response_type("warning", str),
-        REPEATABLE,
-        work_ms=_MOVE_BACKLOG_MS,
-    ),
+    _admin_rpc(reruns.RerunJob, RESULT, REPEATABLE),
+    _admin_rpc(controls.PauseProperty, "warning", REPEATABLE, work_ms=_MOVE_BACKLOG_MS),
     _admin_rpc(controls.ResumeProperty, responses.Done, REPEATABLE, work_ms=_MOVE_BACKLOG_MS),
     # A property's value is a user's data, so a monitor may not list it.
-    _queue_rpc(
-        controls.ListPausedProperties,
-        single_field_response_type("properties", list[PausedProperty]),
-        READ,
-    ),
+    _queue_rpc(controls.ListPausedProperties, "properties", READ),
     _settlement_rpc(events.SaveEvents),
-    _queue_rpc(events.ReadEvents, EventPage, READ, permission="send or listen"),
-    _queue_rpc(activity.GetTimeline, Timeline, READ),
-    _admin_rpc(reruns.PreviewRerun, RerunPlan, READ),
-    _admin_rpc(reruns.GetRerunCalls, RerunCalls, READ),
-    _admin_rpc(reruns.ListRerunSteps, RerunSteps, READ),
+    _queue_rpc(events.ReadEvents, RESULT, READ, permission="send or listen"),
+    _queue_rpc(activity.GetTimeline, RESULT, READ),
+    _admin_rpc(reruns.PreviewRerun, RESULT, READ),
+    _admin_rpc(reruns.GetRerunCalls, RESULT, READ),
+    _admin_rpc(reruns.ListRerunSteps, RESULT, READ),
     # Our clients give every broadcast a stamp, so a retry cannot store it twice.
     _queue_rpc(broadcasts.SendBroadcast, responses.Done, REPEATABLE, permission="send"),
-    _queue_rpc(broadcasts.ReadBroadcasts, BroadcastPage, READ),
+    _queue_rpc(broadcasts.ReadBroadcasts, RESULT, READ),
     # CreateKey is not retried: the retry would fail with a conflict instead of returning the token.
-    _key_rpc(keys.CreateKey, CreatedKey, UNSAFE),
-    _key_rpc(keys.ListKeys, KeyPage, READ),
+    _key_rpc(keys.CreateKey, RESULT, UNSAFE),
+    _key_rpc(keys.ListKeys, RESULT, READ),
     _key_rpc(keys.RevokeKey, responses.Settled, REPEATABLE),
 )
 """The RPCs, in the order in which `GET /` lists them."""
