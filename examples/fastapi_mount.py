@@ -27,9 +27,8 @@ async def handle(message: mqlite.AsyncDelivery) -> None:
 async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     tokens = os.environ["QUEUE_TOKENS"].split(",")  # each grants an administrator's access
     async with await mqlite.open_async(os.environ.get("MQLITE_DB", "shop.db")) as mq:
-        # Creating an existing queue would reset the settings that an operator has changed.
-        if "orders" not in [queue.name for queue in await mq.list_queues()]:
-            await mq.create_queue("orders", retry_initial_delay="2s")
+        # An update would reset the settings that an operator has changed.
+        await mq.create_queue("orders", retry_initial_delay="2s", update=False)
         app.state.mq = mq
         app.mount("/queue", mqlite.asgi(mq, tokens=tokens))
         async with workers.background(mq):

@@ -40,9 +40,9 @@ def on_mail(mail: Mail, message: mqlite.Delivery) -> None:
 
 def main() -> None:
     with mqlite.open(os.environ["MQLITE_DB"]) as mq:
-        # Creating an existing queue would reset the settings that an operator has changed.
-        for name in {"orders", "mails"} - {queue.name for queue in mq.list_queues()}:
-            mq.create_queue(name, retry_initial_delay="10s")
+        for name in ("orders", "mails"):
+            # An update would reset the settings that an operator has changed.
+            mq.create_queue(name, retry_initial_delay="10s", update=False)
         on_order.send(mq, Order(id=1, articles=["book", "pen"]))
         on_mail.send(mq, Mail(to="ada"), delay="1s")
 

@@ -129,3 +129,11 @@ def test_negative_and_zero_delays_are_different_requests(world: World, post: Pos
         post("QueueService/Abandon", **lease)
     refused.value.close()
     assert world.mq.peek("q")[0].state == "active"
+
+
+def test_a_reset_returns_the_old_values_without_advice(post: Post) -> None:
+    config = {"lock_duration_ms": 60_000, "dedup_window_ms": 5}
+    for _ in range(2):
+        assert post("AdminService/CreateQueue", name="q", config=config) == {}
+    response = post("AdminService/CreateQueue", name="q", config={"dedup_window_ms": 0})
+    assert response == {"reset": {"lock_duration_ms": 60_000}}

@@ -487,6 +487,16 @@ class Cases(SimpleTestCase):
         failed = self.worked(give_up.enqueue())
         assert (failed.status, classes(failed)) == ("FAILED", [mqlite.Reject])
 
+    def test_a_reset_of_a_queue_advises_the_option_that_the_site_has(self) -> None:
+        self.configure(QUEUE={"dlq_max_age": "14d"})
+        with self.assertLogs("mqlite") as logs:
+            self.configure(QUEUE={"dlq_max_count": 1000})
+        assert len(logs.output) == 2  # one for each queue
+        for warning in logs.output:
+            assert "had dlq_max_age='14d'" in warning
+            assert warning.endswith("add them to the backend's option QUEUE")
+            assert "update=False" not in warning
+
     def test_a_missing_queue_asks_for_migrate(self) -> None:
         with self.settings(TASKS={"default": settings.TASKS["default"] | {"QUEUES": ["new"]}}):
             task = note.using(queue_name="new")

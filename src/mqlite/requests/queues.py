@@ -13,9 +13,15 @@ from msgspec.structs import asdict
 from mqlite.errors import Unsupported, missing_name_error
 from mqlite.requests import checks
 from mqlite.requests.base import Request, RequestGenerator
-from mqlite.requests.settings import ConfigFields, to_stored_settings
+from mqlite.requests.settings import ConfigFields, format_as_argument, to_stored_settings
 from mqlite.runtime.safe_logging import get_logger
-from mqlite.types.queues import PYTHON_ONLY_SETTINGS, QueueInfo, QueueKind, QueueSettings
+from mqlite.types.queues import (
+    PYTHON_ONLY_SETTINGS,
+    CreateQueueResult,
+    QueueInfo,
+    QueueKind,
+    QueueSettings,
+)
 
 _SHORT_OPTION_NAMES: Final = {
     "lock_duration_ms": "--lock",
@@ -26,15 +32,14 @@ _SHORT_OPTION_NAMES: Final = {
 }
 
 
-class CreateQueue(Request[str | None]):
-    """Its result is a warning about the new settings, if there is one."""
-
+class CreateQueue(Request[CreateQueueResult]):
     name: str = ""
     config: ConfigFields | None = None
 
 
 class UpdateQueue(Request[str | None]):
-    """Changes only the settings that `config` has. Its result is that of `CreateQueue`."""
+    """Changes only the settings that `config` has. Its result is a warning about the new
+    settings, if there is one."""
 
     name: str = ""
     config: ConfigFields | None = None
@@ -61,17 +66,41 @@ class ListQueues(Request[list[QueueInfo]]):
 
 
 def create_queue(
-    name: str, *, kind: QueueKind = "queue", **settings: Unpack[QueueSettings]
+    name: str, *, kind: QueueKind = "queue", update: bool = True, **settings: Unpack[QueueSettings]
 ) -> RequestGenerator[None]:
-    """Create a queue, or update the settings of an existing one of the same kind.
+    """Create a queue, or update an existing one of the same kind. `QueueConfig` has the settings.
 
-    In an update, an omitted setting is reset to its default, as in the original Go version of
-    mqlite. The exceptions are the `retry_` settings, `max_counts`, `retain_completed`,
-    `keep_leases`, `claim_order` and `block_on_dead_letter`, which keep their values.
-    `update_queue` resets nothing. An update that can cut tasks short logs
-    a warning. Raises NameConflict.
+    At start-up, pass `update=False`. It leaves an existing queue alone, and so keeps an operator's
+    changes. It still replaces the settings of a queue that another process creates at that moment.
+
+    An update resets each omitted setting to its default, and logs a warning if that changes one.
+    Only the `retry_` settings, `max_counts`, `retain_completed`, `keep_leases`, `claim_order` and
+    `block_on_dead_letter` keep their values. `update_queue` resets nothing.
+
+    Without `retry_initial_delay`, a failed message is retried immediately, so an outage of a few
+    seconds can turn the whole backlog into dead letters. With "2s", the default ten attempts span
+    about 17 minutes. A FIFO group continues past a dead letter, unless you pass
+    `block_on_dead_letter=True`.
+
+    An update that can cut tasks short also logs a warning. Raises NameConflict.
     """
-    log_warning((yield build_create_request(name, kind=kind, **settings)))
+    request = build_create_request(name, kind=kind, **settings)
+    if not checks.validate_bool(update, "update"):
+        # Released brokers and the Go broker have no request that only creates.
+        existing: list[QueueInfo] = yield ListQueues()
+        if any(queue.name == name and queue.kind == (kind or "queue") for queue in existing):
+            return
+    advice = "to keep them, pass update=False, and change settings with update_queue"
+    log_created(name, (yield request), advice)
+
+
+def log_created(name: str, result: CreateQueueResult, advice: str) -> None:
+    """Logs at most one warning. `advice` says how this caller can keep the settings that were reset."""
+    old = ", ".join(format_as_argument(*setting) for setting in sorted(result.reset.items()))
+    reset = (
+        old and f"queue {name!r} had {old}; omitted settings were reset to their defaults; {advice}"
+    )
+    log_warning("; ".join(filter(None, (reset, result.warning))))
 
 
 def update_queue(name: str, **settings: Unpack[QueueSettings]) -> RequestGenerator[None]:
@@ -84,9 +113,8 @@ def update_queue(name: str, **settings: Unpack[QueueSettings]) -> RequestGenerat
         # The Go broker has only CreateQueue, which resets what it is not given.
         queue = _find_queue((yield ListQueues()), name)
         kept = {k: v for k, v in asdict(queue.config).items() if k not in PYTHON_ONLY_SETTINGS}
-        warning = yield CreateQueue(
-            name=name, config=ConfigFields(kind=queue.kind, **kept | changes)
-        )
+        config = ConfigFields(kind=queue.kind, **kept | changes)
+        warning = (yield CreateQueue(name=name, config=config)).warning
     log_warning(warning)
 
 

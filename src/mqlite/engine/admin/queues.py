@@ -39,6 +39,7 @@ from mqlite.types.queues import (
     PYTHON_ONLY_SETTINGS,
     SETTING_TYPES,
     UNLIMITED_DELIVERIES,
+    CreateQueueResult,
     QueueConfig,
     QueueInfo,
     describe_task_cutoffs,
@@ -159,11 +160,12 @@ def _check_config(config: QueueConfig) -> None:
 
 
 @operation()
-def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> OperationSteps[str | None]:
+def create_queue(
+    name: str, kind: str, settings: Mapping[str, Any]
+) -> OperationSteps[CreateQueueResult]:
     """Creates a queue, or updates the settings of an existing one of the same kind.
 
-    `settings` are fields of `QueueConfig`. Returns a warning about the new settings, if there is
-    one. Raises InvalidArgument, NameConflict.
+    `settings` are fields of `QueueConfig`. Raises InvalidArgument, NameConflict.
     """
     check_name(name)
     kind = kind or "queue"
@@ -174,7 +176,7 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Operation
     if isinstance(queue, Topic):
         raise NameConflict(f"{name!r} is a topic")
     if queue is None:
-        return (yield from insert_queue(name, kind, new_config))
+        return CreateQueueResult((yield from insert_queue(name, kind, new_config)))
     if queue.kind != kind:
         raise NameConflict(
             f"{name!r} already exists as a {queue.kind}; to change its settings pass kind "
@@ -184,11 +186,16 @@ def create_queue(name: str, kind: str, settings: Mapping[str, Any]) -> Operation
     warning = yield from update_settings(queue, config)
     if old.max_delivery_count == UNLIMITED_DELIVERIES and not settings.get("max_delivery_count"):
         # The caller may not know that an omitted setting is reset.
-        return warning or (
+        warning = warning or (
             f"{kind} {name!r} now allows only {config.max_delivery_count} attempts; to undo that, run:"
             f" mqlite create-queue {shlex.quote(name)} --max-delivery {UNLIMITED_DELIVERIES} --kind {kind}"
         )
-    return warning
+    reset = {
+        setting: value
+        for setting, value in msgspec.structs.asdict(old).items()
+        if setting not in settings and value != getattr(config, setting)
+    }
+    return CreateQueueResult(warning, reset)
 
 
 def _describe_new_cutoffs(queue: Queue, config: QueueConfig) -> str | None:
