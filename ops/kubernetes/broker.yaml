@@ -44,7 +44,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: broker
-          image: registry.example.com/mqlite:0.10.0
+          image: registry.example.com/mqlite:0.11.0
           args: ["serve", "--addr", ":6754"]
           env:
             - name: MQLITE_DB
