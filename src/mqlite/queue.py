@@ -82,7 +82,15 @@ class Handle(BaseHandle):
 
     def worker(self, queue: str, **options: Unpack[ReceiverOptions]) -> Any:
         """Declare the decorated function as the handler of a queue; the options are those of
-        `receiver`. `run_workers` runs it. Raises InvalidArgument."""
+        `receiver`. `run_workers` runs it. Raises InvalidArgument.
+
+        A crash or timeout can repeat a message, so make the handler safe to repeat. By default, one
+        message is handled at a time, and a handler may hang forever; set `concurrency` and
+        `timeout`.
+
+        An exception retries the message. Unless the queue has a `retry_initial_delay` or you pass
+        `retry_delay`, there is no pause, so a short outage can use up all attempts.
+        """
         return self.workers.worker(queue, **options)
 
 
@@ -134,25 +142,29 @@ class MQ(BaseMQ, Handle):
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> Receiver:
         """Create a consumer that receives the queue's messages and passes them to a handler. It
-        renews their leases (temporary locks), and reports each handler's outcome. Options:
+        renews their leases (temporary locks), and reports each handler's outcome. A crash or
+        timeout can repeat a message, so make the handler safe to repeat. Options:
 
         - `concurrency`: the most handlers that run concurrently, 1 by default.
         - `prefetch`: how many messages may be received before a handler is free for them. By
           default, as many as are handled in 50 ms, up to 512.
-        - `batch`: the handler takes a list of up to this many messages.
+        - `batch`: the handler takes a list of up to this many messages. An exception fails them
+          all. To fail only some, return a list with None or an exception for each message.
         - `batch_per_group`: the most messages of one FIFO group in a batch, 1 by default.
         - `batch_wait`: how long the first message of a batch waits for the others, 0 by default.
         - `last_attempt_alone`: whether a retried message's last attempt gets a batch of its own, so
           that another message cannot make it a dead letter; true by default.
         - `type`: the type that the JSON body is decoded to before the handler gets it. A message
           whose body does not match is dead-lettered.
-        - `timeout`: how long a handler may run before it fails. An async handler is canceled. A
-          sync one cannot be stopped: it keeps its thread, and a new thread takes its place.
+        - `timeout`: how long a handler may run before it fails, forever by default. An async
+          handler is canceled. A sync one cannot be stopped: it keeps its thread, and a new thread
+          takes its place.
         - `auto_renew`: whether leases are renewed while handlers run; true by default.
         - `retry_delay`: the delay before redelivery after a handler has failed, as a duration or a
-          function of the message. By default the queue's retry policy decides.
+          function of the message. By default the queue's retry policy decides, which has no pause
+          unless the queue has a `retry_initial_delay`.
         - `drain_timeout`: how long running handlers may take when the receiver stops, 30 s by
-          default.
+          default. The messages of those that take longer are delivered again.
         - `tracebacks`: whether a failed attempt is stored with its traceback; true by default.
         - `grace`, `weight`: used by `mqlite worker` and `Workers`, and described there.
         - `wait`: how long one request waits for messages to arrive, 20 s by default.
@@ -204,7 +216,15 @@ class AsyncMQ(AsyncBaseMQ, Handle):
         return await call_async(self, self._inbox, queue, body, timeout, type, fields)
 
     def receiver(self, queue: str, **options: Unpack[ReceiverOptions]) -> AsyncReceiver:
-        """Like `MQ.receiver`, but the handler may be a coroutine function."""
+        """Like `MQ.receiver`, but the handler may be a coroutine function.
+
+        A crash or timeout can repeat a message, so make the handler safe to repeat. By default, one
+        message is handled at a time, and a handler may hang forever; set `concurrency` and
+        `timeout`.
+
+        An exception retries the message. Unless the queue has a `retry_initial_delay` or you pass
+        `retry_delay`, there is no pause, so a short outage can use up all attempts.
+        """
         from mqlite.receiver.frontend.receivers import AsyncReceiver
 
         return AsyncReceiver(self, queue, options)

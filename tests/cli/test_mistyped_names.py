@@ -169,3 +169,18 @@ def test_commands_know_the_aliases_and_secrets_of_a_task(ok, cli, tmp_path, monk
     )
     ok("jobs", "update", job.id, "--kwargs", '{"token": "hunter2", "note": "shown"}')
     assert '{"token":"**********","note":"shown"}' in ok("jobs", "show", job.id)
+
+
+@pytest.mark.parametrize("path", ["order-events/audit", "order-events/subscriptions/audit"])
+def test_a_path_with_a_topic_suggests_the_subscription(mq, cli, path):
+    mq.subscribe("order-events", "audit")
+    with pytest.raises(mqlite.NotFound, match=r"did you mean 'audit'\?"):
+        mq.receive(path)
+    assert "did you mean 'audit'?" in cli("receive", path).err
+
+
+def test_a_mistyped_name_with_a_slash_still_suggests_the_whole_name(mq):
+    mq.create_queue("europe/jobs")
+    mq.create_queue("jobs")
+    with pytest.raises(mqlite.NotFound, match="'europe/jobs'"):
+        mq.receive("eurpe/jobs")

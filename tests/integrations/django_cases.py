@@ -588,6 +588,7 @@ class Cases(SimpleTestCase):
             ({"OPTIONS": {"DATABASE": "none"}}, "PostgreSQL or a SQLite file"),
             ({"OPTIONS": {"RETAIN": "1 month"}}, "OPTIONS.*RETAIN"),
             ({"OPTIONS": {"QUEUE": {"retries": 1}}}, "OPTIONS.*'retries'"),
+            ({"OPTIONS": {"QUEUE": {"dlq_max_age": -1}}}, "OPTIONS.*dlq_max_age.*use None"),
             ({"OPTIONS": {"WORKER": {"threads": 1}}}, "OPTIONS.*'threads'"),
             ({"QUEUES": []}, "must name the queues"),
         ):

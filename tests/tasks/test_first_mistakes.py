@@ -34,6 +34,13 @@ def add(x, y):
         (lambda t: t.using(x=1), mqlite.InvalidArgument, ".enqueue(x=...)"),
         (lambda t: mqlite.App().task(max_retries=1), mqlite.InvalidArgument, "(retries=...)"),
         (lambda t: mqlite.App().task(bind=True), mqlite.InvalidArgument, "current_task()"),
+        (lambda t: mqlite.App().task(retry_backoff_max=9), mqlite.InvalidArgument, "(max_backoff="),
+        (lambda t: mqlite.App().task(singleton=True), mqlite.InvalidArgument, "task(unique=...)"),
+        (lambda t: mqlite.App().task(retry_for="1h"), mqlite.InvalidArgument, "task(ttl=...)"),
+        (lambda t: t.enqueue(1, 2, retry_for="1h"), TypeError, "@app.task(ttl=...)"),
+        (lambda t: t.enqueue(1, 2, session=None), TypeError, "task.using(on=...)"),
+        (lambda t: t.using(connection=None), mqlite.InvalidArgument, "task.using(on=...)"),
+        (lambda t: t.using(transaction=None), mqlite.InvalidArgument, "task.using(on=...)"),
         (lambda t: t.enqueue(1, 2).get(), AttributeError, "use job.result()"),
         (lambda t: t.enqueue(1, 2).state, AttributeError, "use job.status().state"),
         (lambda t: t.enqueue(1, 2).ready(), AttributeError, "use job.status().finished"),
@@ -335,3 +342,35 @@ def test_a_deeply_nested_list_is_refused_as_a_report():
         nested = [nested]
     with mqlite.open(":memory:") as mq, pytest.raises(mqlite.InvalidArgument, match="attempt must"):
         mq.complete_batch("q", [(1, "token")], attempts=[nested])
+
+
+@pytest.mark.parametrize(
+    ("mode", "child_queue", "fix"),
+    [
+        ("standard", "default", "child job, which"),
+        ("group_fifo", "calls", "child job in a standard queue"),
+        ("strict_fifo", "calls", "child job in a standard queue"),
+    ],
+)
+def test_a_limit_in_a_group_is_refused_with_advice_that_works(mode, child_queue, fix):
+    app, sent = mqlite.App(), []
+
+    @app.task(queue=child_queue, limit=mqlite.limit("customer", rate=1, per="1m"))
+    def post(number: int) -> None:
+        sent.append(number)
+
+    @app.task
+    def deliver(number: int) -> None:
+        running().gather("post", [post.job(number)])
+
+    with testing.open_app(app):
+        app.prepare()
+        app.mq.update_queue("default", ordering_mode=mode)
+        with pytest.raises(mqlite.InvalidArgument, match=f"{fix}.* gather"):
+            post.using(queue="default", group_id="endpoint").enqueue(0)
+        jobs = [deliver.using(group_id="endpoint").enqueue(number) for number in range(3)]
+        testing.work(app)
+        assert sent == [0]
+        for job in jobs:
+            job.result()
+        assert sent == [0, 1, 2]

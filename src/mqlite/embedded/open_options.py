@@ -96,7 +96,7 @@ def _validate_buffer_limits(options: OpenOptions) -> BufferLimits:
 def _validate_dead_letter_limits(options: OpenOptions) -> DeadLetterLimits:
     """A missing limit becomes 0, which means unlimited."""
     return DeadLetterLimits(
-        max_age_ms=to_ms(options.get("dlq_max_age") or 0, "dlq_max_age"),
+        max_age_ms=checks.to_age_limit_ms(options.get("dlq_max_age") or 0, "dlq_max_age"),
         max_count=checks.validate_non_negative(options.get("dlq_max_count") or 0, "dlq_max_count"),
         max_bytes=checks.validate_non_negative(options.get("dlq_max_bytes") or 0, "dlq_max_bytes"),
     )

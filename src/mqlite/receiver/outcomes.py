@@ -77,8 +77,8 @@ Retry = Abandon
 class Snooze(Outcome):
     """Redeliver the message after `delay`, without counting a failure.
 
-    If the queue limits the number of deliveries, and not the number of failures, a snoozed delivery
-    still counts towards that limit.
+    On a queue from `create_queue` or `subscribe`, a snooze still uses up one of the
+    `max_delivery_count` attempts. To prevent that, give the queue `max_counts="failures"`.
     """
 
     counted_as = "snoozed"

@@ -203,6 +203,15 @@ def to_positive_ms(duration: Duration | None, field: str) -> int:
     return value
 
 
+def to_age_limit_ms(duration: Duration, field: str) -> int:
+    """Converts a limit on the age of dead letters to milliseconds. The error names None, because
+    users try -1, which is how "no limit" is stored."""
+    try:
+        return to_ms(duration, field)
+    except InvalidArgument as error:
+        raise InvalidArgument(f"{error}; for no limit, use None") from None
+
+
 def to_wait_ms(wait: Duration) -> int:
     value = to_ms(wait, "wait")
     if value > MAX_WAIT_MS:

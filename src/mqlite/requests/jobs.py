@@ -178,16 +178,21 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
     """Send a message as a job, which has a state and a result. Takes the arguments of `send`, and:
 
     - `id`: a UUID by default. If a job with this id exists, it is returned as a `duplicate` and
-      nothing is enqueued.
+      nothing is enqueued, even if it has failed, was canceled or has another body. Once that job is
+      deleted, after its `retain`, the same id runs again.
     - `retain`: how long the finished job is kept, a day by default.
     - `unique`: if an unfinished job in the queue has this key, it is returned as a `duplicate` and
-      nothing is enqueued. A job with `after` is a duplicate only of one with the same predecessors.
+      nothing is enqueued, even if it is already running. A job with `after` is a duplicate only of
+      one with the same predecessors.
     - `debounce`, with `unique`: the job is due after this delay. If an earlier job with the key has
       not started yet, nothing is enqueued, and the earlier job takes the new time, body and
       properties. If the earlier job has started, the new job is enqueued. The earlier job may then
       finish its current attempt, but is not retried.
-    - `max_debounce`: repeated calls delay the job until at most this long after the first call.
-    - `limit`: created by `mqlite.limit`.
+    - `max_debounce`: repeated calls delay the job until at most this long after the first call. A
+      later call enqueues a new job even if the earlier one has not started. Two jobs with one key
+      can run concurrently, unless a `limit` prevents it.
+    - `limit`: created by `mqlite.limit`. It keeps no order, and cannot be combined with a
+      `group_id`.
     - `after`: jobs that must complete first. If one fails or is canceled, this job is canceled.
     - `if_failed`, with `after`: the job waits until those jobs have ended, and runs only if one
       failed.
@@ -196,6 +201,9 @@ def enqueue(queue: str, body: Body = b"", **fields: Unpack[JobFields]) -> Reques
       message.
     - `keep_workflow`: True keeps the whole body for a rerun, and the child jobs for at least as long
       as this job.
+
+    Retries follow the queue's settings, which by default have no pause; see `QueueConfig`. To
+    enqueue in your own database transaction, use `mqlite.outbox`.
 
     Raises NotFound, GroupRequired, MessageTooLarge.
     """
@@ -386,7 +394,18 @@ def limit(
 ) -> Limit:
     """Build a limit for `enqueue`. It applies to all jobs with this key, in all queues and
     processes: at most `concurrency` run at a time, and at most `rate` during any period `per`.
-    Every attempt counts, until `per` after its end, or with `count="starts"` after its start.
+
+    `per` is a minute by default. Every attempt counts until `per` after its end, so slow jobs start
+    less often than `rate`. With `count="starts"`, it counts until `per` after its start. That
+    admits a period's jobs in one burst, so spread them: write `rate=1, per="125ms"` for eight a
+    second.
+
+    A limit keeps no order, even with `concurrency=1`: a job frees its slot while it waits for a
+    retry, or in `gather`, `sleep` or `wait_signal`. For order, use a `group_id`. A job cannot have
+    both, so give the limit to a child job, and run that through `gather`. A canceled job keeps its
+    slot until it has stopped.
+
+    A task that you call directly, or as a step, bypasses its limit. Make it a child job instead.
 
     Jobs with different values of `share`, such as a tenant's name, take turns. In a task's
     declaration, `share` is a template like `key`. At most `share_concurrency` jobs of one share run
@@ -534,8 +553,8 @@ def find_jobs(
 
 def cancel_job(job: JobRef, reason: str = "") -> RequestGenerator[Job]:
     """Cancel a job and its dependents, and return the job. A finished job is unchanged. A running
-    handler loses its lease: an async one is canceled, and a sync one sees `message.canceled`.
-    Raises NotFound."""
+    handler loses its lease: an async one is canceled, and a sync one sees `message.canceled`. Its
+    work can still take effect, although the job is `canceled`. Raises NotFound."""
     request = CancelJob(
         id=resolve_job_id(job, "job"), reason=checks.validate_text(reason, "reason")
     )

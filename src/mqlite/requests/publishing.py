@@ -67,6 +67,9 @@ def publish(
     `fields` are those of `send`, except that the topic assigns the `message_id`. `at` or `delay`
     schedules the message.
 
+    A subscription that is created later misses the message, unless it starts from the topic's
+    history. To publish in your own database transaction, use `mqlite.outbox`.
+
     A retry with the same `idempotency_key` is a `duplicate` and is not delivered again. The key is
     remembered for a day after the last delivery finished, or for the queues' `retain_completed` if
     that is set.

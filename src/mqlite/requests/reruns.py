@@ -75,8 +75,11 @@ def rerun_job(
     """Enqueue a new job from a finished one, which stays as it is, and return the new job.
 
     With `from_step`, the new job keeps what was stored before that step, and runs the rest again.
-    `keep` names further completed steps to keep. `resume` continues a canceled job, and keeps all that
-    it had finished. `preview_rerun` shows which steps would run again.
+    `keep` names further completed steps to keep. `resume` continues a canceled job, and keeps all
+    that it had finished. `preview_rerun` shows which steps would run again.
+
+    The new job has a new id, so idempotency keys that are built from it no longer prevent a second
+    effect. To continue a failed job, use `retry_job`.
 
     `kwargs` replaces or adds arguments, also those that were passed by position. If an earlier rerun
     of the job has this `id`, it is returned as a `duplicate`.

@@ -66,6 +66,13 @@ def send(
     those of `OutMessage`. Instead of a body, `json` takes a dict, a dataclass, a `msgspec.Struct`,
     a pydantic model, or anything else that msgspec can encode.
 
+    A `message_id` prevents a duplicate only if the queue has a `dedup_window`. That window also
+    drops a message without an id if its body equals an earlier one's.
+
+    A delayed or retried message holds up the later ones with its `group_id`. A dead letter does
+    not, unless the queue has `block_on_dead_letter`. To send in your own database transaction, use
+    `mqlite.outbox`.
+
     Returns its sequence number. For a topic, that is its number in the last subscription that
     accepted it, or 0 if none did. `at` or `delay` schedules the message, and `ttl` counts from when
     it becomes visible. Raises NotFound, GroupRequired, MessageTooLarge, DedupConflict.
@@ -96,7 +103,8 @@ def send_batch(
     """Send bodies or `message` objects in one transaction; returns a sequence number for each.
 
     In a batch of two or more, a message with a dedup conflict gets 0 and the others are sent; any
-    other failure sends nothing. Raises what `send` raises.
+    other failure sends nothing. As with `send`, a `dedup_window` drops equal bodies that have no
+    `message_id`. Raises what `send` raises.
     """
     request = Send(queue=queue, messages=checks.build_out_messages(messages))
     has_no_timing = at is None and delay is None and ttl is None

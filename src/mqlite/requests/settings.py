@@ -82,8 +82,9 @@ def _convert_setting(name: str, value: Any, stored_name: str) -> Any:
         return _UNBOUNDED
     setting_type = SETTING_TYPES[stored_name]
     converted: Any
-    # The names differ only for a duration, whose stored name has the suffix `_ms`.
-    if stored_name != name:
+    if name == "dlq_max_age":
+        converted = checks.to_age_limit_ms(value, name)
+    elif stored_name != name:  # Only a duration has another stored name, with the suffix `_ms`.
         converted = to_ms(value, name)
     elif setting_type is int:
         converted = checks.validate_integer(value, name, _UNBOUNDED, MAX_INT64)

@@ -162,6 +162,13 @@ def subscribe(
     the message. A blank filter accepts everything. A filter that makes a call of `mqlite_send` fail
     logs a warning.
 
+    If a filter fails, as `body_json.total > 100` does without that field, the subscription skips
+    the message. So supply a default: `(body_json.total ?? 0) > 100`.
+
+    The subscription misses earlier messages, so create it before publishers start. Its queue is
+    called `name`, and retries without a pause, even if a `subscriber` handles it later. To add a
+    pause, call `update_queue(name, retry_initial_delay="2s")`.
+
     With `since`, a time or a duration before now, a new subscription first gets the topic's history,
     as in `replay`. Raises InvalidArgument with the position of a filter's error, and NameConflict.
     """

@@ -65,6 +65,9 @@ _FOREIGN_OPTIONS: Final = {
     **dict.fromkeys(("result_ttl", "result_expires"), "retain"),
     "rate_limit": "limit",
     "autoretry_for": "retry_on",
+    "retry_backoff_max": "max_backoff",
+    "singleton": "unique",
+    **dict.fromkeys(("session", "connection", "transaction"), "on"),
 }
 _OPTION_PLACES: Final = (
     (EnqueueOptions, "job", "task.using({}).enqueue(...)"),
@@ -151,7 +154,12 @@ def for_attribute(owner: str, name: str) -> str:
     return f"; use {text}{origin}" if fixes else ""
 
 
-def _for_options(unknown: Iterable[str], preferred: type = EnqueueOptions) -> str:
+def _for_options(unknown: Collection[str], preferred: type = EnqueueOptions) -> str:
+    if "retry_for" in unknown:  # Users mean either a period or the exceptions to retry.
+        return (
+            "; to retry for a period, use @app.task(ttl=...) with enough retries= to fill it;"
+            " to choose the exceptions, use retry_on="
+        )
     known = {*EnqueueOptions.__annotations__, *TaskOptions.__annotations__}
     options = [_FOREIGN_OPTIONS.get(name) or _find_nearest(name, known) for name in unknown]
     for declared, owner, place in sorted(_OPTION_PLACES, key=lambda each: each[0] is not preferred):

@@ -46,9 +46,10 @@ class Leased(Protocol):
 class OutMessage(msgspec.Struct, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
     """A message to send.
 
-    `body` is any bytes, up to the queue's size limit (1 MiB by default). A queue with deduplication
-    recognizes a repeated message by its `message_id`. Messages with the same `group_id` are
-    delivered in order. `priority` is from -1000 to 1000, and higher priorities are delivered first.
+    `body` is any bytes, up to the queue's size limit (1 MiB by default). Only a queue with a
+    `dedup_window` recognizes a repeated message, by its `message_id` or else by its body. Messages
+    with the same `group_id` are delivered in order. `priority` is from -1000 to 1000, and higher
+    priorities are delivered first.
 
     Each text field is at most 64 KiB, and the `properties` are at most 1 MiB of JSON.
     """

@@ -18,11 +18,22 @@ ORDERING_MODES: Final[tuple[OrderingMode, ...]] = ("standard", "group_fifo", "st
 
 
 class QueueConfig(msgspec.Struct, kw_only=True, frozen=True):
-    """A queue's settings.
+    """A queue's settings, as they are stored. `create_queue` and `update_queue` take the same names
+    without `_ms`, and durations as seconds or text, as in `lock_duration="5m"`.
 
-    A message that has failed for good is kept as a *dead letter*. The `dlq_*` settings limit the
-    age, number and total size of the queue's dead letters. For these settings, -1 means no limit.
-    The value 0 means that the queue uses the limit that was given to `mqlite.open` or the broker.
+    - `lock_duration` (30 s): how long a received message is hidden, unless its lease is renewed.
+    - `max_delivery_count` (10): the deliveries after which a message has failed for good, and is
+      kept as a *dead letter*. A snooze counts as one, unless `max_counts` is "failures".
+    - `retry_initial_delay`: the pause before the first retry. By default there is none, so a short
+      outage can use up all deliveries.
+    - `dedup_window`: how long a repeated `message_id` is dropped; off by default. Messages without
+      an id are compared by their bodies, and jobs are not compared.
+    - `block_on_dead_letter`: whether a FIFO group waits behind a dead letter. By default it
+      continues.
+    - `dlq_max_age`, `dlq_max_count`, `dlq_max_bytes`: limits on the age, number and total size of
+      dead letters. Pass None for no limit, which is stored as -1. With 0, the limit of
+      `mqlite.open` or the broker applies: by default, `open` keeps all dead letters, and the
+      command `mqlite serve` deletes them and their failed jobs after 14 days.
     """
 
     # The string in each annotation is the help text of the setting's command-line option. In a help

@@ -98,7 +98,13 @@ def _read_neighbours(name: str, *kinds: str) -> OperationSteps[set[str]]:
 
 def _check_listed(kinds: str, problem: str, name: str, _: str) -> OperationSteps[_Finding]:
     names = yield from _read_neighbours(name, *kinds.split())
-    return None if name in names else (problem.format(name), name, names)
+    if name in names:
+        return None
+    # Other brokers address a subscription by a path that begins with its topic.
+    topic, last_part = name.partition("/")[0], name.rpartition("/")[2]
+    if kinds == "queue topic" and {topic, last_part} <= names:
+        return f"did you mean {last_part!r}?", name, ()
+    return problem.format(name), name, names
 
 
 def _check_task(name: str, _: str) -> OperationSteps[_Finding]:

@@ -92,9 +92,11 @@ def check_queue_accepts(queue: Queue, job: OutJob) -> None:
     """Raises GroupRequired, InvalidArgument."""
     send.check_group_ids(queue, [job.message])
     if job.limit and queue.fifo_group_of(job.message.group_id) is not None:
+        # In a FIFO queue, the child job would be in a group too.
+        place = "" if queue.config.ordering_mode == "standard" else " in a standard queue"
         raise InvalidArgument(
-            "limit cannot be combined with a group_id or a strict_fifo queue, which already "
-            "run one job at a time"
+            "limit cannot be combined with a group_id or a strict_fifo queue; for both order and a"
+            f" limit, move the limit to a child job{place}, which this job's task runs with gather"
         )
 
 

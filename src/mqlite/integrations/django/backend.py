@@ -78,7 +78,11 @@ class _TaskClass:
 
 
 class MqliteBackend(BaseTaskBackend):
-    """The BACKEND for the setting TASKS. Raises ImproperlyConfigured for invalid settings."""
+    """The BACKEND for the setting TASKS. Raises ImproperlyConfigured for invalid settings.
+
+    A task that raises is not retried unless you set `ATTEMPTS` in `OPTIONS`, or
+    `task_options(retries=...)`. A crash can still repeat it, so make it safe to repeat.
+    """
 
     task_class: Any = _TaskClass()
     supports_async_task = True

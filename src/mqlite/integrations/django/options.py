@@ -33,7 +33,12 @@ class _DjangoTaskOptions(TaskBehavior, total=False):
 
 def task_options(**options: Unpack[_DjangoTaskOptions]) -> Callable[[T], T]:
     """A decorator, above or below `@task`, with the options of `App.task` except `name`, `queue`
-    and `priority`. Raises InvalidArgument."""
+    and `priority`. Raises InvalidArgument.
+
+    A task that raises is not retried unless you set `retries`, or `ATTEMPTS` in the backend's
+    `OPTIONS`. Without either, it still runs again after a crash or a timeout, so make it safe to
+    repeat.
+    """
     checks.check_known_keys(options, _DjangoTaskOptions, "option")
     given = options.get("aliases", ())
     aliases = [given] if isinstance(given, str) else checks.validate_collection(given, "aliases")

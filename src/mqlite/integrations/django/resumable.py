@@ -34,7 +34,8 @@ def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Jo
     `result_id` identifies the job: it is the `id` of the result that `task.enqueue()` returned. The
     job receives `value` by calling `mqlite.current_task().wait_signal(name)`.
 
-    Sending the signal is part of the caller's database transaction, just as enqueuing a task is.
+    Sending the signal is part of the caller's database transaction, just as enqueuing a task is. A
+    repeated or late signal raises no error, so check the returned job's `duplicate` and `finished`.
     See `mqlite.TaskJob.signal` for details.
     """
     # The outbox writes to mqlite's tables through Django's database connection.
@@ -44,7 +45,7 @@ def signal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Jo
 
 
 async def asignal(task: Any, result_id: str, name: str, value: Any = None) -> mqlite.Job:
-    """The async version of `signal`."""
+    """The async version of `signal`. Check the returned job's `duplicate` and `finished`."""
     return await sync_to_async(signal)(task, result_id, name, value)
 
 
