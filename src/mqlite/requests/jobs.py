@@ -403,7 +403,7 @@ def limit(
     A limit keeps no order, even with `concurrency=1`: a job frees its slot while it waits for a
     retry, or in `gather`, `sleep` or `wait_signal`. For order, use a `group_id`. A job cannot have
     both, so give the limit to a child job, and run that through `gather`. A canceled job keeps its
-    slot until it has stopped.
+    slot until its worker has stopped it.
 
     A task that you call directly, or as a step, bypasses its limit. Make it a child job instead.
 
