@@ -1,0 +1,1 @@
+"""Each mistake in `docs/production.md` that no other test shows, next to its remedy."""
