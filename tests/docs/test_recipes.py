@@ -2,10 +2,11 @@
 
 import asyncio
 import socket
-from collections import defaultdict
+from collections import Counter, defaultdict
 from contextlib import suppress
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from types import SimpleNamespace
 
 import pytest
 import requests
@@ -120,6 +121,48 @@ def test_a_lost_response_changes_no_branch_and_each_call_has_its_own_key(
         job.result()
     assert [*effect_by_key.values()] == expected
     assert (job.status().attempts, job.status().error) == (2, "Refunded" * (function == "deliver"))
+
+
+def declare_notify(app, status_of):
+    """Returns the recipe's function, and the time, URL and event of each request that it causes."""
+    posted = []
+
+    def post(url, data, timeout):
+        posted.append((app.mq.clock.now(), url, data))
+        response = requests.Response()
+        response.status_code = status_of(data)
+        return response
+
+    return recipe("docs/rate-limits.md", "notify", app=app, http=SimpleNamespace(post=post)), posted
+
+
+def test_webhooks_keep_the_order_of_each_url_and_the_rate_of_each_customer(app):
+    statuses = {"a0": [503]}
+    notify, posted = declare_notify(app, lambda event: (statuses.get(event) or [200]).pop())
+    for number in range(6):
+        for customer, url in [(7, "a"), (7, "b"), (8, "c")]:
+            notify(customer, url, f"{url}{number}")
+    for _ in range(6):
+        testing.work(app)
+        testing.later(app, "1s")
+
+    for url in "abc":
+        retried = ["a0"] if url == "a" else []
+        events = [event for _, each, event in posted if each == url]
+        assert events == retried + [f"{url}{number}" for number in range(6)]
+    for urls in ("ab", "c"):
+        assert max(Counter(time for time, url, _ in posted if url in urls).values()) == 5
+    assert Counter(time for time, _, _ in posted)[posted[0][0]] == 10
+
+
+def test_a_webhook_that_keeps_failing_holds_its_url_only_for_its_own_retries(app):
+    notify, posted = declare_notify(app, lambda event: 500 if event == "bad" else 200)
+    notify(7, "a", "bad")
+    notify(7, "a", "good")
+    for _ in range(10):
+        testing.work(app)
+        testing.later(app, "1h")
+    assert [event for _, _, event in posted] == ["bad"] * 10 + ["good"]
 
 
 def declare_buy(app, get_quote):
