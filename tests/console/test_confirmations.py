@@ -141,6 +141,12 @@ def hidden(name):
     )
 
 
+def resume_all_queues(tab, mq):
+    total = len(mq.list_queues())
+    expect(tab.page.locator("tbody input:checked")).to_have_count(total)
+    tab.click(f"Resume {total}")
+
+
 def hints_at_one_change(tab, _):
     tab.see("1 row ticked in an earlier state")
 
@@ -441,8 +447,8 @@ CASES = {
         {"queue work": "exists"}, before=pause_two,
     ),
     "resume all queues, some are not shown yet": Case(
-        "#/queues", [*tick("all"), "Resume 100"], nothing,
-        {f"queue a{number}": "exists" for number in range(100)}, before=create_many_queues,
+        "#/queues", [*tick("all"), resume_all_queues], nothing,
+        {f"queue {name}": "exists" for name in (*(f"a{number}" for number in range(100)), "orders", "work")}, before=create_many_queues,
     ),
     "resume ticked queues, the order hides one": Case(
         "#/queues", [*tick("a0"), lambda tab, _: tab.go("#/queues?sort=-queue"), hidden("a0"), *tick("work"), "Resume 1"], nothing,

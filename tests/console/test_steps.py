@@ -95,6 +95,18 @@ def test_the_retry_buttons_repair_a_parent_in_its_backoff(tab: Tab, mq: Embedded
         assert [job.state for job in mq.list_jobs()] == ["queued", "queued"]
 
 
+def test_all_jobs_of_a_large_workflow_await_their_retries(tab: Tab, mq: Embedded) -> None:
+    mq.create_queue("orders")
+    first = mq.enqueue("orders", id="first")
+    mq.enqueue_batch(mqlite.job("orders", after=[first]) for _ in range(60))
+    mq.receive("orders")[0].complete()
+    for message in mq.receive("orders", max_messages=60):
+        message.abandon(error="no answer", delay="1h")
+    tab.go("#/jobs/first")
+    tab.see("will be retried")
+    expect(tab.page.locator("main")).not_to_contain_text("due in")
+
+
 def test_a_job_that_sleeps_after_a_failed_attempt_awaits_no_retry(tab: Tab, mq: Embedded) -> None:
     mq.create_queue("orders", lock_duration="1h")
     mq.enqueue("orders", id="sleeper", subject="sleeper")

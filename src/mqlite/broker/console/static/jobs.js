@@ -102,7 +102,9 @@ export async function markRetries(page, rows) {
     row.awaits_retry = part.known?.get(key) ?? (await endOfWait(page, row.job_id ?? row.id)) !== due;
     known.set(key, row.awaits_retry);
   };
-  await Promise.all(rows.filter(hasFailedAndIsScheduled).slice(0, MAX_CHECKED).map(mark));
+  const failed = rows.filter(hasFailedAndIsScheduled);
+  for (const row of failed.slice(MAX_CHECKED)) row.awaits_retry = true; // Few such jobs sleep.
+  await Promise.all(failed.slice(0, MAX_CHECKED).map(mark));
   part.known = known;
 }
 

@@ -36,6 +36,8 @@ export function table(page, { rows, columns, key, sort = "", filter, ticked, too
     const all = some.length > 0 && some.every((row) => remembered.has(key(row)));
     const change = () => {
       for (const row of some) all ? remembered.delete(key(row)) : remembered.set(key(row), remembered.get(key(row)) ?? row);
+      // No action reaches a hidden row, so "Choose all" shows those behind "Show more".
+      if (!all) part.limit = Math.max(part.limit, some.length);
       redraw();
     };
     return h("input", { type: "checkbox", "aria-label": label, checked: all, onchange: change });
@@ -82,7 +84,7 @@ export function table(page, { rows, columns, key, sort = "", filter, ticked, too
       { tabindex: 0, role: "region", "aria-label": label ?? "Table" },
       h(
         "table",
-        h("thead", h("tr", ticked && h("th.choose", tick(shown, "Choose all")), columns.map(head))),
+        h("thead", h("tr", ticked && h("th.choose", tick(found, "Choose all")), columns.map(head))),
         h("tbody", shown.map(line)),
       ),
     ),
