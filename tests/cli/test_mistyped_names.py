@@ -184,3 +184,12 @@ def test_a_mistyped_name_with_a_slash_still_suggests_the_whole_name(mq):
     mq.create_queue("jobs")
     with pytest.raises(mqlite.NotFound, match="'europe/jobs'"):
         mq.receive("eurpe/jobs")
+
+
+@pytest.mark.parametrize("first_is_topic", [False, True])
+def test_a_slash_suggests_no_subscription_of_another_topic(mq, first_is_topic):
+    (mq.create_topic if first_is_topic else mq.create_queue)("events")
+    mq.create_queue("events/mails")
+    mq.subscribe("users", "mail")
+    with pytest.raises(mqlite.NotFound, match="did you mean 'events/mails'"):
+        mq.receive("events/mail")

@@ -374,3 +374,30 @@ def test_a_limit_in_a_group_is_refused_with_advice_that_works(mode, child_queue,
         for job in jobs:
             job.result()
         assert sent == [0, 1, 2]
+
+
+def test_a_shortened_parameter_gets_no_advice_about_transactions():
+    @mqlite.App(":memory:").task
+    def log_out(session_id: str = "") -> None: ...
+
+    with pytest.raises(TypeError, match=r"use session_id= instead of session=$"):
+        log_out.enqueue(session="a")
+
+
+def test_apps_that_create_a_queue_at_the_same_moment_get_no_warning(caplog, monkeypatch):
+    with mqlite.open(":memory:") as mq:
+        first, second = (mqlite.App(mq, queues=["mail"], lock_duration="2m") for _ in range(2))
+        do = mq.do
+
+        def let_the_other_overtake(request):
+            if type(request).__name__ == "CreateQueue":
+                monkeypatch.undo()
+                second.prepare()
+                assert mq.list_queues()
+            return do(request)
+
+        monkeypatch.setattr(mq, "do", let_the_other_overtake)
+        first.prepare()
+        assert mq.do == do, "the race did not happen"
+        assert {queue.config.lock_duration_ms for queue in mq.list_queues()} == {120_000}
+    assert not caplog.messages

@@ -94,6 +94,13 @@ def create_queue(
     log_created(name, (yield request), advice)
 
 
+def create_own_queue(name: str, **settings: Unpack[QueueSettings]) -> RequestGenerator[None]:
+    """Creates a queue that mqlite itself has found missing. Processes that start together can reset
+    each other's settings here before they apply them again, so a reset logs no warning."""
+    result: CreateQueueResult = yield build_create_request(name, **settings)
+    log_warning(result.warning)
+
+
 def log_created(name: str, result: CreateQueueResult, advice: str) -> None:
     """Logs at most one warning. `advice` says how this caller can keep the settings that were reset."""
     old = ", ".join(format_as_argument(*setting) for setting in sorted(result.reset.items()))

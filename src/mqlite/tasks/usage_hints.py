@@ -173,7 +173,10 @@ def for_keywords(unknown: Collection[str], parameters: Collection[str]) -> str:
     """Explains the keywords of a call that are not parameters of its task."""
     if "args" in unknown or "kwargs" in unknown:
         return "; pass the arguments as in a direct call: task.enqueue(*args, **kwargs)"
-    return _for_parameters(unknown, parameters) + _for_options(unknown)
+    hint = _for_parameters(unknown, parameters)
+    if hint:  # A task's own `session_id` is likelier meant than a database session.
+        unknown = [name for name in unknown if _FOREIGN_OPTIONS.get(name) != "on"]
+    return hint + _for_options(unknown)
 
 
 def _for_parameters(unknown: Iterable[str], parameters: Collection[str]) -> str:

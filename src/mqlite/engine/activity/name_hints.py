@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from mqlite.engine.activity import limit_overrides, property_pauses, task_history
-from mqlite.engine.catalog import resolve_queue
+from mqlite.engine.catalog import Topic, resolve_queue
 from mqlite.engine.jobs import job_selection, job_tracking
 from mqlite.engine.jobs.job_windows import WindowRange
 from mqlite.engine.names import check_choice, check_name
@@ -19,6 +19,7 @@ from mqlite.engine.statements import Sql
 from mqlite.engine.steps import (
     BlockingCall,
     OperationSteps,
+    ResolveName,
     Statement,
     TransactionPlan,
     bind,
@@ -101,9 +102,11 @@ def _check_listed(kinds: str, problem: str, name: str, _: str) -> OperationSteps
     if name in names:
         return None
     # Other brokers address a subscription by a path that begins with its topic.
-    topic, last_part = name.partition("/")[0], name.rpartition("/")[2]
-    if kinds == "queue topic" and {topic, last_part} <= names:
-        return f"did you mean {last_part!r}?", name, ()
+    first_part, last_part = name.partition("/")[0], name.rpartition("/")[2]
+    if kinds == "queue topic" and first_part in names:
+        topic = yield ResolveName(first_part)
+        if isinstance(topic, Topic) and any(each.name == last_part for each in topic.subscriptions):
+            return f"did you mean {last_part!r}?", name, ()
     return problem.format(name), name, names
 
 
