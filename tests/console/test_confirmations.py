@@ -143,7 +143,7 @@ def hidden(name):
 
 def resume_all_queues(tab, mq):
     total = len(mq.list_queues())
-    expect(tab.page.locator("tbody input:checked")).to_have_count(total)
+    expect(tab.page.locator("tbody input:checked")).to_have_count(100)
     tab.click(f"Resume {total}")
 
 
@@ -450,9 +450,9 @@ CASES = {
         "#/queues", [*tick("all"), resume_all_queues], nothing,
         {f"queue {name}": "exists" for name in (*(f"a{number}" for number in range(100)), "orders", "work")}, before=create_many_queues,
     ),
-    "resume ticked queues, the order hides one": Case(
-        "#/queues", [*tick("a0"), lambda tab, _: tab.go("#/queues?sort=-queue"), hidden("a0"), *tick("work"), "Resume 1"], nothing,
-        {"queue work": "exists"}, before=create_many_queues,
+    "resume ticked queues, the order moves one behind Show more": Case(
+        "#/queues", [*tick("a0"), lambda tab, _: tab.go("#/queues?sort=-queue"), hidden("a0"), *tick("work"), "Resume 2"], nothing,
+        {"queue a0": "exists", "queue work": "exists"}, before=create_many_queues,
     ),
     "pause a ticked queue that was resumed": Case(
         "#/queues", [*tick("work"), "Pause 1"], lambda mq, _: mq.resume_queue("work"), {"queue work": "paused"}, before=pause_two

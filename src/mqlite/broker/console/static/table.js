@@ -16,9 +16,10 @@ const STEP = 100;
  * - sort: the initial order, such as "name", or "-name" for descending.
  * - filter: the placeholder of the search field; without it there is no field.
  * - tools: further elements above the table.
- * - ticked(ticks, clear): gives the rows checkboxes, and renders the actions that replace `tools` while a displayed
+ * - ticked(ticks, clear): gives the rows checkboxes, and renders the actions that replace `tools` while a listed
  *   row is ticked. `ticks` has a {was, now} for each such row: the row when it was ticked, and as it is displayed.
- *   A hidden row keeps its tick, but no action gets it. `clear` removes all ticks.
+ *   A row that the search hides keeps its tick, but no action gets it. Rows behind "Show more" count as listed, so
+ *   that "Choose all" reaches them. `clear` removes all ticks.
  * - id: distinguishes several tables on one page.
  * - empty: shown if there are no rows.
  */
@@ -29,15 +30,13 @@ export function table(page, { rows, columns, key, sort = "", filter, ticked, too
   const found = arrange(part, { rows, columns, order, sought });
   const shown = found.slice(0, (part.limit ??= STEP));
   const remembered = (part.ticks ??= new Map());
-  const ticks = ticked ? shown.map((now) => ({ was: remembered.get(key(now)), now })).filter(({ was }) => was) : [];
+  const ticks = ticked ? found.map((now) => ({ was: remembered.get(key(now)), now })).filter(({ was }) => was) : [];
   const actions = ticks.length ? ticked(ticks, () => (remembered.clear(), redraw())) : tools;
 
   const tick = (some, label) => {
     const all = some.length > 0 && some.every((row) => remembered.has(key(row)));
     const change = () => {
       for (const row of some) all ? remembered.delete(key(row)) : remembered.set(key(row), remembered.get(key(row)) ?? row);
-      // No action reaches a hidden row, so "Choose all" shows those behind "Show more".
-      if (!all) part.limit = Math.max(part.limit, some.length);
       redraw();
     };
     return h("input", { type: "checkbox", "aria-label": label, checked: all, onchange: change });
