@@ -46,6 +46,10 @@ def test_the_wheel_has_the_manual_as_it_is_also_if_built_from_the_sdist(tmp_path
     }
     (clone / "docs/_build").mkdir()
     (clone / "docs/_build/stray.md").touch()
+    # A build that entered `.cache` would follow Wine's link to the root, and come back to the source.
+    shutil.copy(pages.ROOT / ".gitignore", clone)
+    (clone / ".cache").mkdir()
+    (clone / ".cache/drive").symlink_to(clone / "src")
     builder = install("build", tmp_path / "builder")
     # Without `--wheel`, `build` makes the wheel from the source archive.
     for folder, options in {"direct": ["--wheel"], "from-sdist": []}.items():
@@ -54,6 +58,7 @@ def test_the_wheel_has_the_manual_as_it_is_also_if_built_from_the_sdist(tmp_path
         with zipfile.ZipFile(*(tmp_path / folder).glob("*.whl")) as wheel:
             names = [each for each in wheel.namelist() if re.search(r"docs/|\.md$", each)]
             assert {name: wheel.read(name) for name in names} == expected
+            assert "mqlite/__init__.py" in wheel.namelist()
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="the commands are for a Unix shell")
