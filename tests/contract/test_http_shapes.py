@@ -131,9 +131,17 @@ def test_negative_and_zero_delays_are_different_requests(world: World, post: Pos
     assert world.mq.peek("q")[0].state == "active"
 
 
-def test_a_reset_returns_the_old_values_without_advice(post: Post) -> None:
+def test_a_reset_keeps_the_upstream_body_and_has_the_old_values_in_a_header(
+    world: World, post: Post
+) -> None:
     config = {"lock_duration_ms": 60_000, "dedup_window_ms": 5}
     for _ in range(2):
         assert post("AdminService/CreateQueue", name="q", config=config) == {}
-    response = post("AdminService/CreateQueue", name="q", config={"dedup_window_ms": 0})
-    assert response == {"reset": {"lock_duration_ms": 60_000}}
+    request = Request(
+        f"{world.mq.base_url}/mqlite.v1.AdminService/CreateQueue",
+        b'{"name": "q", "config": {"dedup_window_ms": 0}}',
+        {"Authorization": f"Bearer {TOKEN}"},
+    )
+    for reset in '{"lock_duration_ms":60000}', None:
+        with urlopen(request) as response:
+            assert (json.load(response), response.headers["mqlite-reset"]) == ({}, reset)

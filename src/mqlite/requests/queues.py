@@ -6,6 +6,7 @@ remove the new queue.
 
 from __future__ import annotations
 
+from collections.abc import Generator
 from typing import Final, Unpack
 
 from msgspec.structs import asdict
@@ -33,6 +34,8 @@ _SHORT_OPTION_NAMES: Final = {
 
 
 class CreateQueue(Request[CreateQueueResult]):
+    """Its result has a warning about the new settings, if there is one."""
+
     name: str = ""
     config: ConfigFields | None = None
 
@@ -94,10 +97,12 @@ def create_queue(
     log_created(name, (yield request), advice)
 
 
-def create_own_queue(name: str, **settings: Unpack[QueueSettings]) -> RequestGenerator[None]:
+def create_own_queue(
+    name: str, **settings: Unpack[QueueSettings]
+) -> Generator[CreateQueue, CreateQueueResult, None]:
     """Creates a queue that mqlite itself has found missing. Processes that start together can reset
     each other's settings here before they apply them again, so a reset logs no warning."""
-    result: CreateQueueResult = yield build_create_request(name, **settings)
+    result = yield build_create_request(name, **settings)
     log_warning(result.warning)
 
 

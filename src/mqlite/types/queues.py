@@ -108,7 +108,7 @@ class QueueSettings(TypedDict, total=False):
     block_on_dead_letter: bool
 
 
-class CreateQueueResult(msgspec.Struct, frozen=True, omit_defaults=True):
+class CreateQueueResult(msgspec.Struct, frozen=True):
     """What the caller should know about a queue's new settings."""
 
     warning: str | None = None

@@ -178,7 +178,7 @@ RPCS: Final = (
     _queue_rpc(sending.Cancel, responses.Settled, UNSAFE, permission="send"),
     _queue_rpc(receiving.Peek, responses.Peeked, READ),
     _queue_rpc(receiving.Stats, RESULT, READ),
-    _admin_rpc(queues.CreateQueue, RESULT, REPEATABLE),
+    _admin_rpc(queues.CreateQueue, responses.QueueSaved, REPEATABLE),
     _admin_rpc(topics.Subscribe, responses.QueueSaved, REPEATABLE),
     _admin_rpc(queues.ListQueues, responses.Queues, READ),
     _admin_rpc(topics.ListSubscriptions, "subscriptions", READ),
