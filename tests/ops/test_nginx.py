@@ -23,7 +23,8 @@ from support.patience import PATIENCE_S, eventually
 pytestmark = pytest.mark.slow
 
 MANUAL = Path(__file__).parents[2] / "docs" / "deployment.md"
-TOKEN = "t" * 32
+# The secret guard remembers a token, so it must not be part of a name in another test.
+TOKEN = "the-token-of-the-tests-of-nginx"
 SETTINGS = """
 daemon off;
 master_process off;

@@ -87,9 +87,13 @@ def test_another_worker_finishes_all_jobs_at_whichever_request_one_goes_silent(
                         queues.remove(queue)
             return not queues
 
-        # These must wait for any locks on their limits.
+        def try_enqueue(queue):
+            with suppress(mqlite.Unavailable):
+                return enqueue(healthy, queue)
+
+        # These must wait for any locks on their limits, which can outlast a single call.
         for queue in queues:
-            enqueue(healthy, queue)
+            eventually(lambda queue=queue: try_enqueue(queue))
         eventually(finish_jobs)
         assert {job.state for job in healthy.list_jobs(limit=1000)} == {"completed"}
         eventually(lambda: not locks_of_writers(url))
