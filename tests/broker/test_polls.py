@@ -256,10 +256,11 @@ def test_polls_that_end_together_are_not_pending_work(
     with serving(mq, tokens=[TOKEN], limits=Limits(requests=8)) as url, connect(url) as other:
         polls = []
         for count in range(40):
-            eventually(lambda: Api(url).post("Stats", b'{"queue":"q"}').status == 200)
             polls.append(connect(url))
             polls[-1].sendall(post_bytes("Receive", POLL))
             eventually(lambda count=count: clock.waiting > count)
+            # A new poll is pending for its first milliseconds.
+            eventually(lambda: Api(url).post("Stats", b'{"queue":"q"}').status == 200)
         go_on = threading.Event()
         made[0].loop.call_soon_threadsafe(go_on.wait)
         for poll in polls:
