@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from mqlite.engine.messages import settle_batch
+
 from . import claiming
 from .claiming import holds
 from .sending import finish
@@ -91,9 +93,12 @@ def complete_batch(world: World, name: str, leases: list[Lease]) -> list[tuple[i
         return [(seq, False) for seq, _ in leases]
     before = {key for key, until in world.receipts.items() if until > world.now}
     done: set[Lease] = set()
-    for seq, token in sorted(leases):
+    # Only within a chunk may a group's later message be listed before an earlier one.
+    unique = [*dict.fromkeys(lease for lease in leases if lease[1] and "\0" not in lease[1])]
+    size = settle_batch.CHUNK_ROWS
+    for seq, token in sorted(unique, key=lambda lease: (unique.index(lease) // size, lease)):
         row = queue.row(seq)
-        if row is not None and token and holds(world, row, token):
+        if row is not None and holds(world, row, token):
             if queue.waits_for_earlier(row):
                 claiming.release(row)
                 continue
