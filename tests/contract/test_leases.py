@@ -323,3 +323,12 @@ def test_a_locked_group_head_is_received_first_after_reopening(
     one(world.owner, "q")
     message = one(world.reopen(), "q")
     assert (message.body, message.delivery_count) == (b"1", 2)
+
+
+def test_more_leases_expire_in_one_pass_than_one_transaction_takes(mq, clock, maintain):
+    mq.create_queue("q", lock_duration="1m")
+    mq.send_batch("q", ["x"] * 600)
+    assert sum(len(mq.receive("q", max_messages=200)) for _ in range(3)) == 600
+    clock.advance(2 * MINUTE)
+    maintain()
+    assert mq.stats("q").active == 600
