@@ -129,7 +129,7 @@ async def _run_request(rpc: Rpc, call: ServerCall, request: Request[Any]) -> msg
             return rpc.build_response(watch_result)
         case Send() | Publish():
             return await _send(rpc, call.core, request)
-        case CreateQueue():
+        case CreateQueue():  # `_run_and_encode` splits this result into the body and a header.
             created: CreateQueueResult = await queue_access.dispatch(call, request)
             return created
         case Heartbeat():

@@ -100,8 +100,8 @@ def create_queue(
 def create_own_queue(
     name: str, **settings: Unpack[QueueSettings]
 ) -> Generator[CreateQueue, CreateQueueResult, None]:
-    """Creates a queue that mqlite itself has found missing. Processes that start together can reset
-    each other's settings here before they apply them again, so a reset logs no warning."""
+    """Creates a queue that mqlite itself has found missing. It resets settings only if another
+    process has just created the queue. The application cannot avoid that, so it gets no warning."""
     result = yield build_create_request(name, **settings)
     log_warning(result.warning)
 
@@ -109,10 +109,8 @@ def create_own_queue(
 def log_created(name: str, result: CreateQueueResult, advice: str) -> None:
     """Logs at most one warning. `advice` says how this caller can keep the settings that were reset."""
     old = ", ".join(format_as_argument(*setting) for setting in sorted(result.reset.items()))
-    reset = (
-        old and f"queue {name!r} had {old}; omitted settings were reset to their defaults; {advice}"
-    )
-    log_warning("; ".join(filter(None, (reset, result.warning))))
+    reset = f"queue {name!r} had {old}; omitted settings were reset to their defaults; {advice}"
+    log_warning("; ".join(filter(None, (reset if result.reset else None, result.warning))))
 
 
 def update_queue(name: str, **settings: Unpack[QueueSettings]) -> RequestGenerator[None]:
