@@ -31,7 +31,7 @@ MAX_BYTES: Final = 1 << 20
 _INSERT: Final = """
     WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < :rows)
     INSERT INTO mqlite_messages (
-        queue_id, state, head, line, priority, sort_at, visible_at, locked_until, lock_token,
+        queue_id, state, head, fifo_group, priority, sort_at, visible_at, locked_until, lock_token,
         enqueued_at, ttl_ms, expires_at, group_id, message_id, correlation_id, reply_to,
         content_type, subject, body_size, properties, body)
     SELECT :queue, :state, :head OR (:line IS NOT NULL AND i = 1), :line, 0, 0, :visible_at,
@@ -185,7 +185,7 @@ def _load(connection: sqlite3.Connection, rows: int) -> None:
         insert(queue, "active", line, expires_at=FAR)
         connection.execute(
             "UPDATE mqlite_messages SET state = 'locked', locked_until = ?, lock_token = 'token' "
-            "WHERE queue_id = ? AND line = ? AND head = 1",
+            "WHERE queue_id = ? AND fifo_group = ? AND head = 1",
             (FAR, queue, line),
         )
     insert(3, "locked", expires_at=FAR)

@@ -13,7 +13,7 @@ from mqlite.stores.sqlite.file.migration_ledger import apply_missing_migrations
 FILE = Path(__file__).parents[2] / "docs" / "schema.sql"
 _HEADER = """\
 -- The current schema, in SQLite's dialect. `make sql` generates it from the migrations, and takes
--- the comments from tests/plans/schema.py. PostgreSQL also has triggers, and `mqlite_catalogue`,
+-- the comments from tests/plans/schema.py. PostgreSQL also has triggers, and `mqlite_catalog`,
 -- whose one row counts the changes to queues and topics. A comment above a column names a fact that
 -- the column also holds; engine/markers.py has the reasons.
 """
@@ -25,7 +25,6 @@ ONE_ROW_FOR_EACH = {
     "mqlite_payloads": "large or shared body, so that a claim does not rewrite it",
     "mqlite_finished": "retained message, or message of a canceled job that a retry may restore",
     "mqlite_failures": "failed or interrupted attempt",
-    "mqlite_first_due": "retried or redriven message, with the time at which it was first due",
     "mqlite_dedup": "message id in a queue's deduplication window",
     "mqlite_receipts": "recent settlement, so that a client's retry gets the same response",
     "mqlite_attempts": "recent receive request, so that a client's retry gets the same response",
@@ -33,11 +32,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_job_properties": "property of a job, indexed by a digest",
     "mqlite_job_notes": "log or stack of a run, warning, link to a rerun, or operator who changed a job",
     "mqlite_task_events": "event that a job has emitted",
-    "mqlite_event_steps": "event that was emitted inside a step",
-    "mqlite_job_costs": "job whose limit has a quota or a cap for its share",
-    "mqlite_schedule_costs": "schedule of such jobs",
     "mqlite_slot_costs": "slot that counts more than 1 against its quota",
-    "mqlite_quota_overrides": "override of a quota or cap",
     "mqlite_share_clocks": "key and priority whose shares take turns by cost",
     "mqlite_dependencies": "link from a job to a predecessor or a child",
     "mqlite_checkpoints": "step, checkpoint, wait or signal of a job",
@@ -46,10 +41,8 @@ ONE_ROW_FOR_EACH = {
     "mqlite_canceled_runs": "canceled run that an `on_cancel` job may wait for",
     "mqlite_erasing_leases": "message whose handler has called an erasure",
     "mqlite_broadcasts": "broadcast of the last minutes",
-    "mqlite_blocking_queues": "queue that has `block_on_dead_letter`",
     "mqlite_topic_histories": "topic that has `retain`; its messages are in mqlite_finished",
     "mqlite_replays": "running or recent replay, with its position",
-    "mqlite_replay_stops": "replay that has stalled or was canceled",
     "mqlite_replay_keys": "deduplication key that a running replay has delivered",
     "mqlite_paused_tasks": "paused task",
     "mqlite_held_jobs": "job that a paused task holds",
@@ -57,8 +50,7 @@ ONE_ROW_FOR_EACH = {
     "mqlite_held_by_property": "job that a paused property holds",
     "mqlite_slots": "attempt that counts against a limit",
     "mqlite_limit_overrides": "limit key that is overridden or paused",
-    "mqlite_job_limits": "job whose limit has a `share` or counts starts",
-    "mqlite_schedule_limits": "schedule whose limit has a `share` or counts starts",
+    "mqlite_job_limits": "job whose limit has a `share`, a quota or a cap, or counts starts",
     "mqlite_share_jobs": "job that waits for a limit key with shares",
     "mqlite_share_turns": "share with waiting jobs, with its place in the order of turns",
     "mqlite_used_rates": "attempt that counts again when an override of its period ends",
@@ -70,15 +62,13 @@ ONE_ROW_FOR_EACH = {
     "mqlite_task_snoozes": "task and period with snoozes",
     "mqlite_job_counts": "stored count of finished jobs",
     "mqlite_keys": "access key",
-    "mqlite_key_queues": "access key for named queues, with its names and prefixes",
     "mqlite_values": "stored value, such as a Celery result",
     "mqlite_value_items": "item of a stored value",
     "mqlite_cleanups": "maintenance cleanup and its settings, with its last end and any claim",
     "mqlite_follow_ups": "piece of work that a transaction left for after its commit",
     "mqlite_effects": "set of wake-ups from an application's transaction on SQLite",
     "mqlite_locks": "key that a PostgreSQL transaction has locked",
-    "mqlite_ledger": "applied migration of the first 16",
-    "mqlite_additions": "later migration that was applied, with the oldest version that may use the database",
+    "mqlite_ledger": "applied migration",
     "mqlite_meta": "fact about the database, such as the version of its queues and topics",
 }
 """The file has the tables in this order."""
@@ -90,7 +80,7 @@ MARKERS = {
     "mqlite_finished.seq": "negative: a message of a topic's history (IS_IN_HISTORY)",
     "mqlite_finished.queue_id": "0: a canceled dependent (KEPT_DEPENDENT_QUEUE_ID); -1: a canceled child"
     " (KEPT_CHILD_QUEUE_ID); lower: a topic's history (history_id)",
-    "mqlite_jobs.call_id": "negative: its properties are indexed (HAS_INDEXED_PROPERTIES)",
+    "mqlite_job_properties.digest": "'unknown': the job's properties were not kept (UNKNOWN)",
     "mqlite_jobs.retain_ms": "-1: erased (IS_ERASED)",
     "mqlite_jobs.error": "its first words can mean: canceled by a predecessor (predecessor_error) or a debounce"
     " (superseded_error), an unknown task (UNKNOWN_TASK_REASON_PREFIX), an invalid result (INVALID_RESULT_REASON)",

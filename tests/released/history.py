@@ -4,9 +4,10 @@ import io
 import shutil
 import subprocess
 import zipfile
+from functools import cache
 from pathlib import Path
 
-from support import external
+from support import external, scratch
 
 ROOT = Path(__file__).parents[2]
 COMMITS = {
@@ -18,10 +19,9 @@ COMMITS = {
     "0.8.0": "895c9e1d",
     "0.9.0": "39e11976",
     "0.10.0": "eaa56e1f",
+    "0.11.0": "f61e55e6",
 }
-PREVIOUS = "0.10.0"
-COMPATIBLE = (PREVIOUS, "0.9.0", "0.8.0", "0.7.0", "0.6.0", "0.5.0")
-"""The releases that can share a database with this version."""
+PREVIOUS = "0.11.0"
 
 
 def export(release, folder):
@@ -33,3 +33,9 @@ def export(release, folder):
     with zipfile.ZipFile(io.BytesIO(archive)) as files:
         files.extractall(folder)
     return folder
+
+
+@cache
+def source_of(release):
+    """The folder from which the release can be imported."""
+    return export(release, scratch.folder() / release) / "src"

@@ -1,5 +1,5 @@
-"""A service that runs unchanged on the previous release and on this version. As a program it is the web process: it
-enqueues orders until its standard input ends, and prints the number of each."""
+"""A service that runs unchanged on the previous release and on this version. As a program it is the
+web process: it enqueues orders until its standard input ends, and prints the number of each."""
 
 import os
 import sqlite3
@@ -46,12 +46,6 @@ def approval(order: str) -> list:
     return [task.gather("parts", [double.job(1), double.job(2)]), task.wait_signal("approved")]
 
 
-@app.task(name="pid")
-def pid() -> int:
-    app.mq.list_queues()
-    return os.getpid()
-
-
 def enqueue(order):
     first = limited.using(properties={"tenant": order}).job(order)
     app.enqueue_batch(mqlite.chain(first, ship.using(id=f"ship-{order}").job(order)))
@@ -73,12 +67,9 @@ def enqueue(order):
 if __name__ == "__main__":
     reader = threading.Thread(target=sys.stdin.read, daemon=True)
     reader.start()
-    pause_s = 0.3
     while reader.is_alive():
         order = os.urandom(6).hex()
         enqueue(order)
         print(order, flush=True)
-        reader.join(pause_s)
-        # A fixed rate would overload a slow machine, whose backlog would grow with each deploy.
-        pause_s *= 1.4
+        reader.join(0.1)
     app.close()

@@ -14,14 +14,15 @@ import mqlite
 from contract import customers
 from mqlite.stores.sqlite.maintenance import disk_space
 from mqlite.types.messages import MESSAGE_TEXT_FIELDS
-from released.test_rollback import source_of
+from released import recordings
+from released.history import source_of
 from support import postgres
 from support.patience import PATIENCE_S
 
 MARKER = customers.MARKERS["acme"]
 NAMES = {
     *MESSAGE_TEXT_FIELDS,
-    "line",
+    "fifo_group",
     "event_id",
     "share",
     "name",
@@ -58,10 +59,6 @@ def test_the_write_ahead_log_is_emptied_unless_a_reader_prevents_it(tmp_path, mo
 @pytest.mark.slow
 @pytest.mark.parametrize("is_new", [True, False])
 def test_postgresql_keeps_no_samples(is_new):
-    def run_0_7(*arguments):
-        variables = os.environ | {"PYTHONPATH": str(source_of("0.7.0"))}
-        subprocess.run([sys.executable, *arguments], env=variables, check=True, timeout=PATIENCE_S)
-
     def sampled():
         rows = admin.execute(
             "SELECT attname, concat(most_common_vals, histogram_bounds) FROM pg_stats WHERE schemaname = %s",
@@ -81,9 +78,10 @@ def test_postgresql_keeps_no_samples(is_new):
 
     url = postgres.fresh_schema()
     schema = url.rpartition("schema=")[2]
-    if is_new:
-        mqlite.open(url).close()
-    run_0_7(customers.__file__, url, "store")
+    variables = {} if is_new else {"PYTHONPATH": str(source_of("0.7.0"))}
+    command = [sys.executable, customers.__file__, url, "store"]
+    subprocess.run(command, env=os.environ | variables, check=True, timeout=PATIENCE_S)
+    recordings.migrate(url)
     clock = mqlite.ManualClock(time.time_ns() // 10**6)
     with (
         mqlite.open(url, clock=clock) as mq,

@@ -86,3 +86,8 @@ def free_port() -> int:
         if port not in _recent_ports:
             _recent_ports.append(port)
             return port
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0

@@ -32,7 +32,7 @@ SET LOCAL lock_timeout = 100; SET LOCAL session_replication_role = replica;
 DO $$ DECLARE found record; BEGIN
     FOR found IN SELECT oid::regclass AS name, relkind FROM pg_class
                   WHERE relnamespace = to_regnamespace('{}') AND relkind IN ('r', 'S')
-                    AND relname NOT IN ('mqlite_ledger', 'mqlite_additions', 'mqlite_catalogue') LOOP
+                    AND relname NOT IN ('mqlite_ledger', 'mqlite_catalog') LOOP
         IF found.relkind = 'S' THEN PERFORM setval(found.name, 1, false);
         ELSE EXECUTE 'DELETE FROM ' || found.name; END IF;
     END LOOP;

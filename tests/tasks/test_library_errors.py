@@ -1,7 +1,5 @@
 """The errors of real libraries keep a task on its branch, and their credentials are not stored."""
 
-import os
-import subprocess
 import sys
 from base64 import b64encode
 
@@ -13,7 +11,6 @@ from urllib3.exceptions import ReadTimeoutError
 
 from mqlite import current_task
 from mqlite.requests.resumable import SaveStepErrors
-from released import history
 from support import postgres
 from tasks.library_errors import ERRORS, SECRET, Problem, Quiet, Refused, serving, throw, with_httpx
 
@@ -176,20 +173,3 @@ with serving(), testing.open_file(sys.argv[1]) as mq, testing.open_app(app, mq):
     testing.work(app)
     print(job.status().state, *calls)
 """
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("order", [1, -1], ids=["rollback", "upgrade"])
-@pytest.mark.parametrize("release", history.COMPATIBLE)
-def test_this_version_and_the_previous_resume_each_others_jobs(tmp_path, order, release):
-    sources = [history.ROOT / "src", history.export(release, tmp_path / "old") / "src"]
-    first, second = (
-        subprocess.check_output(
-            [sys.executable, "-c", SERVICE, tmp_path / "jobs.db"],
-            env=os.environ | {"PYTHONPATH": f"{source}{os.pathsep}{history.ROOT / 'tests'}"},
-            text=True,
-        )
-        for source in sources[::order]
-    )
-    assert first.startswith("blocked httpx")
-    assert second == "completed\n"

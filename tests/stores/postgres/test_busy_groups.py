@@ -128,7 +128,7 @@ def test_the_batches_of_async_handles_stay_whole(site):
     assert site.transactions() == 4
 
 
-@pytest.mark.parametrize("table", ["mqlite_catalogue", "mqlite_locks", "mqlite_messages"])
+@pytest.mark.parametrize("table", ["mqlite_catalog", "mqlite_locks", "mqlite_messages"])
 def test_a_batch_waits_for_a_locked_table_as_a_whole(site, table):
     async def main():
         async with site.client() as mq:

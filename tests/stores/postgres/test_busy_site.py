@@ -31,7 +31,6 @@ from mqlite.types.activity import AttemptReport, WorkerReport
 from mqlite.types.job_events import NewEvent
 from mqlite.wire.contract import READ, RPCS
 from plans.calls import lease_of
-from released.test_additions import remove_additions
 from support import postgres
 from support.busy_site import GROUPS, BusySite
 from support.patience import eventually
@@ -193,13 +192,6 @@ def take_and_complete(mq):
     return message.text
 
 
-def test_a_migration_that_locks_out_writers_finishes(site):
-    remove_additions(site.url)
-    with site.running(with_workers=False), site.measuring("mqlite migrate, from 0.3"):
-        assert cli.main(["migrate", "--db", site.url]) == 0
-    report(site)
-
-
 @contextmanager
 def open_transaction(site):
     connection, get_outbox = site.connect()
@@ -218,7 +210,7 @@ def test_a_transaction_that_stays_open_is_named_and_stalls_the_site_only_once(
         monkeypatch.setattr(
             blockers, "writer_ages", lambda *given: dict.fromkeys(read_ages(*given), 0)
         )
-    waiting = "SELECT 1 FROM pg_locks WHERE relation = 'mqlite_catalogue'::regclass AND NOT granted"
+    waiting = "SELECT 1 FROM pg_locks WHERE relation = 'mqlite_catalog'::regclass AND NOT granted"
     with (
         mqlite.open(site.url) as mq,
         open_transaction(site) as (pid, _),

@@ -20,10 +20,10 @@ pytestmark = pytest.mark.slow
 
 AS_PREVIOUS_RELEASE = """
     DROP FUNCTION mqlite_guard CASCADE;
-    ALTER TABLE mqlite_catalogue REPLICA IDENTITY DEFAULT;
+    ALTER TABLE mqlite_catalog REPLICA IDENTITY DEFAULT;
 """
-PREVIOUS_WRITER = "SELECT version FROM mqlite_catalogue FOR KEY SHARE"
-PREVIOUS_DELETER = "SELECT version FROM mqlite_catalogue FOR UPDATE NOWAIT"
+PREVIOUS_WRITER = "SELECT version FROM mqlite_catalog FOR KEY SHARE"
+PREVIOUS_DELETER = "SELECT version FROM mqlite_catalog FOR UPDATE NOWAIT"
 
 
 def blocked(url):
@@ -76,7 +76,7 @@ def test_a_send_that_waited_for_a_deletion_finds_the_queue_gone(level):
         with psycopg.connect(url) as deleter:
             deleter.execute(catalog_lock.LOCK_EXCLUSIVE)
             deleter.execute("UPDATE mqlite_queues SET deleted_at = 1")
-            deleter.execute("UPDATE mqlite_catalogue SET version = version + 1")
+            deleter.execute("UPDATE mqlite_catalog SET version = version + 1")
             sending = start(mq.send, "q", "x")
             eventually(lambda: sending.done() or blocked(url))
         with pytest.raises(mqlite.NotFound):

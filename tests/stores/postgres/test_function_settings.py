@@ -1,12 +1,14 @@
 """Replacing one of mqlite's functions keeps what an administrator has set on it."""
 
 import os
+import re
 
 import psycopg
 import pytest
 
 import mqlite
-from released.test_additions import remove_additions
+from mqlite.cli import main
+from released import recordings
 from support import postgres
 
 pytestmark = pytest.mark.slow
@@ -35,6 +37,21 @@ class Site:
         admin.execute(f"CREATE SCHEMA AUTHORIZATION {self.owner}; SET search_path = {self.owner}")
         with mqlite.open(self.url) as mq:
             mq.create_queue("q")
+
+    def replace_with_recording(self, release):
+        """Replaces the schema with that of the release."""
+        self.admin.execute(
+            f"DROP SCHEMA {self.owner} CASCADE; CREATE SCHEMA AUTHORIZATION {self.owner}"
+        )
+        script = recordings.postgres_script(release).decode().replace("CREATE SCHEMA mqlite;", "")
+        with psycopg.connect(self.url.rpartition("&schema=")[0]) as connection:
+            connection.execute(
+                re.sub(
+                    r'(?<![\w\'])"?mqlite"?\.(?=mqlite_)|(?<=\')mqlite\.(?=mqlite_)',
+                    f"{self.owner}.",
+                    script,
+                )
+            )
 
     def functions(self, name=""):
         return [row for row in self.admin.execute(DESCRIBE) if row[0].startswith(name)]
@@ -96,16 +113,11 @@ def test_a_role_without_access_to_the_tables_still_sends(site):
         assert (site.count_outdated(), mq.stats("q").total) == (0, 1)
 
 
-@pytest.mark.parametrize("has_pending_migrations", [False, True])
 @pytest.mark.parametrize("setting", ["log_statement", "app.audit"])
-def test_a_role_that_cannot_restore_a_setting_starts_and_leaves_the_function(
-    site, caplog, setting, has_pending_migrations
-):
+def test_a_role_that_cannot_restore_a_setting_starts_and_leaves_the_function(site, caplog, setting):
     site.alter("mqlite_send", f"SET work_mem = '5MB' SET {setting} = 'none'")
     site.admin.execute(MAKE_OUTDATED)
     before = site.functions()
-    if has_pending_migrations:
-        remove_additions(site.url)
     with mqlite.open(site.url) as mq:
         site.admin.execute("SELECT mqlite_send('q', 'placed')")
         assert (mq.stats("q").total, mq.status().warnings) == (1, [])
@@ -113,6 +125,18 @@ def test_a_role_that_cannot_restore_a_setting_starts_and_leaves_the_function(
     assert caplog.text.count(f"cannot set {setting} on mqlite_send") == 1
     mqlite.open(site.superuser_url).close()
     assert (site.count_outdated(), site.functions()) == (0, before)
+
+
+def test_a_migration_fails_if_it_cannot_replace_the_function(site, capsys):
+    site.replace_with_recording("0.11.0")
+    site.alter("mqlite_send", "SET log_statement = 'none'")
+    before = site.functions()
+    assert main(["migrate", "--db", site.url]) == 1
+    assert "cannot set log_statement on mqlite_send" in capsys.readouterr().err
+    assert site.functions() == before
+    assert main(["migrate", "--db", site.superuser_url]) == 0
+    site.admin.execute("SELECT mqlite_send('orders', 'placed', 'a group')")
+    assert [row[-1] for row in site.functions("mqlite_send")] == [["log_statement=none"]] * 2
 
 
 @pytest.mark.parametrize(
@@ -125,14 +149,18 @@ def test_a_role_that_cannot_restore_a_setting_starts_and_leaves_the_function(
     ],
 )
 def test_a_migration_adds_them_to_the_settings_of_a_trigger_function(
-    site, caplog, clauses, settings, warnings
+    site, capsys, clauses, settings, warnings
 ):
+    site.replace_with_recording("0.5.0")
+    site.admin.execute(f"""
+        CREATE FUNCTION mqlite_reserve_numbers() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END';
+        ALTER FUNCTION mqlite_reserve_numbers OWNER TO {site.owner}
+    """)
     site.alter("mqlite_reserve_numbers", clauses)
-    remove_additions(site.url)  # That leaves the function, which its migration then replaces.
-    mqlite.open(site.url).close()
+    recordings.migrate(site.url)
     [(*_, is_definer, found)] = site.functions("mqlite_reserve_numbers")
     assert (is_definer, found) == (True, settings)
-    assert caplog.text.count("has reset the setting log_statement") == warnings
+    assert capsys.readouterr().err.count("has reset the setting log_statement") == warnings
 
 
 def test_functions_that_are_not_replaced_are_not_written(site, caplog):

@@ -122,8 +122,8 @@ def test_doctor_repairs_stuck_groups_and_limits_while_the_queue_is_open(cli, mon
         mq.create_queue("q")
         mq.send_batch("q", [OutMessage(body=body, group_id="g") for body in (b"1", b"2")])
         mq.enqueue("q", "limited", limit=mqlite.limit("key", concurrency=1))
-        postgres.rows(url, "UPDATE mqlite_messages SET head = 0 WHERE line IS NOT NULL")
-        postgres.rows(url, "UPDATE mqlite_messages SET state = 'deferred' WHERE line IS NULL")
+        postgres.rows(url, "UPDATE mqlite_messages SET head = 0 WHERE fifo_group IS NOT NULL")
+        postgres.rows(url, "UPDATE mqlite_messages SET state = 'deferred' WHERE fifo_group IS NULL")
         postgres.rows(url, "UPDATE mqlite_jobs SET phase = 'limited'")
         postgres.rows(url, "DELETE FROM mqlite_slots")
         assert mq.receive("q") == []
@@ -148,7 +148,7 @@ def test_every_table_has_a_replica_identity():
 def test_a_refusal_by_the_server_is_not_called_an_outage():
     url = configured.database(published=True)
     with mqlite.open(url) as mq:
-        postgres.rows(url, "ALTER TABLE mqlite_catalogue REPLICA IDENTITY NOTHING")
+        postgres.rows(url, "ALTER TABLE mqlite_catalog REPLICA IDENTITY NOTHING")
         with pytest.raises(mqlite.Unavailable, match=r"refuses the statement.*replica identity"):
             mq.create_queue("q")
 
@@ -170,7 +170,7 @@ def test_a_statement_timeout_is_named_and_nothing_is_written():
 def test_programs_that_start_together_wait_for_the_migration():
     url = configured.database(lock_timeout="1ms")
     together(3, lambda _: mqlite.open(url).close())
-    assert postgres.rows(url, "SELECT count(*) FROM mqlite_catalogue") == [(1,)]
+    assert postgres.rows(url, "SELECT count(*) FROM mqlite_catalog") == [(1,)]
 
 
 @pytest.mark.parametrize("sends_again", [False, True])

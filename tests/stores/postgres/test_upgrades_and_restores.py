@@ -14,13 +14,10 @@ import pytest
 
 import mqlite
 from mqlite.cli import main
-from mqlite.stores import migration_policy
-from mqlite.stores.postgres.schema import migrating
-from released.test_additions import fill, remove_additions
+from mqlite.engine.migrations import job_digests
+from released import recordings
 from support import cluster, external, postgres
-from support.patience import eventually, start
-
-IS_VALID = "SELECT indisvalid FROM pg_index WHERE indexrelid = to_regclass('mqlite_jobs_task')"
+from support.databases import fill
 
 
 @pytest.fixture
@@ -68,76 +65,58 @@ def test_a_listing_names_the_schema_that_holds_a_queue(url, capsys):
     assert sql(url, "SELECT to_regnamespace('jobs')") == [(None,)]
 
 
-def test_a_blocked_build_names_the_session_outlasts_timeouts_and_stops_no_enqueue(url, caplog):
-    sql(url, "DROP INDEX mqlite_jobs_task")
-    timeouts = ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout")
-    strict = url + "&options=" + "%20".join(f"-c{name}%3D1500" for name in timeouts)
-
-    def migrate():
-        with migration_policy.using("explicit"), mqlite.open(strict) as mq:
-            return mq.core.store.built_indexes
-
-    with psycopg.connect(url, application_name="report") as blocker:
-        mqlite.outbox(blocker).enqueue("q", "open")
-        migration = start(migrate)
-        session = f"waits for process {blocker.info.backend_pid} (user postgres, report"
-        eventually(lambda: session in caplog.text)
-        with mqlite.open(url) as mq:
-            assert mq.enqueue("q", "meanwhile").state == "queued"
-            assert session in mq.status().warnings[0]
-    assert migration.result() == ["mqlite_jobs_task"]
-    assert sql(url, IS_VALID) == [(True,)]
-
-
-@pytest.mark.parametrize("resumed_by", ["command", "program"])
-def test_an_interrupted_build_is_resumed(url, resumed_by, caplog, capsys):
-    sql(url, "DROP INDEX mqlite_jobs_task")
-    with psycopg.connect(url) as own_transaction:
-        mqlite.outbox(own_transaction).enqueue("q", "open")
-        mqlite.open(url).close()
-        eventually(lambda: sql(url, IS_VALID) == [(False,)])
-        sql(url, "SELECT pg_cancel_backend(pid) FROM pg_stat_progress_create_index")
-        eventually(lambda: "was not built" in caplog.text)
-    assert main(["doctor", "--db", url]) == 0
-    assert "mqlite_jobs_task; run `mqlite migrate`" in capsys.readouterr().err
-    if resumed_by == "command":
-        assert main(["migrate", "--db", url]) == 0
-        assert "built mqlite_jobs_task" in capsys.readouterr().out
-    else:
-        mqlite.open(url).close()
-    eventually(lambda: sql(url, IS_VALID) == [(True,)])
-
-
-def test_a_blocked_migration_names_the_session_and_changes_nothing(url, monkeypatch):
-    remove_additions(url)
+@pytest.mark.parametrize(
+    "blocking", ["LOCK TABLE mqlite.mqlite_catalogue IN SHARE MODE", "TABLE mqlite.mqlite_keys"]
+)
+def test_a_blocked_migration_names_the_session_and_changes_nothing(
+    create, blocking, monkeypatch, capsys
+):
+    sql(url := url_of(create("DATABASE")), recordings.postgres_script("0.11.0"))
     monkeypatch.setattr("mqlite.stores.postgres.locking.exclusive_tries._WAITS_S", (0.05,))
-    monkeypatch.setattr(migrating, "_LONG_LOCK_WAIT_MS", 100)
+    monkeypatch.setattr("mqlite.stores.postgres.locking.exclusive_tries._SHORT_TRIES_FOR_S", 0)
     with psycopg.connect(url) as blocker:
-        blocker.execute("LOCK TABLE mqlite_catalogue IN SHARE MODE")
-        with pytest.raises(mqlite.Unavailable, match=f"process {blocker.info.backend_pid} "):
-            mqlite.open(url)
-    assert sql(url, "SELECT to_regclass('mqlite_additions')") == [(None,)]
+        blocker.execute(blocking)
+        assert main(["migrate", "--db", f"{url}&schema=mqlite"]) == 1
+        assert f"process {blocker.info.backend_pid} " in capsys.readouterr().err
+    assert sql(url, "SELECT max(version) FROM mqlite.mqlite_ledger") == [(16,)]
+
+
+def test_a_migration_outlasts_the_timeouts_of_its_role(create, monkeypatch):
+    sql(url := url_of(create("DATABASE")), recordings.postgres_script("0.11.0"))
+    timeouts = ("statement_timeout", "idle_in_transaction_session_timeout")
+    strict = url + "&options=" + "%20".join(f"-c{name}%3D1000" for name in timeouts)
+    monkeypatch.setattr(
+        job_digests, "index_properties", lambda execute: execute("SELECT pg_sleep(1.5)", ())
+    )
+    recordings.migrate(f"{strict}&schema=mqlite")
+
+
+def test_a_view_on_a_dropped_table_is_named(create, capsys):
+    sql(url := url_of(create("DATABASE")), recordings.postgres_script("0.11.0"))
+    sql(url, "CREATE VIEW costs_report AS TABLE mqlite.mqlite_job_costs")
+    assert main(["migrate", "--db", f"{url}&schema=mqlite"]) == 1
+    assert "costs_report" in capsys.readouterr().err
 
 
 def test_new_tables_get_the_owner_and_grants_of_the_old_ones(create):
-    url = url_of(create("DATABASE"))
+    url = url_of(database := create("DATABASE"))
     owner, user, stranger = (create("ROLE") for _ in range(3))
-    sql(url, f"GRANT CREATE ON SCHEMA public TO {owner}")
-    fill(as_role(url, owner))
-    remove_additions(url)
-    sql(url, f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {user}")
+    sql(url, f"GRANT CREATE ON DATABASE {database} TO {owner}")
+    sql(as_role(url, owner), recordings.postgres_script("0.3.0"))
+    sql(url, f"GRANT USAGE ON SCHEMA mqlite TO {user}")
+    sql(url, f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA mqlite TO {user}")
     sql(url, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {stranger}")
-    for (table,) in sql(url, "SELECT tablename FROM pg_tables WHERE schemaname = 'public'"):
-        sql(url, f"ALTER TABLE {table} ENABLE ROW LEVEL SECURITY")
-        sql(url, f"CREATE POLICY app ON {table} TO {user} USING (true)")
+    for (table,) in sql(url, "SELECT tablename FROM pg_tables WHERE schemaname = 'mqlite'"):
+        sql(url, f"ALTER TABLE mqlite.{table} ENABLE ROW LEVEL SECURITY")
+        sql(url, f"CREATE POLICY app ON mqlite.{table} TO {user} USING (true)")
     select = """SELECT DISTINCT relkind, relowner, relacl::text, relrowsecurity FROM pg_class
                  WHERE starts_with(relname, 'mqlite_') ORDER BY 1"""
     before = sql(url, select)
-    assert main(["migrate", "--db", url]) == 0
+    recordings.migrate(queue := f"{url}&schema=mqlite")
     assert sql(url, select) == before
-    assert main(["doctor", "--db", as_role(url, user)]) == 0
-    with mqlite.open(as_role(url, user)) as mq:
-        assert mq.enqueue("q", "x", properties={"tenant": "a"}).state == "queued"
+    assert main(["doctor", "--db", as_role(queue, user)]) == 0
+    with mqlite.open(as_role(queue, user)) as mq:
+        assert mq.enqueue("jobs", "x", properties={"tenant": "a"}).state == "queued"
 
 
 @pytest.mark.parametrize(
@@ -203,9 +182,9 @@ def test_the_manuals_dump_and_restore(create, target, tmp_path):
 
 def test_a_missing_catalog_row_is_named_and_repaired(url):
     with mqlite.open(url) as mq:
-        sql(url, "DELETE FROM mqlite_catalogue")
+        sql(url, "DELETE FROM mqlite_catalog")
         with pytest.raises(mqlite.Unavailable, match="0 rows instead of one"):
             mq.send("q", "x")
-        assert mq.examine() == ["mqlite_catalogue has 0 rows instead of one"]
+        assert mq.examine() == ["mqlite_catalog has 0 rows instead of one"]
         mq.repair()
         assert mq.send("q", "x") == 4

@@ -91,7 +91,7 @@ def test_an_upgrade_that_fails_at_its_end_leaves_the_file_to_the_earlier_version
 ) -> None:
     with closing(sqlite3.connect(earlier)) as connection:
         connection.execute(
-            "CREATE TRIGGER failing BEFORE INSERT ON mqlite_additions"
+            "CREATE TRIGGER failing BEFORE INSERT ON mqlite_ledger"
             f" WHEN new.version = {len(load_migrations())} BEGIN SELECT raise(ABORT, 'at its end'); END"
         )
         before = list(connection.iterdump())

@@ -96,7 +96,7 @@ def _choose_fullest_copy(stored: bytes | None, whole: bytes | None) -> tuple[byt
     """Returns the best copy of the job's body, and whether that copy is whole."""
     if stored is not None and len(stored) <= MAX_ARGUMENT_BYTES:
         return stored, True
-    # Version 0.6 updates a job's arguments without their kept copy. So that copy counts only if it
+    # Version 0.6 updated a job's arguments without their kept copy. So that copy counts only if it
     # still begins with the stored arguments.
     if whole and mask_secrets(whole).startswith(mask_secrets(stored or b"").rstrip()):
         return whole, True

@@ -60,10 +60,10 @@ def rewrite_list_parameters(sql: str, params: Sequence[Any]) -> tuple[str, Seque
         params = (*params[:index], *list_parameters, *params[index + 1 :])
         rewritten = True
     if rewritten:
-        # Some of mqlite's statements have `line = value` in a subquery, where `line` is a column of
+        # Some of mqlite's statements have `fifo_group = value` in a subquery, where `fifo_group` is a column of
         # the messages table and `value` is an item of the list. After the rewrite, Turso can
         # resolve `value` in a subquery only if it is qualified with the alias.
-        sql = sql.replace("line = value", "line = texts.value")
+        sql = sql.replace("fifo_group = value", "fifo_group = texts.value")
     return sql, params
 
 

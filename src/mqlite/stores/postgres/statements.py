@@ -22,10 +22,12 @@ from mqlite.stores.postgres.locking import key_locks
 
 ASYNC_COMMIT_CONDITION: Final = "set_config('synchronous_commit', 'off', true) = 'off'"
 """An always true condition whose side effect is that the commit does not wait for the disk."""
-_GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || line"
-"""An SQL expression for the name of the advisory lock on a message's FIFO group. The column `line`
+_GROUP_LOCK_KEY: Final = "queue_id || E'\\n' || fifo_group"
+"""An SQL expression for the name of the advisory lock on a message's FIFO group. The column `fifo_group`
 holds the group's name, or NULL if the message is in no group."""
-_TRY_LOCK_GROUP: Final = f"AND (line IS NULL OR {key_locks.try_coarse_lock_sql(_GROUP_LOCK_KEY)})"
+_TRY_LOCK_GROUP: Final = (
+    f"AND (fifo_group IS NULL OR {key_locks.try_coarse_lock_sql(_GROUP_LOCK_KEY)})"
+)
 """An SQL condition that tries to lock the message's FIFO group. The condition is false if another
 transaction holds that lock."""
 _ROW_LOCK_CLAUSES: Final[dict[LockMode, str]] = {

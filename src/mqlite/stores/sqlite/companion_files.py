@@ -97,8 +97,8 @@ class CompanionFile:
             self.descriptor = open_descriptor(self.path, os.O_RDWR | os.O_CREAT | _EXTRA_OPEN_FLAGS)
         _open_companions.add(self)
         # Windows locks a range of bytes, and other processes cannot read that range. So we lock a
-        # byte far beyond the file's contents. The `.lock` file is an exception: earlier versions of
-        # mqlite lock its first byte, so we must lock the same byte to exclude them.
+        # byte far beyond the file's contents. The `.lock` file is empty, and earlier versions of
+        # mqlite lock its first byte. A migration must exclude them, so we lock that byte too.
         self._windows_lock_offset = 0 if suffix == ".lock" else 2**31
         if create:
             copy_permissions(database, self.descriptor)

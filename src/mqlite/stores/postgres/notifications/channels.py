@@ -42,8 +42,8 @@ def has_follow_ups(effects: Sequence[Effect]) -> bool:
 
 
 def common_channel(schema: str) -> str:
-    """Returns the channel on which all processes that use this database schema listen. mqlite 0.2
-    and the SQL function `mqlite_send` send all their notifications on this channel."""
+    """Returns the channel on which all processes that use this database schema listen. The SQL
+    function `mqlite_send` sends all its notifications on this channel."""
     return f"mqlite_{blake2b(schema.encode(), digest_size=8).hexdigest()}"
 
 

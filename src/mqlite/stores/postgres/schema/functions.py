@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import psycopg
 
+from mqlite.errors import SchemaMismatch
 from mqlite.stores.postgres.connections import Connection
 from mqlite.stores.postgres.notifications.channels import common_channel
 from mqlite.stores.postgres.schema import function_settings
@@ -55,19 +56,24 @@ def are_up_to_date(connection: Connection, schema: str) -> bool:
     return installed_sources == {_source_for_schema(schema, overload) for overload in _OVERLOADS}
 
 
-def install(connection: Connection, schema: str) -> None:
+def install(connection: Connection, schema: str, *, is_required: bool) -> None:
     """Creates or replaces all overloads, with the settings that an administrator has given them.
-    If this role cannot restore one of those, it leaves the installed overloads, and logs that."""
+
+    If this role cannot restore one of those, it leaves the installed overloads, and logs that. With
+    `is_required`, which says that those no longer fit the tables, it raises SchemaMismatch instead.
+    """
     earlier_settings = function_settings.read(connection, schema)
     with connection.transaction():
         _create_or_replace(connection, schema)
         if refused := function_settings.restore(connection, schema, earlier_settings):
-            _log.warning(
-                "mqlite_send in the schema %s was not updated, because this role cannot set %s: run"
-                " `mqlite migrate` as a role that can, or reset the setting",
-                schema,
-                " or ".join(dict.fromkeys(refused)),
+            problem = (
+                f"mqlite_send in the schema {schema} was not updated, because this role cannot set"
+                f" {' or '.join(dict.fromkeys(refused))}: run `mqlite migrate` as a role that can,"
+                " or reset the setting"
             )
+            if is_required:
+                raise SchemaMismatch(problem)
+            _log.warning("%s", problem)
             raise psycopg.Rollback
 
 

@@ -17,6 +17,7 @@ process.
 
 from __future__ import annotations
 
+import logging
 import os
 import sys
 import time
@@ -30,6 +31,7 @@ from typing import Final
 from mqlite.errors import DatabaseLocked
 from mqlite.runtime.lazy_imports import random
 from mqlite.stores.sqlite.companion_files import CompanionFile, companion_path, remove_companion
+from mqlite.stores.sqlite.processes import upgrade_lock
 from mqlite.stores.sqlite.processes.shared_memory import (
     LEASE_HOLDER_FLAGS_START,
     MAX_PROCESS_SLOTS,
@@ -41,7 +43,7 @@ from mqlite.stores.sqlite.processes.shared_memory import (
 )
 
 _OPEN_TIMEOUT_S: Final = 60.0
-"""How long to wait for a process that has locked the others out, as it does during a migration."""
+"""How long to wait for a process that has locked the others out. A migration has no such limit."""
 _REGISTRATION_STEP_TIMEOUT_S: Final = 0.5
 """How long to wait for another starting process to finish a step of its registration."""
 _RETRY_PAUSE_S: Final = 0.004
@@ -97,6 +99,7 @@ class ProcessRegistration:
     def _lock_state_file(self, timeout: float) -> CompanionFile:
         """Opens and locks `<database>-state`, and retries for up to `timeout` seconds."""
         started = monotonic()
+        has_logged = False
         while True:
             waited_s = monotonic() - started
             try:
@@ -114,7 +117,14 @@ class ProcessRegistration:
                     state.close()
                     raise
                 state.close()
-            if waited_s > timeout:
+            if waited_s > _REGISTRATION_STEP_TIMEOUT_S and upgrade_lock.is_held(self._database):
+                if not has_logged:
+                    has_logged = True
+                    logging.getLogger("mqlite").warning(
+                        "waiting for another process, which is upgrading %s", self._database
+                    )
+                started = monotonic()
+            elif waited_s > timeout:
                 raise DatabaseLocked(
                     f"another process has been opening or closing {self._database} for {waited_s:.0f} s"
                 )

@@ -79,11 +79,11 @@ _INSERT_PAYLOAD: Final = """
 _PAYLOAD_VALUES: Final = {"payload_id": "last_insert_rowid()", "properties": "''", "body": "x''"}
 """A message with a payload refers to it, and its own body and properties are empty."""
 
-_IS_HEAD: Final = """NEW.line IS NULL OR NOT EXISTS (
-            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND line = NEW.line)"""
+_IS_HEAD: Final = """NEW.fifo_group IS NULL OR NOT EXISTS (
+            SELECT 1 FROM mqlite_messages WHERE queue_id = NEW.queue_id AND fifo_group = NEW.fifo_group)"""
 
 _STORE_RESULT: Final = """
-        UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.line IS NULL OR (
+        UPDATE mqlite_appended SET seq = last_insert_rowid(), head = NEW.fifo_group IS NULL OR (
             SELECT m.head FROM mqlite_messages AS m WHERE m.seq = last_insert_rowid());"""
 
 INSERT_JOB: Final = f"""
@@ -119,9 +119,13 @@ def insert_through_trigger(
     job_columns = [*JOB_COLUMNS] if has_job else []
     if has_job_properties:
         job_columns.append("job_properties")
-    view_columns = [*MESSAGE_COLUMNS, "line", "catalog", *job_columns]
+    view_columns = [*MESSAGE_COLUMNS, "fifo_group", "catalog", *job_columns]
     values = {name: f"NEW.{name}" for name in MESSAGE_COLUMNS}
-    values |= {"job_id": "NEW.job_id" if has_job else "''", "line": "NEW.line", "head": _IS_HEAD}
+    values |= {
+        "job_id": "NEW.job_id" if has_job else "''",
+        "fifo_group": "NEW.fifo_group",
+        "head": _IS_HEAD,
+    }
     if has_payload:
         values |= _PAYLOAD_VALUES
     condition = f"NEW.catalog = {CATALOG_VERSION_SQL}"

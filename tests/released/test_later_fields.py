@@ -1,15 +1,4 @@
-"""This version next to a pretended later one, which has added columns and fields everywhere.
-
-If a release does add a column, these rules hold:
-
-- The column is nullable or has a default, and NULL means "unknown". The previous release keeps a
-  new value only in `mqlite_jobs`, and leaves it stale after a debounce.
-- Its name is new among the tables that are joined with its own, and is no alias in a released
-  statement, such as `value`, `place` or `queue`.
-- On PostgreSQL, each transaction alters one table, with a short lock timeout. A backup blocks the
-  migration.
-- On a file, each column is committed separately, because SQLite can scan the table for each.
-"""
+"""Responses and stored messages may have fields that a later broker or client has added."""
 
 import json
 import urllib.request
@@ -20,86 +9,11 @@ import pytest
 
 import mqlite
 from mqlite import testing
-from mqlite.cli import main
-from mqlite.stores.copied_tables import BOOKKEEPING_TABLES, tables_to_copy
 from mqlite.wire import codec
 from released import filling
-from released.test_additions import READING, fill, objects, outbox, rows, url as url
+from support.databases import rows
 
 LATER = {"later": {"any": [1]}}
-
-
-def migrate_to_next(url):
-    known = {*BOOKKEEPING_TABLES, *(table.name for table in tables_to_copy())}
-    rows(url, f"INSERT INTO mqlite_additions VALUES (900, 'next', '', 0, '{mqlite.__version__}')")
-    for (table,) in objects(url):
-        if table in known:
-            rows(url, f"ALTER TABLE {table} ADD COLUMN later INTEGER NOT NULL DEFAULT 7")
-    rows(url, "ALTER TABLE mqlite_jobs ADD COLUMN optional TEXT")
-
-
-@pytest.mark.costly
-def test_every_feature_works_with_later_columns(url, capsys):
-    clock = mqlite.ManualClock()
-    with mqlite.open(url, clock=clock) as mq:
-        # A running process has prepared its statements before the migration.
-        mq.create_queue("warm")
-        for number in range(12):
-            if number == 10:
-                migrate_to_next(url)
-            job = mq.enqueue("warm", "x", properties={"tenant": "a"})
-            mq.receive("warm")[0].complete(result=number)
-            assert mq.wait_job(job) == number
-        filling.fill(mq)
-        before = filling.contents(mq)
-    with mqlite.open(url, clock=clock) as mq:
-        assert filling.contents(mq)["queues"].keys() == before["queues"].keys()
-        clock.advance(40 * 24 * 3_600_000)
-        mq.maintain()
-        assert mq.examine() == []
-    fill(url)
-    if not url.startswith("http"):
-        with outbox(url) as joined:
-            joined.enqueue("q", "joined", unique="key")
-    for command in (*READING, "migrate", "doctor", "doctor --repair"):
-        assert main([*command.split(), "--db", url]) == 0, (command, capsys.readouterr().err)
-    assert rows(url, "SELECT DISTINCT later FROM mqlite_jobs") == [(7,)]
-
-
-def test_copy_refuses_the_columns_that_it_would_lose(url, tmp_path, capsys):
-    fill(url)
-    migrate_to_next(url)
-    assert main(["copy", url, str(tmp_path / "copy.db")]) == 1
-    assert "mqlite_jobs.optional" in capsys.readouterr().err
-    assert not (tmp_path / "copy.db").exists()
-
-
-@pytest.mark.costly
-def test_a_backup_keeps_later_columns(tmp_path):
-    url, backup = str(tmp_path / "mq.db"), str(tmp_path / "backup.db")
-    fill(url)
-    migrate_to_next(url)
-    assert main(["backup", backup, "--db", url]) == main(["backup", "--verify", backup]) == 0
-    assert rows(backup, "SELECT DISTINCT later FROM mqlite_jobs") == [(7,)]
-
-
-@pytest.mark.parametrize(
-    ("change", "is_recorded"),
-    [
-        ("ADD COLUMN mine TEXT", False),
-        ("ADD COLUMN required TEXT NOT NULL", True),
-        ("RENAME COLUMN cron TO renamed", True),
-    ],
-)
-@pytest.mark.costly
-def test_any_other_change_of_a_files_table_is_refused(tmp_path, change, is_recorded):
-    url = str(tmp_path / "mq.db")
-    fill(url)
-    if is_recorded:
-        migrate_to_next(url)
-    rows(url, f"ALTER TABLE mqlite_schedules {change}")
-    with pytest.raises(mqlite.SchemaMismatch, match="mqlite_schedules is altered"):
-        mqlite.open(url)
 
 
 def test_a_stored_schedule_with_later_fields_runs_and_keeps_them(tmp_path):

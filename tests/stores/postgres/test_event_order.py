@@ -1,6 +1,5 @@
-"""Publishers and subscribers of 0.6.0 and of this version share FIFO groups."""
+"""Subscribers get the events of a group in order, however those are published."""
 
-import os
 import subprocess
 import sys
 from collections import defaultdict
@@ -9,18 +8,15 @@ from contextlib import ExitStack
 import pytest
 
 import mqlite
-from receiver.driving import Consumer
-from released.test_rollback import source_of
 from support import postgres
 from support.busy_site import BusySite
-from support.external import free_port
 from support.patience import eventually, lines
 
 pytestmark = pytest.mark.slow
 PROGRAM = """
 import os, random, sys, threading, psycopg, mqlite
 from concurrent.futures import ThreadPoolExecutor
-url, version, other = sys.argv[1:]
+url, name = sys.argv[1:]
 server, _, schema = url.rpartition("schema=")
 mq, workers = mqlite.open(url), mqlite.Workers()
 
@@ -34,29 +30,19 @@ def handle(messages):
         os.rmdir(mark)
 
 def publish(way):
-    chance = random.Random(way + version)
+    chance = random.Random(way + name)
     with psycopg.connect(server.rstrip("&?")) as connection:
         for n in range(60):
-            texts = [f"{version} {way} {n} {k}" for k in range(5 if way == "batch" else 1)]
+            texts = [f"{name} {way} {n} {k}" for k in range(5 if way == "batch" else 1)]
             events = [mqlite.publication(t, group_id=f"g{chance.randrange(8)}", idempotency_key=t) for t in texts]
-            while not try_to_send(connection, way, texts, events):
-                connection.rollback()
-
-def try_to_send(connection, way, texts, events):
-    try:
-        if way == "sql":
-            connection.execute(f"SELECT {schema}.mqlite_send('orders', %s::text, %s)", (texts[0], events[0].group_id))
-        else:
-            (mqlite.outbox(connection, schema=schema) if way == "outbox" else mq).publish_batch("orders", events)
-    except (psycopg.errors.DeadlockDetected, mqlite.TransactionConflict):
-        # When 0.6.0 restarts a publish, it takes its locks in another order, and can deadlock.
-        assert other == "old"
-        return False
-    connection.commit()
-    return True
+            if way == "sql":
+                connection.execute(f"SELECT {schema}.mqlite_send('orders', %s::text, %s)", (texts[0], events[0].group_id))
+            else:
+                (mqlite.outbox(connection, schema=schema) if way == "outbox" else mq).publish_batch("orders", events)
+            connection.commit()
 
 workers.worker("search", batch=3, concurrency=2)(handle)
-workers.worker("audit", batch=20, concurrency=2, **({"batch_per_group": 5} if version == "new" else {}))(handle)
+workers.worker("audit", batch=20, concurrency=2, batch_per_group=5)(handle)
 threading.Thread(target=workers.run, args=(mq,), daemon=True).start()
 list(ThreadPoolExecutor(4).map(publish, ["single", "batch", "outbox", "sql"]))
 print("published", flush=True)
@@ -64,15 +50,10 @@ sys.stdin.read()
 """
 
 
-def start(stack, folder, version, *arguments):
-    variables = {
-        "PYTHONPATH": str(source_of("0.6.0")) if version == "old" else "",
-        "MQLITE_TOKENS": "off",
-    }
+def start(stack, folder, *arguments):
     process = subprocess.Popen(
         [sys.executable, *arguments],
         cwd=folder,
-        env=os.environ | variables,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     )
@@ -87,8 +68,7 @@ def by_group(pairs):
     return texts
 
 
-@pytest.mark.parametrize("other", ["old", "also-new"])
-def test_both_versions_keep_the_order_on_a_busy_postgres_site(tmp_path, other):
+def test_two_processes_keep_the_order_on_a_busy_site(tmp_path):
     site, queues = BusySite(url := postgres.fresh_schema()), ["search", "audit"]
     with mqlite.open(url) as mq, ExitStack() as stack:
         for queue in queues:
@@ -96,8 +76,7 @@ def test_both_versions_keep_the_order_on_a_busy_postgres_site(tmp_path, other):
             mq.update_queue(queue, max_delivery_count=1)
         with site.running():
             processes = [
-                start(stack, tmp_path, each, "-c", PROGRAM, url, each, other)
-                for each in (other, "new")
+                start(stack, tmp_path, "-c", PROGRAM, url, each) for each in ("first", "second")
             ]
             assert [each.stdout.readline() for each in processes] == [b"published\n"] * 2
         eventually(lambda: not any(mq.stats(queue).total for queue in queues))
@@ -108,18 +87,3 @@ def test_both_versions_keep_the_order_on_a_busy_postgres_site(tmp_path, other):
     for queue in queues:
         handled = by_group(line.split(",") for line in lines(tmp_path / queue))
         assert handled == by_group((each.group_id, each.text) for each in history)
-
-
-def test_a_broker_of_0_6_delivers_one_message_of_a_group_with_a_warning(tmp_path, caplog):
-    async def handle(messages):
-        seen.append([each.text for each in messages])
-
-    seen, address = [], f"127.0.0.1:{free_port()}"
-    with mqlite.open(tmp_path / "mq.db") as mq, ExitStack() as stack:
-        mq.create_queue("q")
-        mq.send_batch("q", [mqlite.message(text, group_id="g") for text in "ab"])
-        start(stack, tmp_path, "old", "-m", "mqlite", "serve", "--db", "mq.db", "--addr", address)
-        client = stack.enter_context(mqlite.connect(f"http://{address}"))
-        stack.callback(Consumer(client, handle, batch=5, batch_per_group=5).stop)
-        eventually(lambda: seen == [["a"], ["b"]])
-    assert caplog.text.count("does not support batch_per_group") == 1

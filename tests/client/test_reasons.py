@@ -1,20 +1,14 @@
-"""A client decides by fields and reasons. Version 0.7.0 sends and reads only sentences."""
+"""A client acts on the fields of a broker's response, and not on its sentences."""
 
-import os
 import subprocess
 import sys
-from contextlib import ExitStack
 
 import pytest
 
 import mqlite
 from mqlite.engine.activity import bulk_actions
 from mqlite.wire.responses import ErrorBody
-from released.test_rollback import is_listening, source_of
-from support.external import free_port
-from support.patience import PATIENCE_S, eventually
-
-pytestmark = pytest.mark.slow
+from support.patience import PATIENCE_S
 
 CLIENT = """
 import sys, threading, mqlite, pytest
@@ -64,36 +58,9 @@ worker.join()
 """
 
 
-def environment_of_0_7():
-    return os.environ | {"PYTHONPATH": str(source_of("0.7.0")), "MQLITE_TOKENS": "off"}
-
-
-def run_client(url, environment=None):
-    command = [sys.executable, "-c", CLIENT, url]
-    assert subprocess.run(command, env=environment, timeout=2 * PATIENCE_S).returncode == 0
-
-
-@pytest.fixture
-def broker_url(tmp_path):
-    with mqlite.open(tmp_path / "mq.db") as mq, mq.serving(tokens="off") as url:
-        yield url
-
-
-def test_this_client_understands_a_broker_of_0_7(tmp_path):
-    port = free_port()
-    arguments = ["serve", "--db", tmp_path / "mq.db", "--addr", f"127.0.0.1:{port}"]
-    command = [sys.executable, "-m", "mqlite", *arguments]
-    with subprocess.Popen(command, env=environment_of_0_7()) as broker, ExitStack() as stack:
-        stack.callback(broker.kill)
-        eventually(lambda: is_listening(port))
-        run_client(f"http://127.0.0.1:{port}")
-
-
-def test_a_client_of_0_7_understands_this_broker(broker_url):
-    run_client(broker_url, environment_of_0_7())
-
-
-def test_this_client_needs_none_of_this_brokers_sentences(broker_url, monkeypatch):
+@pytest.mark.slow
+def test_a_client_needs_none_of_the_brokers_sentences(tmp_path, monkeypatch):
     monkeypatch.setattr(bulk_actions, "JOBS_REMAIN_WARNING", "reworded")
     monkeypatch.setattr(ErrorBody, "from_error", lambda error: ErrorBody(error.code, "reworded"))
-    run_client(broker_url)
+    with mqlite.open(tmp_path / "mq.db") as mq, mq.serving(tokens="off") as url:
+        subprocess.run([sys.executable, "-c", CLIENT, url], timeout=2 * PATIENCE_S, check=True)

@@ -1,0 +1,275 @@
+"""Real earlier releases: what they leave continues, and they can damage no upgraded database."""
+
+import os
+import shutil
+import subprocess
+import sys
+from collections import Counter
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+import mqlite
+from client.test_reasons import CLIENT
+from mqlite.cli import main
+from released import recordings
+from released.history import PREVIOUS, ROOT, source_of
+from released.test_migration import contents
+from support import databases
+from support.external import free_port, is_listening
+from support.patience import PATIENCE_S, eventually, lines
+from tasks.test_library_errors import SERVICE
+
+pytestmark = pytest.mark.slow
+url = databases.url
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+
+STILL_RUNNING = """
+import os, sqlite3, sys, mqlite
+url = sys.argv[1]
+mq = mqlite.open(url, clock=mqlite.ManualClock())
+mq.create_queue("q", lock_duration="1h")
+mq.subscribe("news", "audit")
+limit = mqlite.limit("k", quota=100, cost=1, per="1m")
+for number in range(12):  # This fills the caches, and prepares the statements.
+    mq.enqueue("q", id=str(number), limit=limit if number % 2 else None)
+    mq.send("q", "x", group_id=str(number))
+leased = mq.receive("q", max_messages=12)
+token = mq.create_key("limited", ["send"], queues=["audit"]).token
+
+if url.startswith("postgresql"):
+    import psycopg
+    server, _, schema = url.rpartition("&schema=")
+    connection = psycopg.connect(server)
+    box = mqlite.outbox(connection, schema=schema)
+elif not url.startswith("http"):
+    connection = sqlite3.connect(url)
+    connection.execute("BEGIN")
+    box = mqlite.outbox(connection)
+if has_outbox := not url.startswith("http"):
+    box.send("q"), box.enqueue("q"), box.enqueue("q")
+    connection.commit()
+
+def in_transaction(call):
+    with connection:
+        if isinstance(connection, sqlite3.Connection):
+            connection.execute("BEGIN")
+        call()
+
+def in_own_transaction():
+    with mq.transaction() as transaction:
+        transaction.send("q")
+
+def use_key():
+    with mq.serving(tokens=["token-of-the-administrator"]) as address:
+        mqlite.connect(address, token=token, retries=0).send("audit")
+
+calls = {"open": lambda: mqlite.open(url)}
+print("ready", flush=True)
+if input() == "close":
+    mq.close()
+    print("closed", flush=True)
+    input()
+else:
+    calls |= {
+        "send": lambda: mq.send("q"),
+        "batch": lambda: mq.send_batch("q", ["a", "b"]),
+        "publish": lambda: mq.publish("news", "x"),
+        "enqueue": lambda: mq.enqueue("q"),
+        "limited": lambda: mq.enqueue("q", limit=limit),
+        "receive": lambda: mq.receive("q"),
+        "receive and delete": lambda: mq.receive("q", mode="receive_and_delete"),
+        "complete a job": leased[0].complete,
+        "complete": leased[1].complete,
+        "complete a limited job": leased[2].complete,
+        "abandon": leased[3].abandon,
+        "reject": leased[4].reject,
+        "cancel": lambda: mq.cancel_job("11"),
+        "purge": lambda: mq.delete_matching(queue="q"),
+        "create": lambda: mq.create_queue("new"),
+        "delete": lambda: mq.delete_queue("audit"),
+        "key": lambda: mq.create_key("new", ["send"], queues=["q"]),
+        "schedule": lambda: mq.create_schedule("new", queue="q", cron="@daily"),
+        "transaction": in_own_transaction,
+        "use a key": use_key,
+    }
+if has_outbox:
+    calls |= {
+        "kept outbox: send": lambda: in_transaction(lambda: box.send("q")),
+        "kept outbox: enqueue": lambda: in_transaction(lambda: box.enqueue("q")),
+        "kept outbox: limited": lambda: in_transaction(lambda: box.enqueue("q", limit=limit)),
+        "new outbox": lambda: in_transaction(
+            lambda: mqlite.outbox(connection, **({"schema": schema} if "schema=" in url else {})).send("q")),
+    }
+for name, call in calls.items():
+    try:
+        call()
+        print(name, "has succeeded")
+    except (mqlite.MqliteError, sqlite3.Error):
+        pass
+print("tried", len(calls), flush=True)
+os._exit(0)
+"""
+JOBS_OF_0_3 = """
+import sys, mqlite
+with mqlite.open(sys.argv[1], clock=mqlite.ManualClock()) as mq:
+    mq.create_queue("q", lock_duration="1h")
+    acme = {"tenant": "acme"}
+    for name in "completed", "failed", "running", "queued":
+        mq.enqueue("q", "x" * 5000 * (name == "queued"), id=name, properties=acme)
+    mq.enqueue_batch([mqlite.job("q", id="canceled", after=["failed"], properties=acme)])
+    mq.enqueue("q", id="scheduled", properties=acme, delay=1)
+    completed, failed, running = mq.receive("q", max_messages=3)
+    completed.complete(), failed.reject()
+    mq.create_queue("other")
+    for start in range(0, 1200, 100):
+        mq.enqueue_batch([mqlite.job("other", properties={"n": str(start + n)}) for n in range(100)])
+    mq.enqueue("other", id="plain")
+"""
+
+
+@pytest.fixture
+def start(tmp_path):
+    """Starts Python with a release, or with this version for None."""
+
+    def start(release, *arguments, variables=(), **streams):
+        paths = [source_of(release) if release else ROOT / "src", ROOT / "tests"]
+        environment = os.environ | dict(variables) | {"MQLITE_TOKENS": "off"}
+        environment["PYTHONPATH"] = os.pathsep.join(map(str, paths))
+        command = [sys.executable, *map(str, arguments)]
+        process = subprocess.Popen(command, cwd=tmp_path, env=environment, **streams)
+        stack.callback(stack.enter_context(process).kill)
+        return process
+
+    shutil.copy(Path(__file__).with_name("service.py"), tmp_path)
+    with ExitStack() as stack:
+        yield start
+
+
+def output_of(process):
+    printed, _ = process.communicate(timeout=2 * PATIENCE_S)
+    assert process.returncode == 0
+    return printed
+
+
+def serve(start, release, database):
+    port = free_port()
+    arguments = ("-m", "mqlite", "serve", "--addr", f"127.0.0.1:{port}")
+    start(release, *arguments, variables={"MQLITE_DB": database})
+    eventually(lambda: is_listening(port))
+    return f"http://127.0.0.1:{port}"
+
+
+def start_worker(start, release, **variables):
+    return start(release, "-m", "mqlite", "worker", "service:app", variables=variables)
+
+
+def place_orders(start, release, **variables):
+    web = start(release, "service.py", variables=variables, **PIPES)
+    return [web.stdout.readline().strip() for _ in range(3)] + output_of(web).split()
+
+
+def finish_orders(mq, orders, folder):
+    for order in orders:
+        mq.signal_job(f"approval-{order}", "approved", order)
+        assert mq.get_job(f"ship-{order}", wait=PATIENCE_S).result == [order]
+        assert mq.get_job(f"approval-{order}", wait=PATIENCE_S).result == [[2, 4], order]
+        assert mq.get_job(f"later-{order}").state == "scheduled"
+    events = ("enter", "leave", "ship", "charge")
+    expected = {f"{event} {order}": 1 for event in events for order in orders}
+    assert Counter(lines(folder / "journal")) == expected
+
+
+def test_a_process_that_still_runs_fails_and_changes_nothing(url, start, capsys):
+    old = start(PREVIOUS, "-c", STILL_RUNNING, url, **PIPES)
+    assert old.stdout.readline() == "ready\n"
+    if is_file := "://" not in url:
+        assert main(["migrate", "--db", url]) == 1
+        assert "stop all of that version's processes" in capsys.readouterr().err
+        print("close", file=old.stdin, flush=True)
+        assert old.stdout.readline() == "closed\n"
+    recordings.migrate(url)
+    before = contents(url)
+    print("continue", file=old.stdin, flush=True)
+    tried = 5 if is_file else 21 if url.startswith("http") else 25
+    assert output_of(old) == f"tried {tried}\n"
+    assert contents(url) == before
+
+
+def test_a_service_continues_after_stop_migrate_and_start(url, start, tmp_path, capsys):
+    variables = {"MQLITE_DB": url, "SERVICE_DATABASE": url}
+    output_of(start(PREVIOUS, "-m", "mqlite", "migrate", variables=variables))
+    worker = start_worker(start, PREVIOUS, **variables)
+    orders = place_orders(start, PREVIOUS, **variables)
+    eventually(lambda: f"charge {orders[0]}" in lines(tmp_path / "journal"))
+    eventually(lambda: databases.rows(url, "SELECT 1 FROM mqlite_workers"))
+    assert main(["migrate", "--db", url]) == 1
+    assert "older version" in capsys.readouterr().err
+    worker.terminate()
+    assert worker.wait(PATIENCE_S) == 0
+    orders += place_orders(start, PREVIOUS, **variables)
+
+    recordings.migrate(url)
+    start_worker(start, None, **variables)
+    with mqlite.open(url) as mq:
+        finish_orders(mq, orders, tmp_path)
+        assert mq.examine() == []
+
+
+def test_its_service_works_through_this_broker(start, tmp_path):
+    address = serve(start, None, str(tmp_path / "mq.db"))
+    variables = {"MQLITE_ENDPOINT": address, "SERVICE_DATABASE": address}
+    start_worker(start, PREVIOUS, **variables)
+    orders = place_orders(start, PREVIOUS, **variables)
+    with mqlite.connect(address) as mq:
+        finish_orders(mq, orders, tmp_path)
+        eventually(lambda: [each.version for each in mq.list_workers()] == [PREVIOUS])
+
+
+def test_its_client_understands_this_brokers_errors_and_responses(start, tmp_path):
+    controls = """
+mq.pause_property("tenant", "acme")
+mq.set_limit("k", quota=10, per="1m")
+assert (len(mq.list_paused_properties()), len(mq.list_limits())) == (1, 1)
+"""
+    address = serve(start, None, str(tmp_path / "mq.db"))
+    output_of(start(PREVIOUS, "-c", CLIENT + controls, address))
+
+
+def test_the_errors_that_its_steps_have_stored_are_raised_again(start):
+    first, second = (
+        output_of(start(release, "-c", SERVICE, "jobs.db", **PIPES)) for release in (PREVIOUS, None)
+    )
+    assert first.startswith("blocked httpx")
+    assert second == "completed\n"
+
+
+@pytest.mark.parametrize("later_release", ["0.3.0", PREVIOUS])
+def test_the_jobs_of_0_3_are_found_by_their_properties(url, start, later_release):
+    def find(**properties):
+        found = mq.find_jobs(properties=properties)
+        return {job.id: job.properties for job in found.jobs}, found.warning
+
+    output_of(start("0.3.0", "-c", JOBS_OF_0_3, url))
+    output_of(start(later_release, "-m", "mqlite", "migrate", variables={"MQLITE_DB": url}))
+    recordings.migrate(url)
+    with mqlite.open(url, clock=(clock := mqlite.ManualClock())) as mq:
+        found, warning = find(tenant="acme")
+        names = ("failed", "running", "queued", "canceled", "scheduled")
+        assert found == {name: {"tenant": "acme"} for name in names}
+        assert "their properties were not kept" in warning  # Version 0.3 has completed one job.
+        assert [len(find(n=str(number))[0]) for number in (0, 499, 500, 1199)] == [1] * 4
+
+        mq.pause_property("tenant", "acme")
+        mq.retry_job("failed")
+        clock.advance(1000)
+        mq.maintain()
+        assert mq.receive("q") == []
+        mq.resume_property("tenant", "acme")
+        for _ in range(5):
+            for message in mq.receive("q"):
+                message.complete()
+        mq.delete_matching(job_id="completed")
+        assert find(tenant="acme") == (found, "")
+        assert mq.examine() == []
