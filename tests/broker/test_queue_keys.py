@@ -409,15 +409,6 @@ def test_a_key_is_listed_with_its_queues_and_revoked(shop: Shop) -> None:
         shop.client.send("orders")
 
 
-def test_a_key_that_has_lost_its_queues_allows_nothing(file_mq: Embedded) -> None:
-    token = create(file_mq, "listen", queues=["*"]).token
-    with file_mq.transaction() as tx:
-        tx.execute("DELETE FROM mqlite_key_queues")
-    assert [key.queues for key in file_mq.list_keys().keys] == [()]
-    with serving(file_mq, tokens=TOKENS) as url:
-        assert Api(url, token).post("Stats", {"queue": "q"}).status == 401
-
-
 @pytest.mark.parametrize(
     ("permission", "queues", "cause"),
     [

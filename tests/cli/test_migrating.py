@@ -40,7 +40,7 @@ def test_the_documented_runbook_query_returns_the_schema_version(database: Path)
     [select] = re.findall(r'"\$MQ_SNAPSHOT" "(.*)"', page)
     mqlite.open(database).close()
     with closing(sqlite3.connect(database)) as db:
-        assert db.execute(select).fetchall() == [("py1",)]
+        assert db.execute(select).fetchall() == [("py2",)]
 
 
 def test_copy_names_the_outbox_tables_of_a_go_file(tmp_path: Path) -> None:

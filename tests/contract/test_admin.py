@@ -231,7 +231,7 @@ def test_status_describes_the_store(world: World) -> None:
     else:
         expected = "local file", str(world.path)
     assert (status.backend, status.location) == expected
-    assert (status.schema_version, status.remote) == ("py1", world.way in SERVERS)
+    assert (status.schema_version, status.remote) == ("py2", world.way in SERVERS)
     assert (status.queues, status.subscriptions) == (2, 1)
     assert status.ping_ms >= 0
     assert status.db_size_bytes > 0

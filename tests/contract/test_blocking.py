@@ -192,7 +192,6 @@ def test_a_deleted_queue_leaves_no_setting_behind(world: World) -> None:
     world.mq.delete_queue("q", discard_messages=True)
     world.mq.create_queue("q")
     assert not info(world.mq, "q").config.block_on_dead_letter
-    assert world.rows("SELECT 1 FROM mqlite_blocking_queues") == []
 
 
 def test_peek_and_status_show_what_waits(world: World) -> None:

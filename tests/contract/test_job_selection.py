@@ -69,15 +69,14 @@ def test_properties_last_as_long_as_the_job(mq, world):
     assert world.rows("SELECT count(*) FROM mqlite_job_properties") == [(2,)]
 
 
-def test_jobs_of_an_earlier_version_are_matched_or_reported(mq, world):
+def test_jobs_whose_properties_were_not_kept_are_reported(mq, world):
     mq.enqueue_batch([job("q", id=each, properties=A) for each in ("done", "waiting")])
     mq.enqueue("q", id="another", properties=B)
-    world.change("DELETE FROM mqlite_job_properties")
-    world.change("UPDATE mqlite_jobs SET call_id = abs(call_id)")
-    assert [each.properties for each in mq.list_jobs(properties=A)] == [A, A]
     mq.receive("q")[0].complete()
-    assert [each.properties for each in mq.list_jobs(properties=A)] == [A, A]
-    world.change("DELETE FROM mqlite_job_properties")  # as if that version had completed it
+    # This is how migration 38 leaves a job that 0.3 has completed.
+    world.change(
+        "UPDATE mqlite_job_properties SET digest = 'unknown', properties = '' WHERE job_id = 'done'"
+    )
     assert mq.find_jobs("other", properties=A).warning == ""
     with pytest.warns(UserWarning, match="0.3 or earlier"):
         assert ids(mq.list_jobs(properties=A)) == ["waiting"]
@@ -87,34 +86,6 @@ def test_jobs_of_an_earlier_version_are_matched_or_reported(mq, world):
         assert mq.delete_matching(group_id="g", jobs_only=True) == 0
     assert mq.delete_matching(job="done") == 1
     assert ids(mq.find_jobs(job="another").jobs) == ids(mq.list_jobs()) == ["another"]
-
-
-def test_a_child_of_an_earlier_version_ends_with_its_parents_properties(mq, world):
-    mq.enqueue("q", id="parent", properties=A)
-    gather(mq, mq.receive("q")[0], [job("q", id="child")], "all")
-    world.change("DELETE FROM mqlite_job_properties")
-    world.change("UPDATE mqlite_jobs SET call_id = abs(call_id)")
-    world.change("UPDATE mqlite_messages SET properties = '' WHERE job_id = 'child'")
-    mq.receive("q")[0].complete(), mq.cancel_job("parent")
-    assert ids(mq.list_jobs(properties=A)) == ["child", "parent"]
-
-
-@pytest.mark.costly
-def test_maintenance_keeps_the_properties_of_an_earlier_versions_jobs(mq, world):
-    mq.enqueue("q", id="hidden", properties=A, keep_arguments=False)
-    mq.enqueue_batch([job("q", properties=B) for _ in range(260)])
-    mq.enqueue("q", id="shown", properties=A)
-    # An earlier version leaves the rows behind when it gives a job a new number.
-    world.change("UPDATE mqlite_job_properties SET seq = seq + 1000")
-    world.later(3_600_000)
-    mq.receive("q")[0].complete()
-    mq.cancel_job("shown")
-    page = mq.find_jobs(properties=A)
-    assert [(each.id, each.properties) for each in page.jobs] == [("shown", A), ("hidden", {})]
-    assert page.warning == ""
-    assert mq.delete_matching(properties=A, jobs_only=True) == 2
-    assert mq.delete_matching(properties=B, jobs_only=True) == 260
-    assert world.rows("SELECT * FROM mqlite_job_properties") == []
 
 
 def test_deleting_a_tenant_leaves_none_of_its_data(mq, world):

@@ -74,7 +74,7 @@ def test_deleting_and_erasing_leave_nothing(world, mq, selector):
     if selector == "job":
         world.later(HOUR)
     assert ids(mq) == []
-    for table in ("job_notes", "event_steps"):
+    for table in ("job_notes", "task_events"):
         assert world.rows(f"SELECT * FROM mqlite_{table}") == []
 
 

@@ -52,7 +52,7 @@ def test_a_created_key(mq: MQ, clock: ManualClock) -> None:
 
 def test_only_a_digest_is_stored(world: World) -> None:
     token = create(world.mq).token
-    [(digest,)] = world.rows("SELECT digest FROM mqlite_keys")
+    [(digest,)] = world.rows("SELECT token_digest FROM mqlite_keys")
     assert digest == hashlib.sha256(token.encode()).digest()
     world.close()
     stored = b"".join(file.read_bytes() for file in world.path.parent.glob(f"{world.path.name}*"))

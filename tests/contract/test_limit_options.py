@@ -224,7 +224,7 @@ def test_entries_that_an_earlier_version_has_left_out_of_date_strand_no_job(worl
     add(mq, "a1 a2 a3 a4 a5 a6 b1")
     world.change("DELETE FROM mqlite_share_jobs WHERE share = 'b'")
     world.change("DELETE FROM mqlite_share_turns WHERE share = 'b'")
-    world.change("INSERT INTO mqlite_job_limits VALUES (999, 'k', 'deleted', 0, 0)")
+    world.change("INSERT INTO mqlite_job_limits VALUES (999, 'k', 'deleted', 0, 0, 0, 0, 0)")
     world.later(HOUR)
     assert "b1" in drain(mq)
     assert world.rows("SELECT * FROM mqlite_job_limits WHERE seq = 999") == []

@@ -272,7 +272,7 @@ def test_maintenance_leaves_no_rows(world, mq):
     mq.delete_schedule("s")
     mq.set_limit("k", quota=5), mq.reset_limit("k")
     world.later(1000 * HOUR), world.later(HOUR)
-    for table in "job_costs", "slot_costs", "schedule_costs", "quota_overrides", "share_clocks":
+    for table in "job_limits", "slot_costs", "schedules", "limit_overrides", "share_clocks":
         assert world.rows(f"SELECT * FROM mqlite_{table}") == [], table
 
 

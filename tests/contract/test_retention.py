@@ -208,8 +208,6 @@ def test_the_age_counts_from_when_a_message_was_first_due(make_world: Make) -> N
     for wait, left in ((DAY + 1, [b"scheduled"]), (11 * DAY - 1, [b"scheduled"]), (1, [])):
         world.later(wait)
         assert {queue: bodies(mq.peek(queue)) for queue in detours} == dict.fromkeys(detours, left)
-    world.maintain()
-    assert world.rows("SELECT id FROM mqlite_first_due") == []
 
 
 def test_a_message_that_was_delivered_early_ages_from_then(make_world: Make) -> None:

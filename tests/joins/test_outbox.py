@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 
 import mqlite
-from mqlite.engine.migrations import SCHEMA_VERSION
 from support.forking import forks
 
 from .helpers import bodies
@@ -44,10 +43,8 @@ def test_another_schema_is_named_with_what_to_do(
 ) -> None:
     with closing(sqlite3.connect(closed)) as connection:
         connection.text_factory = factory
-        connection.execute("UPDATE mqlite_meta SET value = 'py9' WHERE key = 'schema_version'")
-        with pytest.raises(
-            mqlite.SchemaMismatch, match=rf"py9.*needs {SCHEMA_VERSION}.*same version of mqlite"
-        ):
+        connection.execute("INSERT INTO mqlite_ledger VALUES (900, 'later', '', 0)")
+        with pytest.raises(mqlite.SchemaMismatch, match=r"900\): upgrade the package"):
             mqlite.outbox(connection)
 
 

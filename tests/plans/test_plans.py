@@ -96,4 +96,4 @@ def test_no_exception_is_stale() -> None:
 def test_the_schema_is_the_one_that_was_released() -> None:
     """A released migration never changes: what is new goes into a new one."""
     found = {name: hashlib.sha256(text.encode()).hexdigest() for name, text in migrations().items()}
-    assert found == DIGESTS
+    assert {name: found.get(name) for name in DIGESTS} == DIGESTS

@@ -127,6 +127,21 @@ with mqlite.open(sys.argv[1], clock=mqlite.ManualClock()) as mq:
         mq.enqueue_batch([mqlite.job("other", properties={"n": str(start + n)}) for n in range(100)])
     mq.enqueue("other", id="plain")
 """
+FAMILY = """
+import sys, mqlite
+from mqlite import testing
+app, acme = mqlite.App(), {"tenant": "acme"}
+child = app.task(name="child", queue="q")(lambda: None)
+gather = lambda: mqlite.current_task().gather("all", [child.using(id="child").job()])
+with mqlite.open(sys.argv[1], clock=mqlite.ManualClock()) as mq:
+    mq.create_queue("q"), mq.pause_queue("q")
+    parent = app.task(name="parent")(gather)
+    with testing.open_app(app, mq):
+        parent.using(id="parent", properties=acme).enqueue()
+        testing.work(app)
+    mq.enqueue("q", id="shown", properties=acme)
+    mq.enqueue("q", id="hidden", properties=acme, keep_arguments=False)
+"""
 
 
 @pytest.fixture
@@ -273,3 +288,24 @@ def test_the_jobs_of_0_3_are_found_by_their_properties(url, start, later_release
         mq.delete_matching(job_id="completed")
         assert find(tenant="acme") == (found, "")
         assert mq.examine() == []
+
+
+def test_children_and_redriven_jobs_of_0_3_are_found_by_their_properties(url, start):
+    output_of(start(PREVIOUS, "-c", FAMILY, url))
+    for statement in (
+        # Version 0.3 wrote no rows, and passed no properties on to a child.
+        "DELETE FROM mqlite_job_properties WHERE job_id IN ('parent', 'child')",
+        "UPDATE mqlite_jobs SET call_id = abs(call_id) WHERE job_id IN ('parent', 'child')",
+        "UPDATE mqlite_messages SET properties = '' WHERE job_id = 'child'",
+        # It left a later version's rows behind when it gave a job a new number.
+        "UPDATE mqlite_job_properties SET seq = seq + 1000",
+    ):
+        databases.rows(url, f"{statement} RETURNING seq")
+    recordings.migrate(url)
+    with mqlite.open(url) as mq:
+        mq.cancel_matching(state="queued")
+        page = mq.find_jobs(properties=(acme := {"tenant": "acme"}))
+        shown = {"parent": acme, "child": {}, "shown": acme, "hidden": {}}
+        assert ({job.id: job.properties for job in page.jobs}, page.warning) == (shown, "")
+        assert not mq.erase(properties=acme).left
+    assert databases.rows(url, "SELECT * FROM mqlite_job_properties") == []

@@ -35,7 +35,7 @@ from support.forking import forks
 
 SELECT_TABLES = """
     SELECT name FROM sqlite_master
-     WHERE type = 'table' AND name LIKE 'mqlite%' AND name NOT IN ('mqlite_effects', 'mqlite_ledger', 'mqlite_additions', 'mqlite_meta')
+     WHERE type = 'table' AND name LIKE 'mqlite%' AND name NOT IN ('mqlite_effects', 'mqlite_ledger', 'mqlite_meta')
 """
 
 

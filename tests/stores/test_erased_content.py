@@ -104,4 +104,4 @@ def test_postgresql_keeps_no_samples(is_new):
         assert sampled() == set()
         assert definitions() == before
         assert not mq.erase(properties={"tenant": "acme"}).left
-    run_0_7(customers.__file__, url, "retry")
+    subprocess.run([*command[:-1], "retry"], check=True, timeout=PATIENCE_S)

@@ -12,7 +12,6 @@ from hashlib import sha256
 from types import SimpleNamespace
 
 import pytest
-from mqlite.stores.missing_tables import migrated_tables
 from msgspec.structs import asdict
 
 import mqlite
@@ -20,6 +19,7 @@ from mqlite import testing
 from mqlite.engine.state.jobs import job_properties
 from mqlite.requests import hooks
 from mqlite.requests.jobs import Enqueue
+from mqlite.stores.copied_tables import migrated_tables
 from mqlite.types.jobs import OutJob
 from mqlite.types.messages import OutMessage
 from support import postgres

@@ -252,7 +252,6 @@ def no_ledger(connection: sqlite3.Connection) -> None:
 
 def shortened_ledger(connection: sqlite3.Connection) -> None:
     connection.execute("DELETE FROM mqlite_ledger WHERE version > 1")
-    connection.execute("DELETE FROM mqlite_additions")
 
 
 def missing_index(connection: sqlite3.Connection) -> None:
@@ -381,11 +380,7 @@ def applied(path: Path) -> dict[int, str]:
     """The checksums in the file's ledger, by version."""
     connection = foreign(path)
     try:
-        return {
-            version: sum_
-            for table in ("mqlite_ledger", "mqlite_additions")
-            for version, sum_ in connection.execute(f"SELECT version, checksum FROM {table}")
-        }
+        return dict(connection.execute("SELECT version, checksum FROM mqlite_ledger"))
     finally:
         connection.close()
 
@@ -412,9 +407,7 @@ def test_a_new_database_is_what_the_migrations_would_make() -> None:
     with closing(sqlite3.connect(":memory:")) as stepwise, closing(foreign(":memory:")) as new:
         stepwise.executescript("".join(scripts))
         migration_ledger.apply_missing_migrations(new, 0)
-        new.executescript(
-            "DELETE FROM mqlite_ledger; DELETE FROM mqlite_additions; DELETE FROM mqlite_meta"
-        )
+        new.executescript("DELETE FROM mqlite_ledger; DELETE FROM mqlite_meta")
         stepwise.executescript("DELETE FROM sqlite_sequence WHERE seq = 0")
         assert [*new.iterdump()] == [*stepwise.iterdump()]
 
