@@ -49,28 +49,6 @@ def test_type_checkers_see_the_names_that_programs_get() -> None:
     assert imported == mqlite._MODULES
 
 
-@pytest.mark.parametrize(
-    ("module", "name"),
-    [
-        ("activity", "WorkerInfo"),
-        ("jobs", "Job"),
-        ("keys", "generate_key_id"),
-        ("model", "PeekedMessage"),
-        ("model", "QueueConfig"),
-        ("schedules", "Schedule"),
-        ("values", "StoredValue"),
-    ],
-)
-def test_a_moved_module_keeps_its_released_path(module: str, name: str) -> None:
-    assert pkgutil.resolve_name(f"mqlite.{module}:{name}") is getattr(mqlite, name)
-    assert getattr(mqlite.__getattr__(module), name) is getattr(mqlite, name)
-
-
-@pytest.mark.parametrize("name", ["Delivery", "AsyncDelivery"])
-def test_deliveries_keep_their_released_module(name: str) -> None:
-    assert pkgutil.resolve_name(f"mqlite.receiver.claims:{name}") is getattr(mqlite, name)
-
-
 def test_the_classes_that_public_methods_return_are_exported() -> None:
     public = [getattr(mqlite, name) for name in mqlite.__all__]
     returned = {

@@ -308,7 +308,7 @@ from mqlite.broker.auth import Authenticator
 from mqlite.broker.server.lifecycle import local_url_for_listener
 from mqlite.cli import connect, serve, streams
 from mqlite.client.target import ClientConfig
-from mqlite.keys import AccessKey, CreatedKey
+from mqlite.types.keys import AccessKey, CreatedKey
 from mqlite.mcp import broker, server
 
 logger = logging.getLogger('x')

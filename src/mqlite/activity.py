@@ -1,3 +1,0 @@
-"""A released import path. The definitions are in `mqlite.types`."""
-
-from mqlite.types.activity import *  # noqa: F403

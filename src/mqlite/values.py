@@ -1,3 +1,0 @@
-"""A released import path. The definitions are in `mqlite.types`."""
-
-from mqlite.types.values import *  # noqa: F403
