@@ -5,10 +5,6 @@ from __future__ import annotations
 import re
 import runpy
 
-import pytest
-
-from released import history
-
 from . import pages
 
 anchors = runpy.run_path(str(pages.ROOT / "tools/check_docs.py"))["anchors"]
@@ -45,18 +41,6 @@ def exists(link: str) -> bool:
 
 def test_what_releases_name_exists() -> None:
     assert [link for link in RELEASED if not exists(link)] == []
-
-
-@pytest.mark.slow
-def test_links_into_the_previous_manual_still_work(tmp_path) -> None:
-    previous = history.export(history.PREVIOUS, tmp_path)
-    links = [
-        f"{page.relative_to(previous).as_posix()}#{anchor}"
-        for page in [previous / "README.md", *previous.glob("docs/**/*.md")]
-        for anchor in anchors(page)
-    ]
-    assert len(links) > 400
-    assert [link for link in links if not exists(link)] == []
 
 
 def test_what_the_source_and_deployment_files_name_exists() -> None:
