@@ -7,7 +7,6 @@ import urllib.request
 import pytest
 
 import mqlite
-from mqlite.broker import app as broker_app
 from mqlite.types.controls import TaskFacts
 
 ADMIN = "mqk_administrator"
@@ -36,10 +35,7 @@ def denied_count(url):
         return int(re.search(rb'{outcome="permission_denied"} (\d+)', response.read())[1])
 
 
-@pytest.mark.parametrize("sends_header", [True, False], ids=["this broker", "earlier broker"])
-def test_a_producer_requests_no_hint_that_it_may_not_read(mq, url, sends_header, monkeypatch):
-    if not sends_header:
-        monkeypatch.setattr(broker_app, "_with_permissions", lambda response, _: response)
+def test_a_producer_requests_no_hint_that_it_may_not_read(mq, url):
     app = mqlite.App(url, token=token_with(mq, "send"))
     job = app.task(name="resize")(lambda: None).enqueue()
     for _ in range(3):
@@ -48,7 +44,7 @@ def test_a_producer_requests_no_hint_that_it_may_not_read(mq, url, sends_header,
         with pytest.raises(TimeoutError):
             job.result(timeout=0)
     app.close()
-    assert denied_count(url) == (0 if sends_header else 2)
+    assert denied_count(url) == 0
 
 
 def test_neither_does_an_async_consumer_and_its_own_mistakes_still_count(mq, url):

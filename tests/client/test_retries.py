@@ -13,7 +13,7 @@ from mqlite.client.call import ClientCall
 from mqlite.client.retries import Attempt, ClientTimeouts, Sleep, client_closed_error, plan_attempts
 from mqlite.clock import ManualClock
 from mqlite.errors import Closed, MqliteError, OutcomeUnknown, Unavailable
-from mqlite.requests import deadletters, jobs, receiving, sending, settling
+from mqlite.requests import deadletters, jobs, queues, receiving, sending, settling
 from mqlite.requests.base import Request
 from mqlite.transport.http import RequestNotSent, Response, ResponseNotReceived
 
@@ -236,15 +236,15 @@ def test_a_retried_enqueue_is_the_same_call() -> None:
     assert tried.attempt.body == first != Exchange(lambda: request).attempt.body
 
 
-def test_a_broker_that_is_too_old_for_call_ids_gets_none() -> None:
+def test_an_optional_field_that_the_go_broker_refuses_is_left_out_from_then_on() -> None:
     unknown: set[str] = set()
 
-    def enqueue():
-        call = ClientCall(jobs.Enqueue(jobs=[jobs.job("q")]))
+    def delete():
+        call = ClientCall(queues.DeleteQueue(name="q", generation="1", temporary=True))
         return plan_attempts(call, PATIENCE, ManualClock(), "http://h", unknown)
 
-    refusal = b'{"code":"invalid_argument","message":"Object contains unknown field `call_id`"}'
-    steps = enqueue()
-    next(steps)
-    assert b"call_id" not in steps.send(Response(400, {}, refusal)).body
-    assert b"call_id" not in next(enqueue()).body
+    refusal = rb'{"code":"invalid_argument","message":"json: unknown field \"temporary\""}'
+    steps = delete()
+    assert b"temporary" in next(steps).body
+    assert b"temporary" not in steps.send(Response(400, {}, refusal)).body
+    assert b"temporary" not in next(delete()).body

@@ -323,21 +323,6 @@ def test_a_held_property_is_resumed(tab: Tab, mq: Embedded) -> None:
     assert mq.get_job("order").paused == ""
 
 
-def test_an_older_broker_still_has_a_timeline(tab: Tab, mq: Embedded) -> None:
-    mq.enqueue("orders", id="order", properties={"tenant": "a"})
-    first = held(mq)
-    save(mq, first, "charge", 1)
-    mq.complete(*first.values(), attempt=report(1000))
-    tab.page.route(
-        re.compile("ListRerunSteps|GetTimeline|ReadEvents|ListPausedProperties"),
-        lambda route: route.fulfill(
-            status=404, json={"code": "not_found", "message": "no such path"}
-        ),
-    )
-    tab.go("#/jobs/order")
-    expect_rows(tab, "Run 1, attempt 1 of 3, completed, 1 s", "charge, completed, ~ 1 s")
-
-
 def test_every_wait_for_one_signal_is_drawn(tab: Tab, mq: Embedded) -> None:
     app = mqlite.App(mq, queue="reminders")
 

@@ -32,10 +32,6 @@ _MAX_CONCURRENT_CALLS: Final = 32
 _ERROR_CODE: Final = re.compile(r"[a-z_]{1,64}")
 
 
-class FieldRefused(ToolError):
-    """The broker is too old to know a field of the request."""
-
-
 def tool_error(code: str, text: str) -> ToolError:
     """Returns an error in the format that agents are told to expect: `error: code: text`."""
     return ToolError(f"error: {code}: {text}")
@@ -133,9 +129,7 @@ def _error_for_response(response: Response) -> ToolError:
     if envelope is None or not _ERROR_CODE.fullmatch(envelope.code):
         return _not_a_broker_error(response)
     lacks_operation = older_brokers.lacks_operation(response.status, envelope.message)
-    error = tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
-    lacks_field = older_brokers.find_unknown_field(response.status, envelope.message)
-    return FieldRefused(*error.args) if lacks_field else error
+    return tool_error("unsupported" if lacks_operation else envelope.code, _excerpt(response))
 
 
 def _not_a_broker_error(response: Response) -> ToolError:

@@ -23,8 +23,8 @@ _REFUSAL_PHRASES: Final = (
     "pg_hba.conf",
     "permission denied for database",
     'FATAL:  role "',
-    # These are mqlite's own words. A worker may get the error through a broker, and the response
-    # of a broker up to version 0.8 differs from other storage failures only in its text.
+    # These are mqlite's own words. A worker may get the error through a broker, whose response
+    # differs from other storage failures only in its text.
     TOKEN_REFUSAL_PHRASE,
 )
 """Phrases that identify a refused login, because a failed connection has no error code. Any other

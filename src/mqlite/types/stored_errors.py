@@ -1,4 +1,4 @@
-"""Reads why a worker gave up a job or attempt. Every release stores that only in the error's text,
+"""Reads why a worker gave up a job or attempt. The database has that only in the error's text,
 so these words must not change. `engine/markers.py` has the errors that the engine writes."""
 
 from typing import Final
@@ -18,7 +18,7 @@ def is_invalid_result(error: str) -> bool:
 
 
 def reports_null_result(warning: str) -> bool:
-    """For the jobs and brokers of 0.7, which lack `Job.result_mismatch`."""
+    """Whether a job's stored warning says that its result has a null that may not fit."""
     return NULL_RESULT_NOTE in warning
 
 

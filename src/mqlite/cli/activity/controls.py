@@ -16,7 +16,7 @@ from mqlite.cli.parsing.message_options import parse_properties
 from mqlite.cli.parsing.parameter_types import DURATION, Integer
 from mqlite.cli.parsing.parameters import combine_parameters, flag, option, positional
 from mqlite.cli.times import format_time
-from mqlite.errors import PermissionDenied, Unsupported
+from mqlite.errors import PermissionDenied
 from mqlite.requests.checks import parse_json, to_positive_ms
 from mqlite.requests.controls import names_of
 from mqlite.types.controls import LimitInfo, LimitOverride, PausedProperty, PausedTask
@@ -96,8 +96,6 @@ def list_paused(session: CommandSession, props: bool) -> None:
 def _list_properties_next_to_tasks(mq: BaseMQ, *, is_json: bool) -> list[PausedProperty]:
     try:
         paused = mq.list_paused_properties()
-    except Unsupported:  # An older broker knows no paused properties.
-        return []
     except PermissionDenied:
         streams.print_note("this key may not list paused properties")
         return []
@@ -185,7 +183,7 @@ def _has_quota(limit: LimitInfo) -> bool:
 
 
 def _without_unused_options(limit: LimitInfo) -> dict[str, Any]:
-    """Keeps the JSON of a limit without a quota or cap as released scripts know it."""
+    """Omits the quota and the cap for a share, unless the limit has them."""
     fields: dict[str, Any] = msgspec.to_builtins(limit)
     for numbers in filter(None, (fields, fields["override"])):
         for name in ("quota", "share_concurrency"):

@@ -13,13 +13,12 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from mqlite.errors import LockLost, Unsupported
+from mqlite.errors import LockLost
 from mqlite.receiver.reports import log
 from mqlite.requests.controls import ReportCost
 from mqlite.runtime.lazy_imports import asyncio
 from mqlite.runtime.threads import new_daemon_thread
 from mqlite.tasks.steps.lease_retries import AsyncRetryingRunner, RetryingRunner
-from mqlite.tasks.steps.step_warnings import warn_once
 
 if TYPE_CHECKING:
     from mqlite.receiver.deliveries import AnyDelivery
@@ -59,8 +58,6 @@ def _logging_failures(message: AnyDelivery) -> Generator[None]:
         yield
     except LockLost:
         raise
-    except Unsupported:
-        warn_once([message], "older broker")
     except Exception as error:
         log.warning(
             "task %s, job %r: report_cost has failed, so the job's previous cost may stay: %s",

@@ -22,17 +22,10 @@ function withValuesAsText(text) {
  * the latest. */
 export async function loadSteps(page, id) {
   const { after, gather, offset } = page.query;
-  const found = await page.call("QueueService/ListSteps", { id, ...(after === "last" ? { latest: STEPS } : { after: Number(after) || 0, limit: STEPS }) }, withValuesAsText).catch((problem) => {
-    if (problem.status !== 404) throw problem;
-    return {}; // an older broker has no steps
-  });
+  const found = await page.call("QueueService/ListSteps", { id, ...(after === "last" ? { latest: STEPS } : { after: Number(after) || 0, limit: STEPS }) }, withValuesAsText);
   const name = gather ?? [...(found.steps ?? []), found.waiting].findLast((step) => step?.kind === "gather")?.name;
   if (!name) return found;
-  const load = (details) => page.call("QueueService/ListChildren", { id, name, offset: Number(offset) || 0, limit: CHILDREN_PER_PAGE, details }, withValuesAsText);
-  const children = await load(true).catch((problem) => {
-    if (problem.status !== 400) throw problem;
-    return load(); // an older broker has no details
-  });
+  const children = await page.call("QueueService/ListChildren", { id, name, offset: Number(offset) || 0, limit: CHILDREN_PER_PAGE, details: true }, withValuesAsText);
   return { ...found, children: { name, ...children } };
 }
 

@@ -8,16 +8,10 @@ import { form, readJson } from "./form.js";
 import { count, duration, readDuration, time } from "./format.js";
 import { notice, notify, withWarning } from "./parts.js";
 
-/** An older broker has no controls, so it has none to list. */
-function noneIfUnknown(problem) {
-  if (problem.status !== 404) throw problem;
-  return [];
-}
-
-export const loadPausedTasks = (page) => page.call("AdminService/ListPausedTasks").then(({ tasks }) => tasks, noneIfUnknown);
+export const loadPausedTasks = (page) => page.call("AdminService/ListPausedTasks").then(({ tasks }) => tasks);
 /** A property's value is a user's data, so a monitor may not list it. */
-export const loadPausedProperties = async (page) => (can("manage") ? page.call("QueueService/ListPausedProperties").then(({ properties }) => properties, noneIfUnknown) : []);
-export const loadOverrides = (page) => page.call("QueueService/ListLimits", { only_overridden: true }).then(({ limits }) => limits, noneIfUnknown);
+export const loadPausedProperties = async (page) => (can("manage") ? page.call("QueueService/ListPausedProperties").then(({ properties }) => properties) : []);
+export const loadOverrides = (page) => page.call("QueueService/ListLimits", { only_overridden: true }).then(({ limits }) => limits);
 
 export const changeButton = (text, target, onclick) => h("button.changes", { type: "button", key: text, "aria-label": `${text} ${target}`, onclick }, text);
 
@@ -49,7 +43,7 @@ export const pauseTask = (name) =>
 export const resumeTask = (name) =>
   act({ title: "Resume this task", text: `The paused jobs of ${name} run again.`, button: "Resume", request: request("AdminService/ResumeTask", { name }), done: "Resumed" });
 
-/** A typed name may match no job. An older broker cannot check that. */
+/** A typed name may match no job. The pause has succeeded, so a failed check is not reported. */
 const checkName = (body) => call(request("AdminService/CheckName", body)).then(({ hint }) => hint && notify(hint, "warn"), () => {});
 
 export const pauseProperty = (name, value) =>

@@ -14,14 +14,7 @@ function withValuesAsText(text) {
   return found;
 }
 
-export async function loadEvents(page, id) {
-  try {
-    return (await page.call("QueueService/ReadEvents", { id, latest: LATEST }, withValuesAsText)).events;
-  } catch (problem) {
-    if (problem.status !== 404) throw problem;
-    return []; // an older broker has no events
-  }
-}
+export const loadEvents = async (page, id) => (await page.call("QueueService/ReadEvents", { id, latest: LATEST }, withValuesAsText)).events;
 
 export function eventsCard({ job, events, saved }) {
   const line = ({ number, emitted_at_ms: at, job_id: id, step, value }) =>

@@ -1,6 +1,5 @@
 // Renders jobs and workflow diagrams, for all pages that show them.
 
-import { session } from "./api.js";
 import { h } from "./dom.js";
 import { counted, time } from "./format.js";
 import { href, isPaused } from "./page.js";
@@ -66,8 +65,7 @@ export function statusText(job, known) {
       return [job.awaits_retry ? "will be retried " : "due ", time(job.due_at_ms)];
     case "blocked":
       if (job.waiting_for) return `waits for ${counted(job.waiting_for, "job")}`;
-      // Another broker may be too old to name a signal.
-      return session.url ? "waits for its children or a signal" : "waits for its children";
+      return "waits for its children";
     case "limited":
       return ["waits for the limit ", h("b", job.limit_key)];
     case "queued":
@@ -114,6 +112,6 @@ async function endOfWait(page, id) {
     const { waiting } = await page.call("QueueService/ListSteps", { id, after: Number.MAX_SAFE_INTEGER, limit: 1 });
     return waiting?.due_at_ms;
   } catch (problem) {
-    if (problem.status !== 404) throw problem; // The job is gone, or an older broker has no steps.
+    if (problem.status !== 404) throw problem; // The job is gone.
   }
 }

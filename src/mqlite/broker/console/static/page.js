@@ -49,15 +49,6 @@ export class Page {
     return call(request(method, body), this.#signal.signal, parse);
   }
 
-  /** Requests counts by the method `recent`, which may return cached ones. Falls back to `exact` for an older
-   * broker. */
-  callRecent(recent, exact) {
-    return this.call(`AdminService/${recent}`).catch((problem) => {
-      if (problem.status !== 404) throw problem;
-      return this.call(`AdminService/${exact}`);
-    });
-  }
-
   /** Returns this page's URL with changes to the query. */
   href(changes) {
     return href(...this.path, { ...this.query, ...changes });
@@ -76,7 +67,7 @@ export class Page {
     const { signal } = (this.#signal = new AbortController());
     const began = performance.now();
     try {
-      const counting = this.callRecent("ListRecentStats", "ListStats");
+      const counting = this.call("AdminService/ListRecentStats");
       const [counted, data] = await Promise.all([counting, this.definition.load?.(this, counting)]);
       Object.assign(this, { stats: counted, data: data ?? {}, failure: null, refreshedAt: now() });
     } catch (problem) {

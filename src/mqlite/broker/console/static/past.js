@@ -12,10 +12,7 @@ const RANGES = { "1h": HOUR, "6h": 6 * HOUR, "24h": 24 * HOUR };
 export async function loadHistory(page, queue = "") {
   const kept = page.part("past");
   const since_ms = kept.at_ms?.at(-1) ?? 0;
-  const news = await page.call("AdminService/History", { queue, since_ms }).catch((problem) => {
-    if (problem.status !== 404) throw problem;
-    return {}; // an older broker has no history
-  });
+  const news = await page.call("AdminService/History", { queue, since_ms });
   for (const [name, values] of Object.entries(news)) {
     if (!Array.isArray(values)) continue;
     const all = [...(kept[name] ?? []), ...values];
@@ -23,9 +20,6 @@ export async function loadHistory(page, queue = "") {
   }
   kept.interval_ms = news.interval_ms;
 }
-
-/** Returns the age of a queue's oldest message, including limited jobs unless the broker is too old. */
-export const longestWait = (queue) => queue.longest_wait_ms ?? queue.oldest_message_age_ms;
 
 const chosen = (page) => (Object.hasOwn(RANGES, page.query.range) ? page.query.range : "1h");
 
@@ -88,7 +82,7 @@ export function charts(page, latest) {
       name: "Longest wait",
       at: live,
       format: duration,
-      series: [line("oldest", "warn", [...of(kept.longest_wait_ms ? "longest_wait_ms" : "oldest_message_age_ms"), longestWait(latest)])],
+      series: [line("oldest", "warn", [...of("longest_wait_ms"), latest.longest_wait_ms])],
     }),
     chart(page, { ...span, name: "Write latency", at: minute, format: duration, series: [line("mean", "locked", during(of("write_ms")))] }),
   ];

@@ -9,21 +9,18 @@ import { count } from "./format.js";
 import { jobLink } from "./jobs.js";
 import { href, redraw } from "./page.js";
 import { notice } from "./parts.js";
-import { isOlderBroker } from "./texts.js";
 
 const NO_STEPS = { from_step: [], keep: [] };
 const STEPS_FRESH_MS = 60000;
 
 /** Loads the names that a job's rerun accepts, as {from_step, keep}. That reads all its children, so a refresh reuses them. */
-export async function loadRerunSteps(page, job, saved) {
+export async function loadRerunSteps(page, job) {
   if (!job.finished_at_ms) return NO_STEPS;
   const part = page.part(`rerun steps ${job.finished_at_ms}`);
   if (!part.steps || Date.now() > part.at + STEPS_FRESH_MS) {
     const steps = await page.call("AdminService/ListRerunSteps", { id: job.id }).catch((problem) => {
       if (problem.status === 400) return NO_STEPS; // The job was retried meanwhile.
-      if (problem.status !== 404) throw problem;
-      // An older broker cannot say which steps it would refuse.
-      return { keep: [], from_step: [...new Set(saved.steps?.filter(({ kind }) => kind !== "signal").map(({ name }) => name))] };
+      throw problem;
     });
     Object.assign(part, { steps, at: Date.now() });
   }
@@ -86,7 +83,7 @@ export function rerun({ job, rerunSteps, saved }, step) {
     return h(
       "div.plan",
       { "aria-live": "polite" },
-      problem && problem.message !== shownByForm?.text && notice("warn", isOlderBroker(problem) ? "This broker is too old to say which steps run again." : problem.message),
+      problem && problem.message !== shownByForm?.text && notice("warn", problem.message),
       plan && (completed(plan).length ? notice("warn", listed("Completed steps that run again", completed(plan))) : h("p", hasChildren && plan.unfinished.length ? "Of this job's own steps, only unfinished ones run again." : "No completed step runs again.")),
       plan && [listed("Unfinished steps that run again", plan.unfinished), listed("Kept steps", plan.kept), plan.warnings.map((text) => notice("warn", text))],
       offered.length > 0 && h("div.names", { key: "keep" }, offered.map(checkbox)),
@@ -106,7 +103,7 @@ export function rerun({ job, rerunSteps, saved }, step) {
       async check(values) {
         const seen = new Set(state.plan?.repeated);
         const { plan, problem } = await preview(values);
-        if (problem && !isOlderBroker(problem)) throw problem;
+        if (problem) throw problem;
         if (plan && completed(plan).some((name) => !seen.has(name))) throw new Error("Check the steps that run again, and then confirm once more.");
       },
       request: (values) => request("AdminService/RerunJob", body(values)),

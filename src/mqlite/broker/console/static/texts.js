@@ -1,10 +1,7 @@
-// Reads the facts that a stored job or an older broker gives only as text.
+// Reads the facts that a stored job has only as text.
 
-/** Returns {id, outcome} if a predecessor has canceled the job. Every release stores only this error. */
+/** Returns {id, outcome} if a predecessor has canceled the job. Only its error says so. */
 export const cancelingPredecessor = ({ error }) => error?.match(/^it comes after job (?<id>.+), which (?<outcome>has failed|was canceled)$/s)?.groups;
 
-/** Whether a wait may have raised the job's error. Every release stores the class at its start. */
+/** Whether a wait may have raised the job's error. The error starts with its class. */
 export const hasErrorOfWait = ({ error }) => /^(JobFailed|TimeoutError)/.test(error);
-
-/** Whether the broker's release is older than the operation. */
-export const isOlderBroker = ({ status, message }) => status === 404 && message.includes("no such path");

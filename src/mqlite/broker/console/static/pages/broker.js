@@ -10,7 +10,7 @@ export const broker = {
   name: "Broker",
   path: "broker",
   async load(page) {
-    const [seen, status] = await Promise.all([page.callRecent("ObserveRecent", "Observe"), can("manage") && loadStatus(page)]);
+    const [seen, status] = await Promise.all([page.call("AdminService/ObserveRecent"), can("manage") && loadStatus(page)]);
     return { seen, status };
   },
   view(page) {

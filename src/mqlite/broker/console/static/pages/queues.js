@@ -5,7 +5,6 @@ import { h } from "../dom.js";
 import { count, duration } from "../format.js";
 import { href } from "../page.js";
 import { badge, card, countsByState, empty, heading, spread } from "../parts.js";
-import { longestWait } from "../past.js";
 import { createQueue, pause } from "../settings.js";
 import { table } from "../table.js";
 
@@ -76,7 +75,7 @@ const COLUMNS = [
     cell: (queue) => (queue.dead_lettered ? badge("dead_lettered", count(queue.dead_lettered)) : NONE),
   }),
   number("oldest_message_age_ms", "Oldest", {
-    value: longestWait,
-    cell: (queue) => (longestWait(queue) ? duration(longestWait(queue)) : NONE),
+    value: (queue) => queue.longest_wait_ms,
+    cell: (queue) => (queue.longest_wait_ms ? duration(queue.longest_wait_ms) : NONE),
   }),
 ];
