@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import re
 from typing import Final
 
@@ -10,16 +10,6 @@ QUOTES: Final = "\"'\u201c\u201d\u2018\u2019"
 
 _QUOTE_PAIRS: Final = ('""', "''", "\u201c\u201d", "\u2018\u2019")
 _BOM: Final = "\ufeff"
-# UTF-32 first: its little-endian mark starts with that of UTF-16.
-_ENCODINGS_BY_BOM: Final = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
-_ALL_BOMS: Final = tuple(_ENCODINGS_BY_BOM)
-_UTF16_AND_UTF32_BOMS: Final = tuple(bom for bom in _ALL_BOMS if bom != codecs.BOM_UTF8)
 _VARIABLE_PATTERN: Final = (
     r"\$\{.*\}"  # ${TOKEN}
     r"|^\$\{"  # ${TOKEN, without its end
@@ -58,32 +48,18 @@ def is_unexpanded_variable(text: str) -> bool:
 
 
 def to_utf8_without_bom(data: bytes) -> bytes:
-    """Converts text that starts with a byte order mark to plain UTF-8. Other data is unchanged."""
-    if not data.startswith(_ALL_BOMS):
-        return data
-    encoding = next(name for mark, name in _ENCODINGS_BY_BOM.items() if data.startswith(mark))
-    try:
-        return data.decode(encoding).encode()
-    except UnicodeDecodeError:
-        return data
+    """Converts a message's JSON body to plain UTF-8, if it starts with a byte order mark. Any other
+    body may be binary, and is unchanged. Raises UnicodeDecodeError."""
+    encoding = json.detect_encoding(data)
+    has_bom = encoding in ("utf-8-sig", "utf-16", "utf-32")
+    return data.decode(encoding).encode() if has_bom else data
 
 
 def decode_text(data: bytes) -> str:
-    """Decodes a file in UTF-8, or in UTF-16 or UTF-32 with a byte order mark. Raises ValueError,
-    which names the encoding and quotes none of the data."""
-    data = to_utf8_without_bom(data)
-    # Such a mark is still there only if the data could not be decoded.
-    if data.startswith(_UTF16_AND_UTF32_BOMS):
-        raise ValueError("the UTF-16 or UTF-32 encoding is damaged; save it as UTF-8")
-    if b"\0" in data[:2]:
-        raise ValueError(
-            "the encoding looks like UTF-16 without a byte order mark; save it as UTF-8"
-        )
+    """Decodes a file in UTF-8, UTF-16 or UTF-32. Raises ValueError, which names the line and the
+    encoding, and quotes none of the data."""
     try:
-        return data.decode()
+        return data.decode(json.detect_encoding(data))
     except UnicodeDecodeError as error:
-        line = data.count(b"\n", 0, error.start) + 1
-        raise ValueError(
-            f"line {line} is not UTF-8 (the encoding may be Windows-1252 or Latin-1); save it as"
-            " UTF-8"
-        ) from None
+        line = error.object[: error.start].decode(error.encoding).count("\n") + 1
+        raise ValueError(f"line {line} is not {error.encoding.upper()}; save it as UTF-8") from None

@@ -12,6 +12,7 @@ clients send:
 from __future__ import annotations
 
 import re
+from json import detect_encoding
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -19,7 +20,7 @@ import msgspec
 from mqlite.errors import InvalidArgument, MessageTooLarge
 from mqlite.requests.base import Request
 from mqlite.runtime.lazy_regex import lazy_regex
-from mqlite.runtime.text_input import decode_text, to_utf8_without_bom
+from mqlite.runtime.text_input import decode_text
 from mqlite.serialization.unknown_fields import field_types, struct_in
 from mqlite.types.job_events import EventPage
 from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
@@ -76,22 +77,21 @@ def decode(decoder: msgspec.json.Decoder[R], body: bytes | bytearray) -> R:
         request: R = _decode_leniently(target_type, body, error)
         return request
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        # The body may start with a byte order mark, so try once more without it.
+        # The body may have a byte order mark or another encoding, so try once more as plain UTF-8.
         return decode(decoder, _as_utf8(bytes(body), error))
     except RecursionError:
         raise _too_deep_error() from None
 
 
 def _as_utf8(body: bytes, decode_error: Exception) -> bytes:
-    """Converts a body with a byte order mark to plain UTF-8. For any other body, it raises
-    InvalidArgument with the original `decode_error`."""
+    """Converts a body to plain UTF-8. If that changes nothing, it raises InvalidArgument with the
+    original `decode_error`."""
     try:
         utf8_body = decode_text(body).encode()
     except ValueError as error:
         raise InvalidArgument(f"the request cannot be read: {error}") from None
-    was_converted = bool(utf8_body) and utf8_body != body
-    # Refuse a second byte order mark too, or `decode` would recurse once for each mark.
-    if not was_converted or to_utf8_without_bom(utf8_body) != utf8_body:
+    # Refuse a body that is encoded twice, or `decode` would recurse once for each layer.
+    if utf8_body in (b"", body) or detect_encoding(utf8_body) != "utf-8":
         raise InvalidArgument(str(decode_error)) from None
     return utf8_body
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, Final
 
 from mqlite.cli.environment import max_message_bytes_from_env
@@ -66,7 +67,8 @@ def read_body(body_words: tuple[str, ...], option_values: Mapping[str, Any]) -> 
     body = _read_raw_body(body_words, option_values["file"])
     content_type = option_values.get("content_type") or ""
     if "json" in content_type.lower():
-        return to_utf8_without_bom(body)  # JSON does not allow a byte order mark.
+        with suppress(UnicodeDecodeError):  # A binary body can begin like a byte order mark.
+            return to_utf8_without_bom(body)  # JSON does not allow that mark.
     return body
 
 
