@@ -13,7 +13,11 @@ def test_a_warning_and_progress_of_any_real_type_are_shown(ok, tmp_path):
         [message] = mq.receive("q")
         # Like numpy's numbers, a Fraction is a `numbers.Real` but no float.
         mq.report_progress("q", *message.lease, Fraction(1, 2))
-        mq.do(SaveStepErrors("q", *message.lease, {0: {"warning": "step 'card' ran again"}}))
+        mq.do(
+            SaveStepErrors(
+                "q", *message.lease, {0: {"warnings": {"a cause": "step 'card' ran again"}}}
+            )
+        )
         shown = ok("jobs", "show", "a", "--db", str(tmp_path / "jobs.db"))
     assert "50%" in shown
     assert "step 'card' ran again" in shown

@@ -163,24 +163,29 @@ def test_a_file_is_read_or_its_encoding_is_named(cli, mq, monkeypatch, encoding)
         assert configured("sqlite: {db_name: Köln}", encoding).sqlite.db_name == "Köln"
 
 
-def test_a_batch_may_be_joined_from_files_that_have_byte_order_marks(ok, mq):
+def test_a_batch_may_be_joined_from_files_that_have_byte_order_marks(ok, database):
     Path("batch").write_bytes('{"subject": "Köln"}\r\n'.encode("utf-8-sig") * 2)
+    ok("create-queue", "q")
     ok("send", "q", "--batch=batch")
-    assert [each.subject for each in mq.peek("q")] == ["Köln"] * 2
+    with mqlite.open(database) as mq:
+        assert [each.subject for each in mq.peek("q")] == ["Köln"] * 2
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
-def test_the_damaged_line_of_a_file_is_named(cli, mq, encoding):
+def test_the_damaged_line_of_a_file_is_named(cli, encoding):
     Path("batch").write_bytes("{}\n{}\n".encode(encoding) + b"\xff")
-    assert f"line 3 is not {encoding[:6].upper()}" in cli("send", "q", "--batch=batch").err
+    name = encoding.removesuffix("-sig").upper()
+    assert f"line 3 is not {name}" in cli("send", "q", "--batch=batch").err
 
 
 @pytest.mark.parametrize("content_type", ["", "application/json"])
 @pytest.mark.parametrize("body", [b"\0\1\2\3", b"1\0", b"\xff\xfe\1", b"\xef\xbb\xbf\xff"])
-def test_a_binary_body_is_sent_unchanged(ok, mq, body, content_type):
+def test_a_binary_body_is_sent_unchanged(ok, database, body, content_type):
     Path("body").write_bytes(body)
+    ok("create-queue", "q")
     ok("send", "q", "--file=body", f"--content-type={content_type}")
-    assert [each.body for each in mq.peek("q")] == [body]
+    with mqlite.open(database) as mq:
+        assert [each.body for each in mq.peek("q")] == [body]
 
 
 @pytest.mark.parametrize(

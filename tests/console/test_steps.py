@@ -31,7 +31,9 @@ def test_a_job_shows_its_steps_its_children_and_what_it_waits_for(tab: Tab, mq: 
     mq.enqueue("orders", id="order", subject="fulfill")
     lease = held(mq)
     mq.do(SaveCheckpoint(**lease, kind="step", name="<b>charge", value={"id": 2**53 + 1}))
-    mq.do(SaveStepErrors(**lease, errors={0: {"warning": "step '<i>card' ran again"}}))
+    mq.do(
+        SaveStepErrors(**lease, errors={0: {"warnings": {"a cause": "step '<i>card' ran again"}}})
+    )
     labels = [mqlite.job("labels", id=f"parcel {n}") for n in range(21)]
     mq.do(Gather(**lease, name="labels", jobs=labels))
     mq.receive("labels")[0].complete(result="printed")

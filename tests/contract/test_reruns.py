@@ -417,7 +417,7 @@ def test_a_canceled_job_is_previewed_and_resumed_and_keeps_all_warnings(mq):
     assert "already exists" in mq.preview_rerun("old", id="new").warnings[0]
     message = one(mq, "q")
     for text in ("first", "second", "first"):
-        ask(mq, SaveStepErrors, message, errors={0: {"warning": text}})
+        ask(mq, SaveStepErrors, message, errors={0: {"warnings": {"a cause": text}}})
     assert mq.get_job("new").warning == f"{warning}. first. second"
 
 
