@@ -18,7 +18,7 @@ def is_invalid_result(error: str) -> bool:
 
 
 def reports_null_result(warning: str) -> bool:
-    """Whether a job's stored warning says that its result has a null that may not fit."""
+    """For jobs stored by version 0.7, which has no record of `Job.result_mismatch`."""
     return NULL_RESULT_NOTE in warning
 
 
