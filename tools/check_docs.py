@@ -10,14 +10,13 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent
 LINK = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 HEADING = re.compile(r"^#+ +(.+)$", re.MULTILINE)
-MOVED_HEADING = re.compile(r'<a id="([^"]+)">')
 FENCE = re.compile(r"^```.*?^```", re.MULTILINE | re.DOTALL)
 
 
 def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub makes of a page's headings, and those that it keeps for old links."""
+    """The anchors that GitHub makes of a page's headings."""
     text = FENCE.sub("", page.read_text())
-    headings = HEADING.findall(text) + MOVED_HEADING.findall(text)
+    headings = HEADING.findall(text)
     return {re.sub(r"[^\w\- ]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 

@@ -42,13 +42,34 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
+      initContainers:
+        - name: migrate
+          image: registry.example.com/mqlite:0.11.0
+          args: ["migrate"]
+          env:
+            - &database
+              name: MQLITE_DB
+              value: file:/data/mq.db
+          resources: &resources
+            requests:
+              cpu: 100m
+              memory: 128Mi
+            limits:
+              memory: 512Mi
+          securityContext: &restrictions
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: ["ALL"]
+          volumeMounts: &mounts
+            - name: data
+              mountPath: /data
       containers:
         - name: broker
           image: registry.example.com/mqlite:0.11.0
           args: ["serve", "--addr", ":6754"]
           env:
-            - name: MQLITE_DB
-              value: file:/data/mq.db
+            - *database
             - name: MQLITE_SYNC
               value: FULL
             - name: MQLITE_METRICS
@@ -66,8 +87,8 @@ spec:
           ports:
             - name: http
               containerPort: 6754
-          # The broker migrates its database before it listens. This gives it 30 minutes, during
-          # which the liveness probe does not run.
+          # After a crash, the broker recovers its write-ahead log before it listens. The liveness
+          # probe does not run meanwhile.
           startupProbe:
             httpGet:
               path: /healthz
@@ -88,20 +109,9 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
-          resources:
-            requests:
-              cpu: 100m
-              memory: 128Mi
-            limits:
-              memory: 512Mi
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: ["ALL"]
-          volumeMounts:
-            - name: data
-              mountPath: /data
+          resources: *resources
+          securityContext: *restrictions
+          volumeMounts: *mounts
   volumeClaimTemplates:
     - metadata:
         name: data

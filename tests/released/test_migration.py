@@ -13,8 +13,7 @@ import pytest
 
 import mqlite
 from mqlite.cli import main
-from mqlite.engine.migrations import job_digests, load_migrations
-from mqlite.stores import migration_progress
+from mqlite.engine.migrations import job_digests
 from mqlite.stores.sqlite.processes import registry
 from released import recordings
 from released.history import PREVIOUS
@@ -33,6 +32,19 @@ from mqlite.engine.migrations import job_digests
 index_properties = job_digests.index_properties
 job_digests.index_properties = lambda execute: (index_properties(execute), os.kill(os.getpid(), 9))
 main(["migrate", "--db", sys.argv[1]])
+"""
+PAUSED_AT_THE_END = """
+import sys
+from mqlite.cli import main
+from mqlite.engine.migrations import job_digests
+from mqlite.stores import migration_progress
+
+migration_progress._FIRST_REPORT_S = migration_progress._REPORT_INTERVAL_S = 0.1
+job_digests.index_properties = lambda execute: input()
+sys.exit(main(["migrate", "--db", sys.argv[1]]))
+"""
+SELECT_EXCLUSIVE_LOCK = """
+    SELECT 1 FROM pg_locks WHERE relation = 'mqlite_additions'::regclass AND mode = 'AccessExclusiveLock'
 """
 
 
@@ -85,7 +97,10 @@ def test_no_program_upgrades_a_server(earlier, capsys):
     before = contents(earlier)
     with pytest.raises(mqlite.SchemaMismatch, match=ADVICE):
         mqlite.open(earlier)
-    with closing(mqlite.App(earlier)) as app, pytest.raises(mqlite.SchemaMismatch, match=ADVICE):
+    with (
+        closing(mqlite.App(lambda: mqlite.open(earlier))) as app,
+        pytest.raises(mqlite.SchemaMismatch, match=ADVICE),
+    ):
         app.task(name="task")(lambda: None).enqueue()
     for command in ("send orders x", "create-queue new", "doctor", "doctor --repair", "vacuum"):
         assert main([*command.split(), "--db", earlier]) == 1, command
@@ -145,28 +160,40 @@ def test_a_migration_that_is_killed_changes_nothing(earlier):
     assert main(["doctor", "--db", earlier]) == 0
 
 
-def test_a_long_migration_shows_that_it_is_working(earlier, monkeypatch, capsys):
-    def has_reported():
-        printed.append(capsys.readouterr().err)
-        return "".join(printed).count("still upgrading") >= 2
+@pytest.mark.slow
+def test_a_long_migration_shows_that_it_is_working(earlier):
+    command = [sys.executable, "-c", PAUSED_AT_THE_END, earlier]
+    pipes = dict.fromkeys(("stdin", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, text=True, **pipes) as process:
+        reports = [process.stderr.readline() for _ in range(2)]
+        _, rest = process.communicate("\n", timeout=PATIENCE_S)
+    assert all(each.startswith("still upgrading") for each in reports)
+    assert (process.returncode, rest.count("was upgraded from migration 37")) == (0, 1)
 
-    printed = []
-    monkeypatch.setattr(migration_progress, "_FIRST_REPORT_S", 0.01)
-    monkeypatch.setattr(migration_progress, "_REPORT_INTERVAL_S", 0.01)
-    monkeypatch.setattr(job_digests, "index_properties", lambda _: eventually(has_reported))
-    recordings.migrate(earlier)
-    assert f"from migration 37 to {len(load_migrations())}" in capsys.readouterr().err
-    recordings.migrate(earlier)
-    assert capsys.readouterr().err == ""
+
+@on("postgres")
+def test_a_program_waits_for_a_running_migration(earlier):
+    command = [sys.executable, "-c", PAUSED_AT_THE_END, earlier]
+    pipes = dict.fromkeys(("stdin", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, text=True, **pipes) as process:
+        eventually(lambda: rows(earlier, SELECT_EXCLUSIVE_LOCK))
+        opening = start(mqlite.open, earlier)
+        eventually(lambda: rows(earlier, "SELECT 1 FROM pg_locks WHERE NOT granted"))
+        process.communicate("\n", timeout=PATIENCE_S)
+    opening.result().close()
 
 
 @on("postgres", "libsql")
 def test_commands_that_start_together_migrate_once(earlier):
     command = [sys.executable, "-m", "mqlite", "migrate", "--db", earlier]
-    processes = [subprocess.Popen(command, stdout=subprocess.PIPE, text=True) for _ in range(3)]
+    processes = [
+        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        for _ in range(3)
+    ]
     printed = [each.communicate(timeout=PATIENCE_S)[0] for each in processes]
     assert [each.returncode for each in processes] == [0, 0, 0]
     assert sorted("nothing to do" in text for text in printed) == [False, True, True]
+    assert "".join(printed).count("was upgraded") == 1
 
 
 @on("file")
@@ -211,7 +238,7 @@ def test_an_earlier_file_is_backed_up_and_restored_unchanged(earlier, tmp_path, 
     before, backup = contents(earlier), str(tmp_path / "backup.db")
     for command in (["backup", backup], ["backup", "--verify", backup], ["doctor"]):
         assert main([*command, "--db", earlier]) == 0
-        assert "only its pages were checked" in capsys.readouterr().err
+    assert "only its pages were checked" in capsys.readouterr().err
     assert contents(earlier) == contents(backup) == before
     recordings.migrate(earlier)
     assert main(["restore", backup, "--db", earlier]) == 0

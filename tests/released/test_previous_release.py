@@ -28,7 +28,7 @@ PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
 STILL_RUNNING = """
 import os, sqlite3, sys, mqlite
 url = sys.argv[1]
-mq = mqlite.open(url, clock=mqlite.ManualClock())
+mq = mqlite.open(url)
 mq.create_queue("q", lock_duration="1h")
 mq.subscribe("news", "audit")
 limit = mqlite.limit("k", quota=100, cost=1, per="1m")
@@ -36,7 +36,7 @@ for number in range(12):  # This fills the caches, and prepares the statements.
     mq.enqueue("q", id=str(number), limit=limit if number % 2 else None)
     mq.send("q", "x", group_id=str(number))
 leased = mq.receive("q", max_messages=12)
-token = mq.create_key("limited", ["send"], queues=["audit"]).token
+token = mq.create_key("a" * 32, name="limited", permissions=["send"], queues=["audit"]).token
 
 if url.startswith("postgresql"):
     import psycopg
@@ -89,7 +89,7 @@ else:
         "purge": lambda: mq.delete_matching(queue="q"),
         "create": lambda: mq.create_queue("new"),
         "delete": lambda: mq.delete_queue("audit"),
-        "key": lambda: mq.create_key("new", ["send"], queues=["q"]),
+        "key": lambda: mq.create_key("b" * 32, name="new", permissions=["send"], queues=["q"]),
         "schedule": lambda: mq.create_schedule("new", queue="q", cron="@daily"),
         "transaction": in_own_transaction,
         "use a key": use_key,
@@ -285,7 +285,7 @@ def test_the_jobs_of_0_3_are_found_by_their_properties(url, start, later_release
         for _ in range(5):
             for message in mq.receive("q"):
                 message.complete()
-        mq.delete_matching(job_id="completed")
+        mq.delete_matching(job="completed")
         assert find(tenant="acme") == (found, "")
         assert mq.examine() == []
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from logging import Logger
 from time import monotonic
 from typing import Final
 
-from mqlite.engine.migrations import Ledger
+from mqlite.engine.migrations import Ledger, Migration
 from mqlite.runtime.threads import new_daemon_thread
 
 _FIRST_REPORT_S: Final = 1.0
@@ -42,9 +42,13 @@ def reported(ledger: Ledger, database_name: object, logger: Logger) -> Iterator[
     finally:
         has_ended.set()
         thread.join()
-    logger.warning(
-        "%s was upgraded from migration %d to %d: earlier versions cannot use it",
-        database_name,
-        ledger.applied[-1].version,
-        ledger.pending[-1].version,
-    )
+
+
+def warn_if_upgraded(applied: Sequence[Migration], database_name: object, logger: Logger) -> None:
+    if applied and applied[0].version > 1:  # A new database starts with migration 1.
+        logger.warning(
+            "%s was upgraded from migration %d to %d: earlier versions cannot use it",
+            database_name,
+            applied[0].version - 1,
+            applied[-1].version,
+        )

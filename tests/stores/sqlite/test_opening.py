@@ -360,10 +360,7 @@ def test_a_file_of_an_earlier_version_is_brought_up_to_date(
     store.close()
     assert applied(path) == {each.version: each.checksum for each in every}
     connection = foreign(path)
-    assert (
-        migration_ledger.read_schema(connection).items()
-        > migration_ledger.schema_after(every).items()
-    )
+    assert migration_ledger.read_schema(connection) == migration_ledger.schema_after(every)
     connection.close()
     SqliteStore(path).close()
 

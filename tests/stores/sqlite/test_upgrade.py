@@ -95,7 +95,7 @@ def test_an_upgrade_that_fails_at_its_end_leaves_the_file_to_the_earlier_version
             f" WHEN new.version = {len(load_migrations())} BEGIN SELECT raise(ABORT, 'at its end'); END"
         )
         before = list(connection.iterdump())
-    with pytest.raises(sqlite3.IntegrityError, match="at its end"):
+    with pytest.raises(mqlite.SchemaMismatch, match="changed nothing: at its end"):
         mqlite.open(earlier)
     with closing(sqlite3.connect(earlier)) as connection:
         assert list(connection.iterdump()) == before

@@ -115,9 +115,9 @@ def _configure_connection(connection: Any, **_: Any) -> None:
             return
 
 
-def _migrate(using: str, **_: Any) -> None:
+def _migrate(using: str, signal: object, **_: Any) -> None:
     """Creates or updates mqlite's tables and queues in the database with the alias `using`."""
     for backend in backends_stored_in(connections[using]):
-        # Opening creates or updates the tables and queues.
-        with migration_policy.using("explicit"):
+        # Opening creates or updates the tables and queues. Django's `flush` must not upgrade them.
+        with migration_policy.using("explicit" if signal is pre_migrate else "create"):
             backend.open().close()
