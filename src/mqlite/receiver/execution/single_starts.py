@@ -1,7 +1,7 @@
-"""Keeps a database crash from starting a job twice, for jobs that must start at most once.
+"""Keeps a power failure from starting a job twice, for jobs that must start at most once.
 
-PostgreSQL commits a claim without waiting for the disk, so a server crash can undo the claim, and
-the job is then delivered again.
+By default a claim does not wait for the disk, so a power failure or a crash of the database server
+can undo it, and the job is then delivered again.
 
 So before such a job starts, the worker renews the lease with a commit that does wait for the disk.
 That puts the earlier claim on disk too. If the claim was already undone, the renewal fails.
@@ -24,8 +24,8 @@ def flush_lease_to_disk(message: AnyDelivery) -> RequestGenerator[Release | None
     """Renews the lease, and waits for the disk. Returns None if the job may start. Otherwise
     returns a `Release`, the outcome that puts the message back in its queue."""
     mq: Any = message.mq  # Only a handle that is not remote has `opened`.
-    # Only PostgreSQL needs the renewal. Through a broker, always renew: its database is unknown.
-    if not mq.remote and mq.opened.location.backend != "postgresql":
+    # Through a broker, always renew, because its database and level are unknown.
+    if not mq.remote and not mq.opened.store.flushes_leases_on_request:
         return None
     seq_number, lock_token = message.lease
     try:

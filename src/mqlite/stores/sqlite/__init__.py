@@ -18,8 +18,8 @@
 - The catalog version is a random value.
 
 An event loop never waits for the disk or a lock. It runs a brief operation itself only if that
-cannot block: under `synchronous=NORMAL`, only the first commit after a checkpoint syncs. Other
-operations go to the writer thread, and after several slow operations all of them do for a while.
+cannot block: its commit needs no flush, and is not the first after a checkpoint. Other operations go
+to the writer thread, and after several slow operations all of them do for a while.
 """
 
 from mqlite.runtime.sqlite_support import require_sqlite3

@@ -5,6 +5,9 @@ database is *quiet* if no connection has committed since the previous tick.
 
 A checkpoint normally blocks all writers, so it is postponed until the database is quiet. If the
 commits never pause, a checkpoint runs anyway once the WAL has grown large.
+
+A checkpoint takes several flushes, and an idle process must cause none. So a process uses a quiet
+moment only after it has itself committed more than leases and heartbeats.
 """
 
 from __future__ import annotations
@@ -29,6 +32,10 @@ class CheckpointSchedule:
         """How many commits, by any connection, this process had noticed at the previous tick."""
         self._own_commits_at_last_tick = 0
         """How many of those commits mqlite made in this process."""
+        self._data_commits_at_last_tick = 0
+        """How many of this process's commits held more than operations that `may_be_lost`."""
+        self._commits_worth_copying = 0
+        """The count of all commits at the last tick that found a new commit of that kind."""
         self._checkpoints_at_last_commit = 0
         """How many checkpoints all processes had finished when a tick last found a new commit."""
 
@@ -43,14 +50,19 @@ class CheckpointSchedule:
         only_others_write = self._only_others_write(commits, own_commits)
         self._commits_at_last_tick = commits
         self._own_commits_at_last_tick = own_commits
+        data_commits = own_commits - self._wal.losable_commit_count
+        if data_commits != self._data_commits_at_last_tick:
+            self._data_commits_at_last_tick = data_commits
+            self._commits_worth_copying = commits
 
         self._notice_other_processes_checkpoints(commits, is_quiet=is_quiet)
         has_uncopied_commits = commits != self._wal.commit_count_at_checkpoint
         if not has_uncopied_commits:
             return
-        if is_quiet and self._checkpointer.would_block_others_for_long():
+        is_due = is_quiet and self._wal.commit_count_at_checkpoint < self._commits_worth_copying
+        if is_due and self._checkpointer.would_block_others_for_long():
             self._flush_instead_of_checkpoint(commits)
-        elif is_quiet or self._checkpointer.is_checkpoint_urgent():
+        elif is_due or self._checkpointer.is_checkpoint_urgent():
             self._run_checkpoint(is_quiet=is_quiet, only_others_write=only_others_write)
         yield from ()
 
