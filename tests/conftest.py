@@ -14,6 +14,7 @@ import pytest
 
 pytest_plugins = [
     "support.costs",
+    "support.drive",
     "support.environment",
     "support.guard",
     "support.leaks",

@@ -380,11 +380,11 @@ def test_a_missing_postgresql_setting_is_named(write: Write, missing: str) -> No
         load_configuration(write(json.dumps({"http": {"driver": "pgsql"}, "pgsql": said})))
 
 
-def test_balanced_durability_is_normal_and_dead_letters_are_kept(write: Write) -> None:
+def test_balanced_durability_is_off_on_a_file_and_dead_letters_are_kept(write: Write) -> None:
     with load_configuration(
         write("sqlite: {db_name: q, durability: balanced}")
     ).applied_to_environment():
-        assert environment.sync_level_from_env() == "NORMAL"
+        assert environment.sync_level_from_env() == "OFF"
         assert set(environment.dlq_limits_from_env().values()) == {None}
 
 

@@ -22,7 +22,9 @@ from stores.toys import INTO_PAYLOADS, PAYLOAD, bodies, foreign, put
 SLOW_S = 0.05
 
 
-def where(*, size: int = 0, brief: bool = True, lasting: float = 0) -> Operation[str]:
+def where(
+    *, size: int = 0, brief: bool = True, lasting: float = 0, may_be_lost: bool = True
+) -> Operation[str]:
     """Writes a row, and tells the thread that does it."""
 
     def steps() -> OperationSteps[str]:
@@ -30,7 +32,7 @@ def where(*, size: int = 0, brief: bool = True, lasting: float = 0) -> Operation
         time.sleep(lasting)
         return threading.current_thread().name
 
-    return Operation("where", steps, estimated_bytes=size, is_quick=brief)
+    return Operation("where", steps, estimated_bytes=size, is_quick=brief, may_be_lost=may_be_lost)
 
 
 HERE = threading.main_thread().name
@@ -58,6 +60,7 @@ def log_copied(store: SqliteStore) -> Iterator[None]:
     ("prepared", "operation", "thread"),
     [
         (nullcontext, where(), HERE),
+        (nullcontext, where(may_be_lost=False), WRITER),
         (nullcontext, where(brief=False), WRITER),
         (nullcontext, where(size=2**20), WRITER),
         (file_locked, where(), WRITER),
@@ -85,10 +88,15 @@ def test_each_kind_of_operation_runs_on_the_expected_thread(
     assert asyncio.run(scenario()) == thread
 
 
-def test_a_commit_that_waits_for_the_disk_holds_up_no_loop(path: Path) -> None:
-    store = SqliteStore(path, synchronous="FULL")
+@pytest.mark.parametrize(
+    ("level", "may_be_lost", "thread"), [("FULL", True, WRITER), ("OFF", False, HERE)]
+)
+def test_a_commit_that_waits_for_the_disk_holds_up_no_loop(
+    path: Path, level: str, may_be_lost: bool, thread: str
+) -> None:
+    store = SqliteStore(path, synchronous=level)
     store.run(put(b"the log has begun"))
-    assert asyncio.run(store.run_async(where())) == WRITER
+    assert asyncio.run(store.run_async(where(may_be_lost=may_be_lost))) == thread
     store.close()
 
 

@@ -172,7 +172,7 @@ def test_synchronous_is_read_back(path: Path, given: str, level: int) -> None:
     assert store.status().pragmas == {
         "journal_mode": "wal",
         "synchronous": level,
-        "fullfsync": int(level >= 2),
+        "fullfsync": int(level >= 1),
         "checkpoint_fullfsync": 1,
         "foreign_keys": 1,
         "auto_vacuum": 2,

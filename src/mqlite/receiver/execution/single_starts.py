@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 def flush_lease_to_disk(message: AnyDelivery) -> RequestGenerator[Release | None]:
     """Renews the lease, and waits for the disk. Returns None if the job may start. Otherwise
     returns a `Release`, the outcome that puts the message back in its queue."""
-    mq: Any = message.mq  # Only a handle that is not remote has `opened`.
+    mq: Any = message.mq  # Only a handle that is not remote has `core`.
     # Through a broker, always renew, because its database and level are unknown.
-    if not mq.remote and not mq.opened.store.flushes_leases_on_request:
+    if not mq.remote and not mq.core.store.flushes_leases_on_request:
         return None
     seq_number, lock_token = message.lease
     try:
