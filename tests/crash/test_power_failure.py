@@ -61,7 +61,7 @@ WRITES = {
     "only delivery to threads": ("in_threads(8, lambda: mq.receive('once'))", has("once", count=0)),
     "result": (
         "mq.receive('jobs')[0].complete(result=7)",
-        lambda mq: mq.get_job("old").state == "succeeded",
+        lambda mq: mq.get_job("old").state == "completed",
     ),
     "cancel_job": ("mq.cancel_job('old')", lambda mq: mq.get_job("old").state == "canceled"),
     "set_value": ("mq.set_value('key', b'x')", lambda mq: bool(mq.get_values(["key"]))),
@@ -131,6 +131,20 @@ def test_every_way_of_opening_a_file_flushes_by_default(drive, way):
         pytest.skip(f"{package} is not installed")
     with drive.after_power_failure(program) as mq:
         assert was_kept(mq)
+
+
+@pytest.mark.skipif(not find_spec("celery"), reason="celery is not installed")
+def test_a_celery_group_and_a_purge_share_flushes(drive):
+    program = f"""{CELERY}
+app.send_task("first", queue="work")
+tasks = (app.signature("t", (n,), queue="plain", countdown=3600) for n in range(300))
+sending = flushes_of(celery.group(tasks).apply_async)
+purging = flushes_of(lambda: app.connection().default_channel.queue_purge("plain"))
+celery.group([app.signature("t", queue="plain")] * 3).apply_async()
+assert len(sending) < 60 and len(purging) < 20, (sending, purging)
+"""
+    with drive.after_power_failure(program) as mq:
+        assert (mq.stats("plain").active, mq.stats("plain").scheduled) == (3, 0)
 
 
 def test_a_duplicate_saves_its_original_from_a_handle_that_does_not_flush(drive):

@@ -17,7 +17,7 @@ except ImportError as error:
     raise ImportError(f"this needs the celery extra: {install_hint('celery')} ({error})") from None
 
 from mqlite.integrations import celery_plugin
-from mqlite.integrations.celery import hooks
+from mqlite.integrations.celery import group_sends, hooks
 from mqlite.integrations.celery.database import transaction
 
 __all__ = ["transaction"]
@@ -26,4 +26,5 @@ BACKEND_ALIASES["mqlite"] = f"{__name__}.backend:ResultBackend"
 signals.worker_init.connect(hooks.patch_celery_worker)
 hooks.hide_tokens_in_reports()
 hooks.patch_celery_app_init()
+group_sends.patch_celery_group()
 celery_plugin.watch_django_connections()

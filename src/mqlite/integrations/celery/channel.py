@@ -12,6 +12,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from typing import Any, Final, Protocol
 from uuid import uuid4
@@ -26,6 +27,7 @@ from mqlite.integrations.celery import envelope
 from mqlite.integrations.celery.consumers import ChannelConsumers, ConsumerConnection
 from mqlite.integrations.celery.database import logger
 from mqlite.integrations.celery.declarations import QueueDeclaration
+from mqlite.integrations.celery.group_sends import GroupSender, HeldTask, current_group
 from mqlite.integrations.celery.queues import QueueAdmin
 from mqlite.integrations.celery.redis_client import RedisStandIn
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
@@ -252,12 +254,28 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
                 exchange,
                 routing_key,
             )
+        group = self._group_to_join(message)
         for queue in queues:
-            try:
-                self._send(queue, arguments, via_exchange=bool(exchange))
-            except MessageTooLarge as error:
-                description = f"task {task_name!r}" if task_name else f"the message to {queue!r}"
-                raise MessageTooLarge(f"{description} is too large: {error}") from None
+            if group is None:
+                self._send_alone(queue, arguments, bool(exchange))
+            else:
+                send_alone = partial(self._send_alone, queue, arguments, bool(exchange))
+                group.add(HeldTask(self._transport.database, queue, arguments, send_alone))
+
+    def _group_to_join(self, message: dict[str, Any]) -> GroupSender | None:
+        """A group's generator or a signal handler may send other tasks, and then wait for them."""
+        group, database = current_group.get(), self._transport.database
+        if group is None or database.address.kind != "sqlite" or database.in_app_transaction():
+            return None
+        return group if message["headers"].get("group") else None
+
+    def _send_alone(self, queue: str, arguments: dict[str, Any], via_exchange: bool) -> None:
+        try:
+            self._send(queue, arguments, via_exchange=via_exchange)
+        except MessageTooLarge as error:
+            task_name = arguments["subject"]
+            description = f"task {task_name!r}" if task_name else f"the message to {queue!r}"
+            raise MessageTooLarge(f"{description} is too large: {error}") from None
 
     def _send(self, queue: str, arguments: dict[str, Any], *, via_exchange: bool) -> None:
         """Sends a message to one queue.
