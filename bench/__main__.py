@@ -1,4 +1,7 @@
-"""All benchmarks, one table each: `python -m bench`."""
+"""All benchmarks, one table each: `python -m bench`.
+
+They measure mqlite's own costs, so those that write much use files with `synchronous="OFF"`.
+"""
 
 from __future__ import annotations
 

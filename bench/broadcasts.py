@@ -3,8 +3,9 @@
     python -m bench.broadcasts [--rounds 5] [--seconds 2] [--only SIDE ...] [--idle]
 
 It needs `redis-server` on PATH, and the package redis. One thread sends values of about 40 bytes, and
-each follower checks that it gets them all in order. The sides run in turns, on servers without
-fsync. `--idle` instead compares a process that has 1,000 idle loops with one that has a single loop.
+each follower checks that it gets them all in order. The sides run in turns, and none flushes:
+the file has `synchronous="OFF"`, and PostgreSQL `fsync=off`.
+`--idle` instead compares a process that has 1,000 idle loops with one that has a single loop.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ def sender(side: str, url: str) -> Iterator[Callable[[Any], object]]:
         with redis.Redis.from_url(url) as client:
             yield lambda value: client.publish("c", json.dumps(value))
     else:
-        with mqlite.open(url) as mq:
+        with mqlite.open(url, synchronous="OFF" if side == "file" else "NORMAL") as mq:
             yield lambda value: mq.broadcast("c", value)
 
 

@@ -107,7 +107,7 @@ def wake_up(url: str, rounds: int = 200) -> Result:
 
 
 def measure() -> list[Result]:
-    with broker() as (url, process), Client(url) as client:
+    with broker(MQLITE_SYNC="OFF") as (url, process), Client(url) as client:
         return [*memory(client, process), wake_up(url)]
 
 

@@ -30,7 +30,7 @@ def measure(numbers: dict[str, Any]) -> Iterator[float]:
 
     with (
         tempfile.TemporaryDirectory() as folder,
-        mqlite.open(f"{folder}/mq.db", clock=mqlite.ManualClock()) as mq,
+        mqlite.open(f"{folder}/mq.db", clock=mqlite.ManualClock(), synchronous="OFF") as mq,
     ):
         mq.create_queue("q")
         mq.enqueue_batch(map(job, range(CAPPED)))

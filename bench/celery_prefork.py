@@ -4,7 +4,10 @@
 
 Needs `redis-server` on PATH (or --redis-server), and the packages celery and redis. A producer
 sends no-op tasks with `delay`; then a worker with two children and default settings drains them.
-Redis keeps its data in memory only. Processor time is that of the producer or of the worker with
+Redis keeps its data in memory only, and is compared with a file at OFF. "Redis, flushing" has
+`appendfsync always`, and is compared with mqlite's default, on a file and on PostgreSQL.
+
+Processor time is that of the producer or of the worker with
 its children, plus the server's.
 
 In a second table, each system is also the result backend, and the caller and the worker run at the
@@ -23,8 +26,10 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import psutil
 
@@ -37,6 +42,8 @@ import mqlite.integrations.celery
 
 url, results = os.environ["BENCH_URL"], bool(os.environ["BENCH_RESULTS"])
 app = Celery("bench", broker=url, backend=url if results else None)
+if level := os.environ.get("BENCH_FILE_LEVEL"):
+    app.conf.broker_transport_options = {"synchronous": level}
 app.conf.worker_prefetch_multiplier = int(os.environ["BENCH_PREFETCH"])
 done = os.open("done", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
 
@@ -95,6 +102,7 @@ WORKLOADS = {
 }
 WARM_UP = 200
 TARGETS = {"enqueue": 1.0, "drain": 1.5}
+PEERS = {"file, OFF": "Redis", "file": "Redis, flushing", "PostgreSQL": "Redis, flushing"}
 
 
 class Rate(NamedTuple):
@@ -199,10 +207,14 @@ def run_workloads(
 
 
 @contextmanager
-def on_redis(folder: Path, options: argparse.Namespace) -> Iterator[tuple[str, list[int]]]:
+def on_redis(
+    folder: Path, options: argparse.Namespace, flushes: bool = False
+) -> Iterator[tuple[str, list[int]]]:
     with socket.create_server(("127.0.0.1", 0)) as probe:
         port = probe.getsockname()[1]
     command = [options.redis_server, "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    if flushes:
+        command += ["--appendonly", "yes", "--appendfsync", "always"]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, text=True) as server:
         try:
             if not any("Ready to accept" in line for line in server.stdout):
@@ -213,8 +225,11 @@ def on_redis(folder: Path, options: argparse.Namespace) -> Iterator[tuple[str, l
 
 
 @contextmanager
-def on_file(folder: Path, options: argparse.Namespace) -> Iterator[tuple[str, list[int]]]:
-    yield f"mqlite+sqlite:///{folder / 'jobs.db'}", []
+def on_file(
+    folder: Path, options: argparse.Namespace, level: str = "NORMAL"
+) -> Iterator[tuple[str, list[int]]]:
+    with patch.dict(os.environ, BENCH_FILE_LEVEL=level):
+        yield f"mqlite+sqlite:///{folder / 'jobs.db'}", []
 
 
 @contextmanager
@@ -228,9 +243,12 @@ def on_postgres(folder: Path, options: argparse.Namespace) -> Iterator[tuple[str
 
 
 def measure(run: Callable[..., dict[str, Rate]], options: argparse.Namespace) -> Rounds:
-    brokers = {"Redis": on_redis, "file": on_file} | (
-        {"PostgreSQL": on_postgres} if options.postgres else {}
-    )
+    brokers = {
+        "Redis": on_redis,
+        "file, OFF": partial(on_file, level="OFF"),
+        "Redis, flushing": partial(on_redis, flushes=True),
+        "file": on_file,
+    } | ({"PostgreSQL": on_postgres} if options.postgres else {})
     rounds: Rounds = {name: [] for name in brokers}
     for _ in range(options.rounds):
         for name, broker in brokers.items():
@@ -248,16 +266,21 @@ def compare_with_targets(rounds: Rounds) -> list[Result]:
         )
 
     results = []
-    for name in [*rounds][1:]:
+    for name in (name for name in rounds if name not in PEERS.values()):
         for phase, least in TARGETS.items():
-            ours, redis = median(name, phase), median("Redis", phase)
+            ours, redis = median(name, phase), median(PEERS[name], phase)
             ratio = ours.per_second / redis.per_second
             value = (
                 f"{ratio:.2f} ({ours.per_second:,.0f}/s, Redis {redis.per_second:,.0f}/s; processor time"
                 f" {ours.cpu_seconds_each * 1e6:.0f} µs, Redis {redis.cpu_seconds_each * 1e6:.0f} µs)"
             )
             results.append(
-                Result(f"Celery {phase}, {name}", value, f"at least {least}", ratio >= least)
+                Result(
+                    f"Celery {phase}, {name} / {PEERS[name]}",
+                    value,
+                    f"at least {least}",
+                    ratio >= least,
+                )
             )
     return results
 

@@ -2,7 +2,7 @@
 
     python -m bench.client [--rounds 5] [--seconds 3]
 
-The broker authenticates, logs every request and commits to a file (WAL, NORMAL). wrk and the
+The broker authenticates, logs every request and commits to a file (without flushes). wrk and the
 clients send the same message of 200 bytes, in turns; read the ratio of the medians. End to
 end, a producer's 64 tasks send single messages, and a receiver takes and completes batches:
 first as fast as they can, then at a rate that keeps nobody waiting, for the latency from just

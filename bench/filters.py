@@ -97,7 +97,7 @@ def load(url: str, target: str, seconds: float) -> int:
 def over_http(rounds: int, seconds: float) -> list[Result]:
     rates: dict[str, list[float]] = {"plain": [], "topic": []}
     costs: dict[str, list[float]] = {"plain": [], "topic": []}
-    with broker() as (url, process), Client(url) as client:
+    with broker(MQLITE_SYNC="OFF") as (url, process), Client(url) as client:
         client.create_queue("plain")
         subscribe(client, "topic", range(SUBSCRIPTIONS))
         for target in rates:

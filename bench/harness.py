@@ -88,10 +88,10 @@ def _timed(work: Work, times: int) -> tuple[float, float]:
 def queue_on_disk(
     clock: Clock | None = None, **settings: object
 ) -> Iterator[tuple[mqlite.Embedded, Path]]:
-    """A queue `q` on a file of its own; with a clock nothing runs in the background."""
+    """A queue `q` on a file of its own, whose commits are not flushed; with a clock nothing runs in the background."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "mq.db"
-        with mqlite.open(str(path), clock=clock) as mq:
+        with mqlite.open(str(path), clock=clock, synchronous="OFF") as mq:
             mq.create_queue("q", **settings)  # type: ignore[arg-type]
             yield mq, path
 

@@ -5,7 +5,7 @@
 
 Both run in processes of their own, and are loaded in turns, by wrk where it is installed,
 else by a small generator here. The broker authenticates, logs every request and commits
-each message to a file (WAL, NORMAL); the bare application decodes the same request and
+each message to a file (without flushes); the bare application decodes the same request and
 answers. The broker is asked with a configured token, and with an access key, which it looks up
 in the database for every request. Prints the medians, the ratios to the bare application and the
 99th percentiles. Read the ratios, not the rates: they belong to the machine.
@@ -73,7 +73,7 @@ def run_broker(database: str) -> None:
     handler.setFormatter(LineFormatter())
     logging.getLogger("mqlite").addHandler(handler)
     logging.getLogger("mqlite").setLevel(logging.INFO)
-    with mqlite.open(database) as mq:
+    with mqlite.open(database, synchronous="OFF") as mq:
         mq.create_queue("bench")
         serve(mq, "127.0.0.1:0", tokens=[TOKEN], ready=lambda url: print(url, flush=True))
 
@@ -223,7 +223,7 @@ def compare(arguments: argparse.Namespace) -> None:
 
 
 def access_key(database: str) -> str:
-    with mqlite.open(database) as mq:
+    with mqlite.open(database, synchronous="OFF") as mq:
         made = mq.create_key(mqlite.generate_key_id(), name="bench", permissions=["send"])
     return made.token
 

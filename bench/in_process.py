@@ -131,7 +131,7 @@ class Queue:
 def bare_on_disk() -> Iterator[Bare]:
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder) / "mq.db"
-        with mqlite.open(str(path)) as mq:
+        with mqlite.open(str(path), synchronous="OFF") as mq:
             mq.create_queue("q")
         yield Bare(path)
 

@@ -36,6 +36,7 @@ def broker() -> Iterator[tuple[str, psutil.Process]]:
             "MQLITE_DB": f"file:{Path(folder) / 'mq.db'}",
             "MQLITE_TOKENS": TOKEN,
             "MQLITE_METRICS": "on",
+            "MQLITE_SYNC": "OFF",
         }
         command = [sys.executable, "-m", "mqlite", "serve", "--addr", "127.0.0.1:0"]
         with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE) as process:

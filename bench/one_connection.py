@@ -2,7 +2,7 @@
 
     python -m bench.one_connection [--rounds 5] [--seconds 1]
 
-Needs wrk. The broker authenticates, logs every request and commits each to a file (WAL, NORMAL).
+Needs wrk. The broker authenticates, logs every request and commits each to a file (without flushes).
 `/healthz`, single sends, and receives that are each followed by the completion are asked for in
 turns; read the ratios. Then `/healthz` is asked on one connection while others keep the broker busy
 in a way that could hold it up: the 99th percentile is what such a client waits.

@@ -33,8 +33,8 @@ def sender(database: str) -> None:
     """Sends as each line says."""
     own = sqlite3.connect(database, isolation_level=None)
     mqlite.configure(own)
-    own.execute("PRAGMA synchronous = NORMAL")  # as the queue does it
-    with closing(own), mqlite.open(database) as mq:
+    own.execute("PRAGMA synchronous = NORMAL")  # mqlite's OFF
+    with closing(own), mqlite.open(database, synchronous="OFF") as mq:
         for line in sys.stdin:
             if line == "outbox\n":
                 own.execute("BEGIN IMMEDIATE")
@@ -48,7 +48,7 @@ def sender(database: str) -> None:
 def measure(messages: int = 400) -> list[Result]:
     with tempfile.TemporaryDirectory() as folder:
         database = str(Path(folder) / "mq.db")
-        with mqlite.open(database) as mq:
+        with mqlite.open(database, synchronous="OFF") as mq:
             mq.create_queue("bench")
             command = [sys.executable, "-m", "bench.outbox", "--sender", database]
             with subprocess.Popen(command, stdin=subprocess.PIPE, text=True) as process:

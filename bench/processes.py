@@ -2,7 +2,7 @@
 
     python -m bench.processes [REVISION] [--rounds 5] [--seconds 2] [--only WORD]
 
-A revision needs git. All send single messages of 200 bytes to a new file (WAL, NORMAL). The neighbour opens the
+A revision needs git. All send single messages of 200 bytes to a new file (without flushes). The neighbour opens the
 file first. An idle one is a receiver that waits on another queue.
 """
 
@@ -22,13 +22,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.harness import Result, print_table
-from bench.revisions import ROOT, source_of
+from bench.revisions import ROOT, source_of, without_flushes
 
 PROGRAM = """
-import json, random, sys, threading, time, mqlite
+import json, os, random, sys, threading, time, mqlite
 
 database, role, seconds, pace = sys.argv[1], sys.argv[2], *map(float, sys.argv[3:])
-mq = mqlite.open(database)
+mq = mqlite.open(database, synchronous=os.environ["MQLITE_SYNC"])
 times, errors = [], []
 
 def send(until):
@@ -110,7 +110,7 @@ class Run(NamedTuple):
 def _process(source: Path, *arguments: object) -> Iterator[subprocess.Popen[str]]:
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM, *map(str, arguments)],
-        env=os.environ | {"PYTHONPATH": str(source)},
+        env=os.environ | without_flushes(source),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,

@@ -102,12 +102,18 @@ def measure(scale: float = 1.0) -> list[Result]:
     results = []
     with (
         queue_on_disk() as (mq, path),
-        broker() as (url, _),
+        broker(MQLITE_SYNC="OFF") as (url, _),
         mqlite.connect(url) as client,
     ):
         client.create_queue("q")
         for where, handle, open_async, one, several in (
-            ("in the program", mq, partial(mqlite.open_async, str(path)), 10_000, 20_000),
+            (
+                "in the program",
+                mq,
+                partial(mqlite.open_async, str(path), synchronous="OFF"),
+                10_000,
+                20_000,
+            ),
             ("over HTTP", client, partial(mqlite.connect_async, url), 5_000, 15_000),
         ):
             for name, drain, width, least in (

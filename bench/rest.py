@@ -67,7 +67,7 @@ def over_http(rounds: int, seconds: float, connections: int) -> list[Result]:
     loads: dict[str, list[Load]] = {name: [] for name in ASKED}
     with tempfile.TemporaryDirectory() as where:
         database = str(Path(where) / "mq.db")
-        with mqlite.open(database) as mq:
+        with mqlite.open(database, synchronous="OFF") as mq:
             _found(mq)
         with process("--serve", "broker", "--db", database) as url:
             for _ in range(rounds):
@@ -103,13 +103,13 @@ def in_the_program() -> Result:
     with ExitStack() as stack:
         where = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         for name in ("ours.db", "bare.db"):
-            with mqlite.open(where / name) as mq:
+            with mqlite.open(where / name, synchronous="OFF") as mq:
                 _found(mq)
                 body = b"x" * 200
                 for _ in range(15):
                     messages = [Publication(body=body) for _ in range(1000)]
                     mq.do(Publish(topic="bench-topic", messages=messages))
-        mq = stack.enter_context(mqlite.open(where / "ours.db"))
+        mq = stack.enter_context(mqlite.open(where / "ours.db", synchronous="OFF"))
         bare = Bare(where / "bare.db").connection
         stack.callback(bare.close)
         store = mq.core.store
@@ -153,14 +153,14 @@ def behind_a_million() -> Result:
         where = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         works = []
         for name in ("new.db", "full.db"):
-            with mqlite.open(where / name) as mq:
+            with mqlite.open(where / name, synchronous="OFF") as mq:
                 _found(mq)
                 mq.publish("bench-topic", b"x" * 200)
             if name == "full.db":
                 with closing(sqlite3.connect(where / name)) as database, database:
                     for sql in RETAINED:
                         database.execute(_NUMBERS + sql, {"now": time.time_ns() // 1_000_000})
-            mq = stack.enter_context(mqlite.open(where / name))
+            mq = stack.enter_context(mqlite.open(where / name, synchronous="OFF"))
             works.append(partial(_claim_again, mq))
         return ratio_of_rates(
             "claims beside a million retained deliveries, failures and runs each, and without",

@@ -2,7 +2,7 @@
 
     python -m bench.revisions REVISION [--rounds 5]
 
-Needs git and wrk. Each revision runs in processes of its own, on files of its own (WAL, NORMAL).
+Needs git and wrk. Each revision runs in processes of its own, on files of its own (without flushes).
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ ROOT = Path(__file__).parents[1]
 TURNS = 10
 """Of the programs, in each round: short ones meet the same neighbours."""
 PROGRAM = """
-import json, sys, tempfile, time, mqlite
+import json, os, sys, tempfile, time, mqlite
 
 def timed(name, work, items):
     began = time.perf_counter()
@@ -41,7 +41,8 @@ def timed(name, work, items):
 def batch(size):
     mq.complete_batch("q", mq.receive("q", max_messages=size))
 
-with tempfile.TemporaryDirectory() as folder, mqlite.open(folder + "/mq.db") as mq:
+level = os.environ["MQLITE_SYNC"]
+with tempfile.TemporaryDirectory() as folder, mqlite.open(folder + "/mq.db", synchronous=level) as mq:
     mq.create_queue("q")
     bodies, rates = [b"x" * 200] * 100, {}
     for _ in sys.stdin:
@@ -57,11 +58,18 @@ with tempfile.TemporaryDirectory() as folder, mqlite.open(folder + "/mq.db") as 
 Turn = Callable[[], dict[str, float]]
 
 
+def without_flushes(source: Path) -> dict[str, str]:
+    """The variables that run this source on a file whose commits are not flushed. Up to 0.11, that
+    level was called NORMAL, and OFF skipped the flushes of checkpoints too."""
+    flushes_by_default = (source / "mqlite/stores/sqlite/write/flushing.py").exists()
+    return {"PYTHONPATH": str(source), "MQLITE_SYNC": "OFF" if flushes_by_default else "NORMAL"}
+
+
 @contextmanager
 def program(source: Path) -> Iterator[Turn]:
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM],
-        env=os.environ | {"PYTHONPATH": str(source)},
+        env=os.environ | without_flushes(source),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         text=True,
@@ -77,7 +85,7 @@ def program(source: Path) -> Iterator[Turn]:
 
 @contextmanager
 def served(source: Path) -> Iterator[Turn]:
-    with broker(PYTHONPATH=str(source), MQLITE_TOKENS=TOKEN) as (url, _):
+    with broker(**without_flushes(source), MQLITE_TOKENS=TOKEN) as (url, _):
         with mqlite.connect(url, token=TOKEN) as client:
             client.create_queue("bench")
             key = client.create_key(mqlite.generate_key_id(), name="bench", permissions=["manage"])

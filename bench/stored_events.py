@@ -27,7 +27,7 @@ STEP = 1000
 
 def store_events(url: str, total: int) -> None:
     """Publishes keyed events, and completes their three deliveries."""
-    with mqlite.open(url) as mq:
+    with mqlite.open(url, synchronous="NORMAL" if "://" in url else "OFF") as mq:
         mq.create_topic("orders", retain="7d")
         for name in SUBSCRIBERS:
             mq.subscribe("orders", name)

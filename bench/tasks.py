@@ -3,7 +3,8 @@ result, and tasks that wait as a share of their ideal rate. A REVISION is measur
 
     python -m bench.tasks [REVISION] [--rounds 3] [--url URL] [--only WORD]
 
-A revision needs git. Without `--url` each run has a new file; with a PostgreSQL URL it has a new schema.
+A revision needs git. Without `--url` each run has a new file, without flushes. With a PostgreSQL URL
+it has a new schema, at the default level.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import tempfile
 from pathlib import Path
 
 from bench.harness import Result, print_table
-from bench.revisions import ROOT, source_of
+from bench.revisions import ROOT, source_of, without_flushes
 
 APPLICATION = """
 import asyncio, os, statistics, sys, time, mqlite
@@ -106,7 +107,9 @@ def run(source: Path, url: str, concurrency: int, shape: str) -> float:
         url += f"{'&' if '?' in url else '?'}schema=bench_{secrets.token_hex(4)}"
     with tempfile.TemporaryDirectory() as folder:
         Path(folder, "shapes.py").write_text(APPLICATION)
-        environment = os.environ | {"PYTHONPATH": str(source), "QUEUE_URL": url or "mq.db"}
+        environment = os.environ | without_flushes(source) | {"QUEUE_URL": url or "mq.db"}
+        if url:
+            environment["MQLITE_SYNC"] = "NORMAL"
         command = [sys.executable, "shapes.py", str(concurrency), shape]
         return float(subprocess.check_output(command, cwd=folder, env=environment))
 

@@ -4,7 +4,7 @@ and the memory of the idle worker.
     python -m bench.worker REVISION [--rounds 5] [--messages 40000]
 
 Needs git, and for the memory Linux. The time runs from the first handler call to the last; the log goes to
-a file.
+a file. Commits are not flushed.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from typing import NamedTuple
 import psutil
 
 from bench.harness import Result, print_table
-from bench.revisions import ROOT, source_of
+from bench.revisions import ROOT, source_of, without_flushes
 
 APPLICATION = """
 import itertools, os, time, mqlite
@@ -53,7 +53,7 @@ class Drain(NamedTuple):
 
 def drain(source: Path, messages: int, level: str, concurrency: int) -> Drain:
     environment = os.environ | {
-        "PYTHONPATH": str(source),
+        **without_flushes(source),
         "MESSAGES": str(messages),
         "MQLITE_DB": "mq.db",
     }

@@ -33,16 +33,23 @@ No side flushes before it confirms a send, so a confirmed message survives a cra
 not a power failure. An exact match is impossible: the sides flush at different times afterwards, and
 only mqlite and pgmq confirm acknowledgements. With the others, a crash can repeat more messages.
 """
+FLUSHING = """
+Every side but RabbitMQ flushes before it confirms a send, so a confirmed message survives a power
+failure. This is mqlite's default. RabbitMQ's classic queues cannot do that; compare them without
+--flush too. Only mqlite and pgmq confirm acknowledgements.
+"""
 
 
-def start(names: list[str], stack: ExitStack, notes: dict[str, str]) -> dict[str, Server]:
+def start(
+    names: list[str], stack: ExitStack, notes: dict[str, str], flushes: bool
+) -> dict[str, Server]:
     servers = {}
     for name in names:
         side = SIDES[name]
         try:
             if missing := [each for each in ("uvloop", *side.libraries) if not find_spec(each)]:
                 raise FileNotFoundError(f"{missing[0]} is not installed")
-            servers[name] = side.start(stack)
+            servers[name] = side.start(stack, flushes)
             notes[name] = servers[name].settings
         except FileNotFoundError as error:
             notes[name] = f"skipped: {error}; see --help"
@@ -61,6 +68,7 @@ def main() -> None:
     )
     parser.add_argument("--delay", type=float, default=0, help="ms to add to each round trip")
     parser.add_argument("--scale", type=float, default=1, help="multiplies the message counts")
+    parser.add_argument("--flush", action="store_true", help="confirm only what is on the drive")
     options = parser.parse_args()
     names = [name for name in SIDES if name in (options.only or SIDES)]
     kinds = [kind for kind in MEASURES if kind in (options.measure or MEASURES)]
@@ -69,7 +77,7 @@ def main() -> None:
     notes: dict[str, str] = {}
     for number in range(options.rounds):
         with ExitStack() as stack:
-            servers = start(names[::-1] if number % 2 else names, stack, notes)
+            servers = start(names[::-1] if number % 2 else names, stack, notes, options.flush)
             servers = {name: delayed(each, options.delay, stack) for name, each in servers.items()}
             for kind, name in ((kind, name) for kind in kinds for name in servers):
                 try:
@@ -93,7 +101,11 @@ def main() -> None:
     for kind in kinds:
         for row in MEASURES[kind].rows:
             print(f"| {row} |", " | ".join(cell(kind, row, name) for name in names), "|")
-    print(DURABILITY, *(f"- {name}: {notes[name]}" for name in names), sep="\n")
+    print(
+        FLUSHING if options.flush else DURABILITY,
+        *(f"- {name}: {notes[name]}" for name in names),
+        sep="\n",
+    )
     if failed:
         sys.exit("\n".join(f"{name}, {kind} failed: {why}" for (kind, name), why in failed.items()))
 

@@ -23,7 +23,7 @@ from support import scratch
 from support.cluster import Cluster
 from support.external import free_port
 
-_FILE = f"SQLite {sqlite3.sqlite_version} with synchronous=NORMAL, which flushes at checkpoints"
+_FILE = f"SQLite {sqlite3.sqlite_version}, and mqlite's synchronous="
 
 
 class Server(NamedTuple):
@@ -34,47 +34,56 @@ class Server(NamedTuple):
 
 
 class Side(NamedTuple):
-    start: Callable[[ExitStack], Server]
+    start: Callable[[ExitStack, bool], Server]
+    """The second argument asks the server to flush each write before it confirms it."""
     libraries: tuple[str, ...]
 
 
-def on_file(stack: ExitStack) -> Server:
-    return Server("ours", str(_folder(stack) / "mq.db"), f"{_FILE}; no server")
+def on_file(stack: ExitStack, flushes: bool = False) -> Server:
+    os.environ["BENCH_FILE_LEVEL"] = level = "NORMAL" if flushes else "OFF"
+    return Server("ours", str(_folder(stack) / "mq.db"), f"{_FILE}{level}; no server")
 
 
-def on_broker(stack: ExitStack) -> Server:
-    url, _ = stack.enter_context(broker(MQLITE_SYNC="NORMAL"))
-    return Server("ours", url, _FILE)
+def on_broker(stack: ExitStack, flushes: bool = False) -> Server:
+    level = "NORMAL" if flushes else "OFF"
+    url, _ = stack.enter_context(broker(MQLITE_SYNC=level))
+    return Server("ours", url, _FILE + level)
 
 
-def on_postgres(stack: ExitStack) -> Server:
+def on_postgres(stack: ExitStack, flushes: bool = False) -> Server:
     """`synchronous_commit=off` would confirm a send before the operating system has it."""
-    port = free_port()
-    cluster = stack.enter_context(Cluster(listen_addresses="127.0.0.1", port=port, fsync="off"))
+    port, fsync = free_port(), "on" if flushes else "off"
+    cluster = stack.enter_context(Cluster(listen_addresses="127.0.0.1", port=port, fsync=fsync))
     version = (cluster.folder / "PG_VERSION").read_text().strip()
-    settings = f"PostgreSQL {version} with fsync=off, which writes each commit and never flushes"
+    settings = f"PostgreSQL {version} with fsync={fsync}"
     return Server("ours", f"postgresql://postgres@127.0.0.1:{port}/postgres", settings)
 
 
-def pgmq(stack: ExitStack) -> Server:
+def pgmq(stack: ExitStack, flushes: bool = False) -> Server:
     import psycopg
     from pgmq import install
 
-    _, url, settings = on_postgres(stack)
+    _, url, settings = on_postgres(stack, flushes)
     with psycopg.connect(url) as connection:
         install.install_pgmq_from_sql(conn=connection)
     return Server("pgmq", url, f"{install.get_embedded_sql_version()}, logged tables; {settings}")
 
 
-def jetstream(stack: ExitStack) -> Server:
+def jetstream(stack: ExitStack, flushes: bool = False) -> Server:
     folder, port = _folder(stack), free_port()
     command = ["nats-server", "-js", "-sd", str(folder), "-a", "127.0.0.1", "-p", str(port)]
+    interval = "always" if flushes else "2m"
+    (folder / "nats.conf").write_text(f'jetstream {{ sync_interval: "{interval}" }}\n')
+    command += ["-c", str(folder / "nats.conf")]
     version = _serve(stack, folder, command, {}, r"(?s)Version: +(\S+).*Server is ready")
-    settings = "file storage, flushed every two minutes; acknowledged messages stay in the stream"
+    settings = (
+        f"file storage with sync_interval={interval}; acknowledged messages stay in the stream"
+    )
     return Server("jetstream", f"nats://127.0.0.1:{port}", f"{version}, {settings}")
 
 
-def rabbitmq(stack: ExitStack) -> Server:
+def rabbitmq(stack: ExitStack, flushes: bool = False) -> Server:
+    """A classic queue cannot flush each write, so `flushes` changes nothing."""
     folder, port = _folder(stack), free_port()
     (folder / "rabbitmq.conf").write_text(f"listeners.tcp.1 = 127.0.0.1:{port}\n")
     variables = {

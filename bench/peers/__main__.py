@@ -68,14 +68,14 @@ def measure(plan: dict[str, list[str]], options: argparse.Namespace) -> dict[str
 
 
 def print_figures(found: dict[str, dict[str, list[float]]]) -> None:
-    print("| queue |", " | ".join(title for title, _ in COLUMNS.values()), "|")
-    print("|---" * (1 + len(COLUMNS)) + "|")
+    print("| queue | durability |", " | ".join(title for title, _ in COLUMNS.values()), "|")
+    print("|---" * (2 + len(COLUMNS)) + "|")
     for name, figures in found.items():
         cells = [
             median_and_range(figures[k], form) if k in figures else ""
             for k, (_, form) in COLUMNS.items()
         ]
-        print(f"| {name} |", " | ".join(cells), "|")
+        print(f"| {name} | {CONTENDERS[name].durability} |", " | ".join(cells), "|")
 
 
 def goals(found: dict[str, Figures]) -> list[Result]:
@@ -90,6 +90,10 @@ def goals(found: dict[str, Figures]) -> list[Result]:
         (f"cores at 100 tasks/s, file / {HUEY}", (FILE, "cores"), (HUEY, "cores"), "at most", 1.4),
         (f"cores at 100 tasks/s, file / {POLLING}", (FILE, "cores"), (POLLING, "cores"), "reported", 0),
         ("single enqueue, file / huey on SQLite", (FILE, "task"), ("huey, SQLite", "task"), "at least", 0.5),
+        *(
+            (f"{key}, both flushing, file / {peer}", (f"{FILE}, flushing", key), (f"{peer}, flushing", key), "reported", 0)
+            for peer in (HUEY, "huey, SQLite") for key in ("task", "drain")
+        ),
     ]  # fmt: skip
     for name in REALISTIC:
         peer, _, kind = name.partition(", realistic")

@@ -1,9 +1,13 @@
 """The queues, each with the worker configuration that its documentation names as fast.
 
-All log only warnings, and keep results if they can. Redis appends to its log and syncs it every
-second, which like a SQLite file under `NORMAL` survives the crash of a process but not a power
-failure. PostgreSQL has its default durability: enqueues and completions wait for the disk. The
-others' claims wait too. Ours do not, so a crash of the server can undo a lease and repeat a task.
+All log only warnings, and keep results if they can. Each has one of two durabilities, which the
+table of figures names:
+
+- It *flushes*, so that an acknowledged write survives a power failure. These are mqlite's default, SQLite's
+  FULL, Redis's `appendfsync always`, and PostgreSQL's default. The others' claims are flushed too. Ours are
+  not, so a power failure can undo a lease and repeat a task.
+- It survives only the crash of a process. These are mqlite's OFF, SQLite's NORMAL, and Redis's
+  `appendfsync everysec`.
 """
 
 from __future__ import annotations
@@ -25,6 +29,19 @@ class Contender(NamedTuple):
     environment: tuple[tuple[str, str], ...] = ()
     delay_ms: int = 0
     """Added to each round trip to PostgreSQL."""
+    flushes: bool = False
+    """PostgreSQL ignores this, and always flushes."""
+
+    @property
+    def durability(self) -> str:
+        """The value of the queue's `synchronous`, or of Redis's `appendfsync`."""
+        if self.store == "postgres":
+            return "synchronous_commit=on"
+        if self.store == "redis":
+            return "always" if self.flushes else "everysec"
+        if self.module == "mqlite_tasks":
+            return "NORMAL" if self.flushes else "OFF"
+        return "FULL" if self.flushes else "NORMAL"
 
 
 def ours(store, processes, *, level="warning", **more) -> Contender:
@@ -76,6 +93,11 @@ CONTENDERS = {
         ["-m procrastinate --app={app}.app --log-level warning worker -c 100"] * 2,
     ),
 }
+FLUSHING = {
+    f"{name}, flushing": CONTENDERS[name]._replace(flushes=True)
+    for name in (FILE, "mqlite, HTTP", "huey, SQLite", HUEY)
+}
+CONTENDERS |= FLUSHING
 _REALISTIC_FLAGS = {
     POSTGRES: "--concurrency {}",
     PGQUEUER: "",
@@ -100,6 +122,7 @@ SHORT = {
     LOGGING: _DRAIN,
     HUEY: MEASURES,
     "huey, SQLite": MEASURES,
+    **{f"{name}, flushing": MEASURES for name in (FILE, HUEY, "huey, SQLite")},
     POLLING: ("paced",),
     "Dramatiq, Redis": _DRAIN,
     "taskiq, Redis": _DRAIN,

@@ -5,8 +5,9 @@
     .cache/steps/bin/python -m bench.peers.steps
 
 Each measurement is a new process on an empty database, which both enqueues and works. Steps do nothing.
-Both libraries get a file with a write-ahead log and `synchronous=NORMAL`, and PostgreSQL with its default
-durability. DBOS starts its workflows directly, which spares it the polling of its queues.
+On "file", both flush: mqlite has its default, and DBOS has SQLite's FULL. On "file without flushes", mqlite has
+OFF, and DBOS has SQLite's NORMAL. PostgreSQL has its default durability.
+DBOS starts its workflows directly, which spares it the polling of its queues.
 """
 
 from __future__ import annotations
@@ -66,6 +67,7 @@ def in_new_process(library: str, store: str, what: str) -> dict[str, float]:
             url = os.path.join(stack.enter_context(tempfile.TemporaryDirectory()), "bench.db")
         # Without these variables DBOS has no key for its cloud, and no address for telemetry.
         env = {k: v for k, v in os.environ.items() if not k.startswith(("DBOS", "OTEL", "MQLITE"))}
+        env["MQLITE_SYNC"] = "OFF" if store == "file without flushes" else "NORMAL"
         command = [sys.executable, "-m", "bench.peers.steps", *sys.argv[1:], "--as", library, what]
         output = subprocess.check_output(command, env=env | {"BENCH_URL": url}, text=True)
     figures: dict[str, float] = json.loads(output.splitlines()[-1])
@@ -88,7 +90,7 @@ def main() -> None:
         print(json.dumps(measure(options.role[0], options.role[1], options)), flush=True)
         os._exit(0)  # neither library should be shut down with so many waiting jobs
     results = []
-    for store in ("file", "PostgreSQL"):
+    for store in ("file", "file without flushes", "PostgreSQL"):
         for shape in SHAPES:
             ours, theirs = (in_new_process(each, store, shape)["rate"] for each in LIBRARIES)
             value = f"{ours / theirs:.1f} ({ours:,.0f} / {theirs:,.0f})"

@@ -49,8 +49,6 @@ spec:
           env:
             - name: MQLITE_DB
               value: file:/data/mq.db
-            - name: MQLITE_SYNC
-              value: FULL
             - name: MQLITE_METRICS
               value: "on"
             - name: MQLITE_TOKENS

@@ -13,7 +13,6 @@ services:
       MQLITE_TOKENS: ${MQLITE_TOKENS:?set MQLITE_TOKENS}
       MQLITE_MONITOR_TOKENS: ${MQLITE_MONITOR_TOKENS:?set MQLITE_MONITOR_TOKENS}
       MQLITE_METRICS: "on"
-      MQLITE_SYNC: FULL
     ports: ["127.0.0.1:6754:6754"]
     volumes: ["data:/data"]
     read_only: true

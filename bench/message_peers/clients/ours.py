@@ -1,5 +1,7 @@
 """mqlite's async handles, with the default settings of queues and receivers."""
 
+import os
+
 from msgspec.json import decode, encode
 
 import mqlite
@@ -16,7 +18,8 @@ SUBSCRIBERS = [
 class Client:
     async def connect(self, url, stack):
         open_handle = mqlite.connect_async if url.startswith("http:") else mqlite.open_async
-        self.mq = await stack.enter_async_context(await open_handle(url))
+        options = {} if "://" in url else {"synchronous": os.environ.get("BENCH_FILE_LEVEL", "OFF")}
+        self.mq = await stack.enter_async_context(await open_handle(url, **options))
 
     async def create(self, route):
         if route.subscribers == 1:

@@ -1,6 +1,7 @@
 """The flows of `bench.peers.steps` and `bench.peers.streams` on DBOS, with its telemetry off."""
 
 import asyncio
+import os
 import sqlite3
 import threading
 import time
@@ -20,7 +21,8 @@ _loop = asyncio.new_event_loop()
 def _like_mqlite(connection: Any, _: Any) -> None:
     if isinstance(connection, sqlite3.Connection):
         connection.execute("PRAGMA journal_mode = WAL")
-        connection.execute("PRAGMA synchronous = NORMAL")
+        level = "NORMAL" if os.environ.get("MQLITE_SYNC") == "OFF" else "FULL"
+        connection.execute(f"PRAGMA synchronous = {level}")
 
 
 @DBOS.step()

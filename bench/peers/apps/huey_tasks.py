@@ -1,3 +1,5 @@
+import os
+
 from huey import Huey, RedisHuey
 from huey.storage import SqliteStorage
 
@@ -6,7 +8,7 @@ from bench.peers.probe import record
 
 
 class NormalStorage(SqliteStorage):
-    """As durable as ours; huey itself offers only OFF and FULL."""
+    """As durable as mqlite's OFF; huey itself offers only OFF and FULL."""
 
     def _create_connection(self):
         connection = super()._create_connection()
@@ -16,6 +18,8 @@ class NormalStorage(SqliteStorage):
 
 if URL.startswith("redis:"):
     huey = RedisHuey(url=URL)
+elif os.environ.get("BENCH_FLUSHES"):
+    huey = Huey(storage_class=SqliteStorage, filename=URL, fsync=True)
 else:
     huey = Huey(storage_class=NormalStorage, filename=URL)
 
