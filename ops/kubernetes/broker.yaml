@@ -70,8 +70,6 @@ spec:
           args: ["serve", "--addr", ":6754"]
           env:
             - *database
-            - name: MQLITE_SYNC
-              value: FULL
             - name: MQLITE_METRICS
               value: "on"
             - name: MQLITE_TOKENS
