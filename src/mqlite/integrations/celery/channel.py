@@ -48,9 +48,6 @@ class ChannelOwner(ConsumerConnection, Protocol):
     exchange_types: dict[str, str]
     """The type of each declared exchange, by the exchange's name."""
 
-    @property
-    def has_event_loop(self) -> bool: ...
-
 
 class KombuChannel(StdChannel):  # type: ignore[misc]
     """Implements the methods that kombu calls on an AMQP channel.
@@ -58,6 +55,9 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     kombu passes its own name for a queue as `queue`. The queue's name in the database is
     `declaration.name`, which differs only for the queues of remote-control commands and replies.
     """
+
+    is_mqlite: Final = True
+    """Lets the patches in `hooks.py` tell this channel from those of other transports."""
 
     def __init__(self, transport: ChannelOwner) -> None:
         self.connection: ChannelOwner | None = transport
@@ -329,6 +329,8 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
     # Acknowledging
 
     def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        if not (multiple or self.consumers.is_unsettled(delivery_tag)):
+            return  # It was acknowledged early, or released when the channel closed.
         tags = (
             [tag for tag in self.consumers.unsettled_tags() if tag <= delivery_tag]
             if multiple
