@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pickle
 from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgspec
@@ -174,6 +175,48 @@ def test_one_id_is_one_job_and_a_key_is_held_until_its_job_ends(mq: MQ) -> None:
     assert not mq.enqueue("q", unique="report").duplicate
     mq.redrive("q")
     assert counts(mq, "q") == {"active": 2}
+
+
+@pytest.mark.parametrize("pause", ["none", "queue", "task", "other task", "property"])
+def test_a_bulk_enqueue_returns_the_jobs_that_are_read_back(
+    world: World, mq: MQ, pause: str
+) -> None:
+    mq.create_queue("strict", ordering_mode="strict_fifo")
+    mq.create_queue("once", dedup_window="1h")
+    if pause == "queue":
+        mq.pause_queue("q")
+    elif pause == "property":
+        mq.pause_property("tenant", "a")
+    elif pause != "none":
+        mq.pause_task("t" if pause == "task" else "other")
+    now = datetime.fromtimestamp(world.clock.now() // 1000, UTC)
+    options: list[dict[str, Any]] = [
+        {},
+        {"subject": "t", "priority": 3},
+        {"subject": "t", "delay": "1h"},
+        {"subject": "s" * 255, "ttl": "1m", "retain": "1h"},
+        {"at": now + timedelta(hours=1), "ttl": "1m"},
+        {"at": now - timedelta(hours=1)},
+        {"properties": {"tenant": "a"}},
+        {"message_id": "same"},
+        {"message_id": "same"},
+        {"group_id": "g"},
+        {"group_id": "g", "delay": "1m"},
+        {"group_id": "g"},
+    ]
+    batch = [
+        mqlite.job(queue, "x" * size, **each)
+        for each in options
+        for queue, size in (("q", 0), ("strict", 5000), ("once", 1))
+    ]
+    batch += mqlite.chain(mqlite.job("q"), on_cancel=mqlite.job("q"))
+    returned = mq.enqueue_batch(batch)
+    assert [job.id for job in returned] == [job.id for job in batch]
+    assert {job.state for job in returned} >= {"queued", "scheduled"}
+    # A repeated enqueue stores nothing, and returns the jobs that it reads.
+    assert mq.enqueue_batch(batch) == [
+        msgspec.structs.replace(job, duplicate=True) for job in returned
+    ]
 
 
 def test_debounce_runs_the_last_request_once(world: World, mq: MQ) -> None:
