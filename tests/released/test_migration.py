@@ -12,6 +12,7 @@ import psycopg
 import pytest
 
 import mqlite
+from mqlite import testing
 from mqlite.cli import main
 from mqlite.engine.migrations import job_digests
 from mqlite.stores.sqlite.processes import registry
@@ -97,6 +98,8 @@ def test_no_program_upgrades_a_server(earlier, capsys):
     before = contents(earlier)
     with pytest.raises(mqlite.SchemaMismatch, match=ADVICE):
         mqlite.open(earlier)
+    with pytest.raises(mqlite.SchemaMismatch, match=ADVICE):
+        testing.open_file(earlier)
     with (
         closing(mqlite.App(lambda: mqlite.open(earlier))) as app,
         pytest.raises(mqlite.SchemaMismatch, match=ADVICE),

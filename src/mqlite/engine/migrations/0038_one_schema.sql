@@ -77,18 +77,22 @@ DROP TABLE mqlite_schedule_limits;
 
 -- Mark the jobs whose properties are not indexed: those that 0.3 or earlier enqueued, which have a
 -- positive call_id, and those that it redrove to a new number. `job_digests.py` then indexes them.
-INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
-SELECT j.seq, 'unknown', j.job_id, '' FROM mqlite_jobs AS j
- WHERE j.call_id >= 0 AND j.retain_ms >= 0
-   AND (NOT EXISTS (SELECT 1 FROM mqlite_job_properties AS p WHERE p.seq = j.seq)
-        OR EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = j.seq));
+-- They are collected first, because PostgreSQL may scan a table that it takes for empty once per job.
 CREATE TABLE mqlite_orphans AS
 SELECT DISTINCT p.seq, p.job_id FROM mqlite_job_properties AS p
  WHERE NOT EXISTS (SELECT 1 FROM mqlite_jobs AS j WHERE j.seq = p.seq);
-INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
-SELECT j.seq, 'unknown', j.job_id, '' FROM mqlite_jobs AS j
+CREATE TABLE mqlite_unindexed AS
+SELECT j.seq, j.job_id FROM mqlite_jobs AS j
+ WHERE j.call_id >= 0 AND j.retain_ms >= 0
+   AND (NOT EXISTS (SELECT 1 FROM mqlite_job_properties AS p WHERE p.seq = j.seq)
+        OR EXISTS (SELECT 1 FROM mqlite_messages AS m WHERE m.seq = j.seq))
+UNION
+SELECT j.seq, j.job_id FROM mqlite_jobs AS j
  WHERE j.job_id IN (SELECT job_id FROM mqlite_orphans) AND j.retain_ms >= 0
    AND NOT EXISTS (SELECT 1 FROM mqlite_job_properties AS p WHERE p.seq = j.seq);
 DELETE FROM mqlite_job_properties WHERE seq IN (SELECT seq FROM mqlite_orphans);
+INSERT INTO mqlite_job_properties (seq, digest, job_id, properties)
+SELECT seq, 'unknown', job_id, '' FROM mqlite_unindexed ORDER BY seq;
+DROP TABLE mqlite_unindexed;
 DROP TABLE mqlite_orphans;
 DROP INDEX mqlite_jobs_unindexed;

@@ -105,7 +105,7 @@ def patch_celery_group() -> None:
     @wraps(apply_tasks)
     def apply_together(self: Any, members: Any, *arguments: Any, **options: Any) -> Iterator[Any]:
         if current_group.get() is not None:  # A nested group shares the outer one's commits.
-            return iter(apply_tasks(self, members, *arguments, **options))
+            return iter([*apply_tasks(self, members, *arguments, **options)])
         sender = GroupSender()
         token = current_group.set(sender)
         try:
