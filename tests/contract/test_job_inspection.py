@@ -66,7 +66,7 @@ def test_a_stack_is_requested_through_the_heartbeat(mq):
         found = mq.do(read)
         assert (found.worker, found.location, found.logs) == ("w", place, place)
     beat(mq, message, sends_stacks=False)
-    with pytest.raises(mqlite.Unsupported, match=r"worker w.*upgrade"):
+    with pytest.raises(mqlite.Unsupported, match="worker w, which cannot report a stack"):
         mq.job_stack("j")
 
 

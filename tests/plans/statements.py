@@ -16,8 +16,8 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 import mqlite.engine
+from mqlite.engine.migrations import CREATE_LEDGER_TABLES
 from mqlite.engine.statements import Sql
-from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
 
 from .hot import COLD, COLD_MODULES
 

@@ -12,8 +12,8 @@ from mqlite.engine.activity import bulk_changes, property_pauses, task_pauses
 from mqlite.engine.admin import queues
 from mqlite.engine.jobs.job_enqueueing import enqueue
 from mqlite.engine.messages import receive, settle_batch
+from mqlite.engine.migrations import CREATE_LEDGER_TABLES
 from mqlite.engine.steps import operation
-from mqlite.stores.sqlite.file.migration_ledger import CREATE_LEDGER_TABLES
 
 from .ballast import MAX_BYTES, Database
 from .statements import schema

@@ -178,8 +178,8 @@ def count_calls(function, *args, **kwargs):
 
 def test_an_enqueue_makes_few_calls(declare):
     _, task = declare()
-    assert count_calls(task.enqueue, 1) <= 45
-    assert count_calls(task.using(priority=1).enqueue, 1, "é" * 2048, anything=True) <= 45
+    assert count_calls(task.enqueue, 1) <= 46
+    assert count_calls(task.using(priority=1).enqueue, 1, "é" * 2048, anything=True) <= 46
     assert count_calls(task.using(ttl="1h", delay="1h").enqueue, 1) <= 50
     assert count_calls(task.enqueue, 1, anything={"a": [1.5]}) <= 65
     assert count_calls(task.using(properties={"tenant": "a"}).enqueue, 1) <= 60

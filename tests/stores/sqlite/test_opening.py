@@ -19,6 +19,7 @@ import pytest
 import mqlite
 from mqlite.clock import ManualClock
 from mqlite.engine import migrations
+from mqlite.engine.migrations import CREATE_LEDGER_TABLES
 from mqlite.errors import (
     DatabaseLocked,
     InvalidArgument,
@@ -398,7 +399,7 @@ def test_a_failed_migration_leaves_nothing(monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_new_database_is_what_the_migrations_would_make() -> None:
     """A new database gets only the final tables, so no migration may add rows or triggers."""
     scripts = [
-        migration_ledger.CREATE_LEDGER_TABLES,
+        CREATE_LEDGER_TABLES,
         *(each.script for each in migrations.load_migrations()),
     ]
     with closing(sqlite3.connect(":memory:")) as stepwise, closing(foreign(":memory:")) as new:

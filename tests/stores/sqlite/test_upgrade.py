@@ -14,8 +14,7 @@ from msgspec import msgpack
 
 import mqlite
 from mqlite.embedded import Embedded
-from mqlite.engine.migrations import load_migrations
-from mqlite.stores.sqlite.file import migration_ledger
+from mqlite.engine.migrations import CREATE_LEDGER_TABLES, load_migrations
 from mqlite.types.messages import ReceiveMode
 
 ROWS = Path(__file__).with_name("written_at_migration_2.sql")
@@ -27,7 +26,7 @@ def earlier(path: Path) -> Path:
     schema = "".join(each.script for each in load_migrations()[:2])
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(
-            f"BEGIN; {migration_ledger.CREATE_LEDGER_TABLES} {schema} {ROWS.read_text()} COMMIT;"
+            f"BEGIN; {CREATE_LEDGER_TABLES} {schema} {ROWS.read_text()} COMMIT;"
         )
     return path
 
