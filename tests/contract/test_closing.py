@@ -148,6 +148,11 @@ def test_the_synchronous_setting_is_read_back(
         assert mq.core.store.status().pragmas["synchronous"] in (level, str(level), _LEVELS[level])
 
 
+@pytest.mark.parametrize("way", ["postgres"])
+def test_postgresql_reports_its_level_too(make_world) -> None:
+    assert make_world(synchronous="OFF").mq.status().pragmas == {"synchronous": 0}
+
+
 _LEVELS = ("off", "normal", "full", "extra")
 
 

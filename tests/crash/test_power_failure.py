@@ -234,6 +234,30 @@ def test_the_whole_life_of_a_task_takes_two_flushes(drive):
     assert 100 <= len(drive.run(program)) <= 110  # The margin is for one or two checkpoints.
 
 
+@pytest.mark.skipif(not find_spec("celery"), reason="celery is not installed")
+def test_an_idle_celery_worker_does_not_flush(drive):
+    """Its events and the heartbeats of its temporary queues are commits, but need no flush."""
+    (drive.folder / "shop.py").write_text(
+        f"{CELERY}app.conf.broker_transport_options = {{'lease': 4}}"
+    )
+    program = """
+        command = [sys.executable, "-m", "celery", "-A", "shop", "worker", "-P", "solo", "-l", "INFO"]
+        with open("log", "w") as log:
+            subprocess.Popen([*command, "--heartbeat-interval", "1"], stdout=log, stderr=log)
+        while "ready" not in open("log").read():
+            time.sleep(0.1)
+        reader = sqlite3.connect("mq.db")
+        def wait_for_events():
+            last = "SELECT seq FROM sqlite_sequence WHERE name = 'mqlite_messages'"
+            [(first,)] = reader.execute(last)
+            while reader.execute(last).fetchall()[0][0] < first + 5:
+                time.sleep(0.2)
+        wait_for_events()  # The start's commits get their checkpoint meanwhile.
+        result = flushes_of(wait_for_events)
+    """
+    assert drive.run(program) == ""
+
+
 def test_idle_processes_do_not_flush(drive):
     """The wait covers a heartbeat of each worker, and a checkpoint that might follow it."""
     (drive.folder / "jobs.py").write_text(

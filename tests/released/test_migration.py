@@ -114,7 +114,8 @@ def test_no_program_upgrades_a_server(earlier, capsys):
 @on("file", "postgres")
 def test_an_outbox_names_the_command(earlier):
     before = contents(earlier)
-    with pytest.raises(mqlite.SchemaMismatch, match=ADVICE), outbox(earlier) as box:
+    advice = f"earlier version.*{ADVICE}"
+    with pytest.raises(mqlite.SchemaMismatch, match=advice), outbox(earlier) as box:
         box.send("orders", "refused")
     assert contents(earlier) == before
 

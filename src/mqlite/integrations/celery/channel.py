@@ -33,6 +33,7 @@ from mqlite.integrations.celery.redis_client import RedisStandIn
 from mqlite.integrations.celery.routing import EXCHANGE_TYPES, RoutingTable
 from mqlite.requests.base import run_requests
 from mqlite.requests.receiving import stats
+from mqlite.stores.store import losable_writes
 from mqlite.types.queues import QueueStats
 from mqlite.wire.celery import ExchangeBinding
 
@@ -256,7 +257,10 @@ class KombuChannel(StdChannel):  # type: ignore[misc]
             )
         group = self._group_to_join(message)
         for queue in queues:
-            if group is None:
+            if envelope.may_be_lost(message["headers"], message["properties"]):
+                with losable_writes():
+                    self._send_alone(queue, arguments, bool(exchange))
+            elif group is None:
                 self._send_alone(queue, arguments, bool(exchange))
             else:
                 send_alone = partial(self._send_alone, queue, arguments, bool(exchange))

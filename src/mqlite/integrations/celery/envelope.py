@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from base64 import b64encode
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, Final
 
 from kombu.message import Message as KombuMessage
 from kombu.utils import json
@@ -17,6 +17,8 @@ from kombu.utils import json
 from mqlite.types.limits import MAX_PRIORITY
 from mqlite.types.messages import MessageData
 from mqlite.wire.celery import ENVELOPE_PROPERTY
+
+_TRANSIENT_DELIVERY_MODE: Final = 1
 
 
 def to_send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> dict[str, Any]:
@@ -42,6 +44,13 @@ def to_send_arguments(message: dict[str, Any], *, low_priority_first: bool) -> d
     elif properties.get("expiration") is not None:
         arguments["ttl"] = f"{max(int(properties['expiration']), 1)}ms"
     return arguments
+
+
+def may_be_lost(headers: dict[str, Any], properties: dict[str, Any]) -> bool:
+    """Whether the sender allows a message to be lost with the broker, as for Celery's events and
+    commands. An idle worker sends some every two seconds, so these must cause no flush. A task is
+    always kept."""
+    return properties.get("delivery_mode") == _TRANSIENT_DELIVERY_MODE and "task" not in headers
 
 
 def _ms_until(eta: Any) -> int:
