@@ -62,14 +62,14 @@ def test_share_must_be_a_boolean(path):
 
 
 @pytest.mark.parametrize("share", [True, False])
-def test_an_older_version_is_named_and_its_file_left_alone(path, share):
+def test_a_file_that_an_older_version_has_open_is_left_alone(path, share):
     """Both releases hold an exclusive `flock` on this file."""
     released = Path(__file__).parents[1] / "released/989c3f9/sqlite.db.gz"
     path.write_bytes(before := gzip.decompress(released.read_bytes()))
     with open(f"{path}.lock", "w") as lock:
         fcntl = pytest.importorskip("fcntl")
         fcntl.flock(lock, fcntl.LOCK_EX)
-        with pytest.raises(mqlite.DatabaseLocked, match="an older version"):
+        with pytest.raises(mqlite.DatabaseLocked, match=r"is (already )?open in"):
             mqlite.open(path, share=share)
     assert path.read_bytes() == before
 
@@ -78,7 +78,6 @@ def test_an_older_version_finds_the_file_locked(mq, path):
     fcntl = pytest.importorskip("fcntl")
     with open(f"{path}.lock") as lock, pytest.raises(BlockingIOError):
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    assert owner_file.read(path).serves_no_requests  # or it would wait a minute to be served
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere any hard link is refused")

@@ -66,14 +66,16 @@ def test_a_single_statement_stores_what_a_transaction_does(tmp_path, kind, setti
     assert stored("alone.db", PLAIN[kind]) == stored("transaction.db", in_transaction)
 
 
-def test_a_producer_has_no_thread_and_no_socket_to_listen_on(mq, other):
-    producer = other().open()
+@pytest.mark.parametrize(("level", "senders"), [("NORMAL", 1), ("OFF", 4)])
+def test_a_producer_has_no_thread_and_no_socket_to_listen_on(mq, other, level, senders):
+    """Concurrent senders start a thread only to share flushes."""
+    producer = other().open(synchronous=level)
     producer.run(
         "mq.create_queue('q')\n"
         "def work():\n"
         "    for _ in range(300):\n"
         "        mq.send('q', 'x'); mq.get_job(mq.enqueue('q', json=1).id)\n"
-        "threads = [threading.Thread(target=work) for _ in range(4)]\n"
+        f"threads = [threading.Thread(target=work) for _ in range({senders})]\n"
         "for each in threads: each.start()\n"
         "for each in threads: each.join()\n"
         "with mq.transaction() as tx: tx.send('q', 'x')"
@@ -81,7 +83,7 @@ def test_a_producer_has_no_thread_and_no_socket_to_listen_on(mq, other):
     process = psutil.Process(producer.process.pid)
     eventually(lambda: process.num_threads() == 1)
     assert [each for each in process.net_connections("all") if each.laddr] == []
-    assert mq.stats("q").total == 2401
+    assert mq.stats("q").total == 600 * senders + 1
 
 
 def test_producers_alone_keep_the_log_bounded(mq, path, other):

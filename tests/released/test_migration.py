@@ -21,6 +21,7 @@ from released.history import PREVIOUS
 from support import postgres
 from support.databases import READING, objects, outbox, rows, schema_of
 from support.patience import PATIENCE_S, eventually, start
+from support.pooler import pooler
 
 pytestmark = pytest.mark.costly
 
@@ -109,6 +110,14 @@ def test_no_program_upgrades_a_server(earlier, capsys):
         assert main([*command.split(), "--db", earlier]) == 1, command
         assert ADVICE in capsys.readouterr().err, command
     assert contents(earlier) == before
+
+
+@on("postgres")
+def test_a_migration_works_through_a_pooler(earlier):
+    with pooler(1) as url:
+        recordings.migrate(f"{url}schema={schema_of(earlier)}")
+    with mqlite.open(earlier) as mq:
+        assert mq.examine() == []
 
 
 @on("file", "postgres")

@@ -282,8 +282,10 @@ def test_doctor_neither_creates_nor_upgrades_the_schema(
     with monkeypatch.context() as older:
         older.setattr(migrations, "load_migrations", lambda: load_migrations()[:12])
         process(visit=True).close()
-    assert main(doctor) == 0
+    assert main(doctor) == 1
+    assert "run `mqlite migrate`" in capsys.readouterr().err
     assert libsql.rows(server.url, "SELECT count(*) FROM mqlite_ledger") == [(12,)]
+    assert main(["migrate", "--db", server.url]) == 0
     mq = process()
     assert "was upgraded from migration 12" in caplog.text
     mq.create_queue("q")

@@ -1,4 +1,4 @@
-"""Deletions wait for writers without a shared row lock, also those of the previous release."""
+"""Deletions wait for writers without a shared row lock."""
 
 from __future__ import annotations
 
@@ -17,13 +17,6 @@ from support import configured, postgres
 from support.patience import eventually, start
 
 pytestmark = pytest.mark.slow
-
-AS_PREVIOUS_RELEASE = """
-    DROP FUNCTION mqlite_guard CASCADE;
-    ALTER TABLE mqlite_catalog REPLICA IDENTITY DEFAULT;
-"""
-PREVIOUS_WRITER = "SELECT version FROM mqlite_catalog FOR KEY SHARE"
-PREVIOUS_DELETER = "SELECT version FROM mqlite_catalog FOR UPDATE NOWAIT"
 
 
 def blocked(url):
@@ -99,63 +92,18 @@ def test_a_lease_that_runs_out_while_its_claim_waits_is_not_handed_out():
         assert [message.delivery_count for message in mq.receive("q")] == [2]
 
 
-@pytest.mark.parametrize("writer", ["SELECT mqlite_send('other', 'x')", PREVIOUS_WRITER])
-def test_sends_go_on_while_a_deletion_waits_for_an_open_transaction(writer):
+def test_sends_go_on_while_a_deletion_waits_for_an_open_transaction():
     url = configured.database()
     with mqlite.open(url) as mq, psycopg.connect(url) as connection:
         mq.create_queue("q")
         mq.create_queue("other")
-        connection.execute(writer)
+        connection.execute("SELECT mqlite_send('other', 'x')")
         deletion = start(mq.delete_queue, "q")
         eventually(lambda: blocked(url))
         mq.send("other", "x")
         assert not deletion.done()
         connection.commit()
         deletion.result()
-
-
-@pytest.mark.parametrize("change", ["deleted_at = 1", "ordering_mode = 'strict_fifo'"])
-def test_the_previous_release_cannot_change_a_queue_under_our_writers(change):
-    url = configured.database()
-    with mqlite.open(url) as mq, psycopg.connect(url) as previous:
-        mq.create_queue("q")
-        previous.execute("UPDATE mqlite_queues SET paused = 1, ordering_mode = 'group_fifo'")
-        previous.commit()
-        previous.execute(PREVIOUS_DELETER)
-        previous.execute(f"UPDATE mqlite_queues SET {change}")
-        with pytest.raises(psycopg.errors.InsufficientPrivilege, match="upgrade this program"):
-            previous.commit()
-
-
-def test_a_schema_of_the_previous_release_is_upgraded_after_its_open_transactions():
-    url = configured.database(published=True)
-    with mqlite.open(url) as mq:
-        mq.create_queue("q")
-    with psycopg.connect(url) as connection, psycopg.connect(url, autocommit=True) as previous:
-        previous.execute(AS_PREVIOUS_RELEASE)
-        mqlite.outbox(connection).send("q", "before the upgrade")
-        with pytest.raises(psycopg.errors.LockNotAvailable):
-            previous.execute(PREVIOUS_DELETER)
-        opening = start(mqlite.open, url)
-        eventually(lambda: blocked(url))
-        previous.execute(PREVIOUS_WRITER)
-        connection.commit()
-        with opening.result() as mq:
-            mq.create_queue("another")
-            assert [message.text for message in mq.receive("q")] == ["before the upgrade"]
-
-
-def test_a_role_that_cannot_upgrade_the_schema_does_not_work_unfenced():
-    url = configured.database()
-    mqlite.open(url).close()
-    with psycopg.connect(url) as owner:
-        owner.execute(AS_PREVIOUS_RELEASE)
-        owner.execute("CREATE ROLE unfenced LOGIN")
-        owner.execute(
-            "GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO unfenced"
-        )
-    with pytest.raises(mqlite.SchemaMismatch, match="mqlite migrate"):
-        mqlite.open(url.replace("user=postgres", "user=unfenced"))
 
 
 @pytest.mark.parametrize("options", [{}, {"delay": "1h"}, {"priority": 3}, {"group_id": "g"}])

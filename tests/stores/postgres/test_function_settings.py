@@ -149,7 +149,7 @@ def test_a_migration_fails_if_it_cannot_replace_the_function(site, capsys):
     ],
 )
 def test_a_migration_adds_them_to_the_settings_of_a_trigger_function(
-    site, capsys, clauses, settings, warnings
+    site, caplog, clauses, settings, warnings
 ):
     site.replace_with_recording("0.5.0")
     site.admin.execute(f"""
@@ -160,7 +160,7 @@ def test_a_migration_adds_them_to_the_settings_of_a_trigger_function(
     recordings.migrate(site.url)
     [(*_, is_definer, found)] = site.functions("mqlite_reserve_numbers")
     assert (is_definer, found) == (True, settings)
-    assert capsys.readouterr().err.count("has reset the setting log_statement") == warnings
+    assert caplog.text.count("has reset the setting log_statement") == warnings
 
 
 def test_functions_that_are_not_replaced_are_not_written(site, caplog):

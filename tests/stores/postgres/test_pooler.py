@@ -10,7 +10,6 @@ import pytest
 
 import mqlite
 from mqlite.stores.postgres import store
-from support import postgres
 from support.cluster import Cluster
 from support.patience import eventually, start
 from support.pooler import pgpool, pooler
@@ -37,20 +36,6 @@ def test_everything_works_and_receivers_elsewhere_wake_up(caplog: pytest.LogCapt
         eventually(lambda: there.core.store.waiters.active_channels())
         here.send("q", "late", group_id="1")
         assert [message.text for message in waiting.result()] == ["late"]
-
-
-@pytest.mark.parametrize("size", [1, 20])
-def test_an_upgrade_builds_its_indexes(size: int) -> None:
-    direct = postgres.fresh_schema()
-    schema = direct.rpartition("schema=")[2]
-    mqlite.open(direct).close()
-    with pooler(size) as url:
-        with psycopg.connect(url) as connection:
-            connection.execute(f"DROP INDEX {schema}.mqlite_jobs_task")
-        with mqlite.open(f"{url}schema={schema}") as mq:
-            mq.create_queue("q")
-            valid = f"SELECT 1 FROM pg_index WHERE indisvalid AND indexrelid = to_regclass('{schema}.mqlite_jobs_task')"
-            eventually(lambda: postgres.rows(direct, valid))
 
 
 def test_the_urls_of_hosting_providers_and_geodjango_work() -> None:

@@ -48,21 +48,6 @@ def test_a_retry_sees_a_predecessor_that_ends_concurrently(mq, own, settle, stat
     assert mq.get_job("b").state == state
 
 
-def test_a_step_that_version_0_2_cancels_is_kept(mq, url) -> None:
-    mq.enqueue_batch(
-        mqlite.chain(mqlite.job("q", id="a"), mqlite.job("q", "b", id="b", unique="k"))
-    )
-    cancel = """
-        UPDATE mqlite_jobs SET phase = 'canceled', error = 'it comes after job a, which has failed',
-               forget_at = 1e15, unique_key = '', waiting_for = 0 WHERE job_id = 'b' RETURNING 1"""
-    postgres.rows(url, cancel)
-    postgres.rows(url, "DELETE FROM mqlite_messages WHERE job_id = 'b' RETURNING 1")
-    mq.receive("q")[0].reject()
-    assert mq.retry_job("a").restored == ["b"]
-    assert mq.enqueue("q", after="a", unique="k").id == "b"
-    assert mq.get_job("b").arguments == "b"
-
-
 def test_a_step_without_its_message_is_reported(mq, url) -> None:
     failed_chain(mq)
     postgres.rows(url, "DELETE FROM mqlite_finished RETURNING 1")  # as before the upgrade

@@ -109,35 +109,6 @@ def test_a_child_that_a_transaction_holds_is_canceled_after_it(mq, own) -> None:
     assert mq.get_job("child").state == "canceled"
 
 
-def end_as_0_2(url: str, job_id: str, phase: str) -> None:
-    postgres.rows(url, "DELETE FROM mqlite_messages WHERE job_id = ?", job_id)
-    sql = "UPDATE mqlite_jobs SET phase = ?, forget_at = 9000000000000 WHERE job_id = ?"
-    postgres.rows(url, sql, phase, job_id)
-
-
-@pytest.mark.parametrize(
-    ("ended", "phase", "other", "state"),
-    [("child", "completed", "j", "queued"), ("j", "canceled", "child", "canceled")],
-)
-def test_a_job_that_version_0_2_ends_reaches_its_family(
-    mq, url, ended, phase, other, state
-) -> None:
-    ask(mq, Gather, running(mq), name="c", jobs=[mqlite.job("q", id="child")])
-    end_as_0_2(url, ended, phase)
-    later(mq)
-    assert mq.get_job(other).state == state
-
-
-def test_version_0_2_deletes_checkpoints_and_changes_no_parked_jobs_arguments(mq, url) -> None:
-    ask(mq, Park, running(mq), kind="wait", name="go")
-    with pytest.raises(psycopg.Error, match="upgrade this program"):
-        postgres.rows(url, "UPDATE mqlite_messages SET body = 'new'")
-    mq.cancel_job("j")
-    postgres.rows(url, "DELETE FROM mqlite_failures")
-    postgres.rows(url, "DELETE FROM mqlite_jobs")
-    assert postgres.rows(url, "SELECT 1 FROM mqlite_checkpoints") == []
-
-
 def test_exactly_one_of_the_concurrent_gathers_of_a_cycle_is_refused(mq) -> None:
     for ring in range(10):
         for n in range(4):

@@ -111,7 +111,7 @@ def test_calls_on_a_locked_table_give_up(url, monkeypatch, how) -> None:
 
 
 def test_a_set_waits_while_all_writers_are_locked_out(mq, own, url) -> None:
-    own.execute(f"LOCK TABLE {parse_location(url).schema}.mqlite_catalogue IN EXCLUSIVE MODE")
+    own.execute(f"LOCK TABLE {parse_location(url).schema}.mqlite_catalog IN EXCLUSIVE MODE")
     setting = start(mq.set_value, "k", "x")
     until_a_session_waits(url)
     assert mq.get_values(["k"]) == {}

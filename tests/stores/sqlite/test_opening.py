@@ -231,10 +231,6 @@ def newer(connection: sqlite3.Connection) -> None:
     connection.execute("INSERT INTO mqlite_ledger VALUES (9999, 'later', 'x', 0)")
 
 
-def other_version(connection: sqlite3.Connection) -> None:
-    connection.execute("UPDATE mqlite_meta SET value = 'py9'")
-
-
 def altered_ledger(connection: sqlite3.Connection) -> None:
     connection.execute("UPDATE mqlite_ledger SET checksum = 'x'")
 
@@ -267,7 +263,6 @@ def altered_table(connection: sqlite3.Connection) -> None:
     ("spoil", "says"),
     [
         (newer, "newer version.*upgrade"),
-        (other_version, "py9"),
         (altered_ledger, "altered or incomplete"),
         (emptied_ledger, "altered or incomplete"),
         (other_ledger, "altered or incomplete"),
