@@ -69,7 +69,7 @@ def test_a_single_statement_stores_what_a_transaction_does(tmp_path, kind, setti
 @pytest.mark.parametrize(("level", "senders"), [("NORMAL", 1), ("OFF", 4)])
 def test_a_producer_has_no_thread_and_no_socket_to_listen_on(mq, other, level, senders):
     """Concurrent senders start a thread only to share flushes."""
-    producer = other().open(synchronous=level)
+    producer = other().open(f"synchronous={level!r}")
     producer.run(
         "mq.create_queue('q')\n"
         "def work():\n"

@@ -7,6 +7,7 @@ import sys
 import threading
 import time
 from contextlib import closing
+from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -115,7 +116,8 @@ def test_no_program_upgrades_a_server(earlier, capsys):
 @on("postgres")
 def test_a_migration_works_through_a_pooler(earlier):
     with pooler(1) as url:
-        recordings.migrate(f"{url}schema={schema_of(earlier)}")
+        pooled = url.replace("/postgres?", f"{urlsplit(earlier).path}?")
+        recordings.migrate(f"{pooled}schema={schema_of(earlier)}")
     with mqlite.open(earlier) as mq:
         assert mq.examine() == []
 
