@@ -11,6 +11,7 @@ from contract.looks import HOUR, NOBODY, SECOND, counts, one, peeked, seqs
 from contract.ways import World
 from mqlite.api.messages import Message
 from mqlite.queue import MQ
+from mqlite.requests.receiving import Receive
 from mqlite.types.messages import SettleResult
 
 MIB = 1024 * 1024
@@ -279,3 +280,30 @@ def test_receive_deferred_takes_10000_numbers_and_refuses_more(mq: MQ) -> None:
     assert [each.seq_number for each in mq.receive_deferred("q", range(1, 10_001))] == sent
     with pytest.raises(mqlite.InvalidArgument, match="10000"):
         mq.receive_deferred("q", range(1, 10_002))
+
+
+def test_a_large_batch_of_groups_is_completed_in_any_order(mq: MQ) -> None:
+    mq.create_queue("q")
+    received = []
+    for group in "abc":
+        mq.send_batch("q", [mqlite.message("x", group_id=group)] * 240)
+        received += mq.do(Receive(queue="q", max_messages=240, max_per_group=240))
+    assert len(received) == 720
+    leases = [(each.seq_number, each.lock_token) for each in reversed(received)]
+    assert all(result.ok for result in mq.complete_batch("q", leases))
+    assert mq.stats("q").total == 0
+
+
+@pytest.mark.parametrize("others", [498, 499, 500])
+def test_only_the_first_of_an_expired_batch_fails_wherever_a_chunk_ends(
+    world: World, mq: MQ, others: int
+) -> None:
+    mq.create_queue("other", lock_duration="5s")
+    mq.create_queue("q", lock_duration="6s", max_delivery_count=1)
+    mq.send_batch("other", ["x"] * others)
+    mq.send_batch("q", [mqlite.message("x", group_id="g")] * 10)
+    while mq.receive("other", max_messages=256):
+        pass
+    assert len(mq.do(Receive(queue="q", max_messages=10, max_per_group=10))) == 10
+    world.later(7 * SECOND)
+    assert (mq.stats("q").dead_lettered, mq.stats("q").active) == (1, 9)

@@ -348,23 +348,26 @@ def test_a_delay_of_nothing_sends_now(mq: MQ) -> None:
     assert bodies(mq.receive("q", max_messages=3)) == [b"a", b"b"]
 
 
-def test_a_short_delay_is_not_refused_by_a_broker_whose_clock_is_a_little_ahead() -> None:
-    ours, theirs = mqlite.ManualClock(), mqlite.ManualClock()
+@pytest.mark.parametrize("skew_ms", [-3_600_000, 200, 3_600_000])
+def test_a_delay_counts_on_the_clock_of_the_broker(skew_ms: int) -> None:
+    theirs = mqlite.ManualClock()
+    ours = mqlite.ManualClock(theirs.now() - skew_ms)
     with (
         mqlite.open(":memory:", clock=theirs) as mq,
         mq.serving(tokens="off") as url,
         mqlite.connect(url, clock=ours) as client,
     ):
         mq.create_queue("q")
-        theirs.advance(200)
-        client.send("q", delay="100ms")
-        theirs.advance(3_600_000)
-        with pytest.raises(mqlite.InvalidArgument, match="in the future"):
-            client.send("q", delay="10m")
-        assert mq.stats("q").active == 1
+        mq.subscribe("topic", "filtered", expr="subject == ''")
+        for target, queue in ("q", "q"), ("topic", "filtered"):
+            client.send(target, delay="100ms")
+            client.send(target, at="1m")
+            client.send_batch(target, ["a", "b"], delay="10m")
+            delays = [each.visible_at_ms - theirs.now() for each in mq.peek(queue)]
+            assert delays == [100, 60_000, 600_000, 600_000]
 
 
-def test_a_delay_that_ends_on_the_way_to_the_queue_sends_now() -> None:
+def test_a_delay_that_ends_on_the_way_to_the_queue_is_not_refused() -> None:
     class Hurried(mqlite.ManualClock):
         def now(self) -> int:
             self._now += 10
@@ -373,4 +376,5 @@ def test_a_delay_that_ends_on_the_way_to_the_queue_sends_now() -> None:
     with mqlite.open(":memory:", clock=Hurried()) as mq:
         mq.create_queue("q")
         mq.send("q", b"a", delay="5ms")
+        mq.maintain()
         assert bodies(mq.receive("q", max_messages=2)) == [b"a"]
