@@ -287,7 +287,7 @@ def test_a_large_batch_of_groups_is_completed_in_any_order(mq: MQ) -> None:
     received = []
     for group in "abc":
         mq.send_batch("q", [mqlite.message("x", group_id=group)] * 240)
-        received += mq.do(Receive(queue="q", max_messages=240, max_per_group=240))
+        received += mq.do(Receive(queue="q", max_messages=240, max_per_group=240)).messages
     assert len(received) == 720
     leases = [(each.seq_number, each.lock_token) for each in reversed(received)]
     assert all(result.ok for result in mq.complete_batch("q", leases))
@@ -304,6 +304,6 @@ def test_only_the_first_of_an_expired_batch_fails_wherever_a_chunk_ends(
     mq.send_batch("q", [mqlite.message("x", group_id="g")] * 10)
     while mq.receive("other", max_messages=256):
         pass
-    assert len(mq.do(Receive(queue="q", max_messages=10, max_per_group=10))) == 10
+    assert len(mq.do(Receive(queue="q", max_messages=10, max_per_group=10)).messages) == 10
     world.later(7 * SECOND)
     assert (mq.stats("q").dead_lettered, mq.stats("q").active) == (1, 9)
