@@ -85,7 +85,7 @@ def test_every_block_runs(python, tmp_path):
     assert over_http.split()[-1] == '{"seq_numbers":[2]}'
     assert "payment 7, approved by Ada" in resumed
     assert re.sub(r" (history_from|since)=\S+", "", message).splitlines() == [
-        "{'total': 500}",
+        "499.90",
         "review: completed=1",
         "ok: action=replay subscription=review replayed=1 until=now",
     ]

@@ -60,7 +60,7 @@ def _summary(observation: Observation) -> Iterator[tuple[str, str]]:
     if filter_failure_count := sum(each.count for each in observation.filters):
         yield (
             "filters",
-            f"{filter_failure_count:,} messages missed a subscription because its filter failed",
+            f"{filter_failure_count:,} messages were not delivered because a filter failed",
         )
     if observation.http.requests:
         by_code: Counter[str] = Counter()

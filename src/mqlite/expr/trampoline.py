@@ -23,18 +23,24 @@ def completed_walk(value: T) -> Walk[T]:
 
 
 def run(walk: Walk[T]) -> T:
-    """Runs a walk and all walks that it yields, and returns its result. An exception aborts the
-    whole walk; outer generators cannot catch it."""
+    """Runs a walk and all walks that it yields, and returns its result. A walk's exception is raised
+    in the walk that has yielded it."""
     pending: list[Generator[Any, Any, Any]] = [walk]
     result: Any = None
+    error: Exception | None = None
     while pending:
         try:
-            call = pending[-1].send(result)
+            call = pending[-1].send(result) if error is None else pending[-1].throw(error)
         except StopIteration as finished:
             pending.pop()
-            result = finished.value
+            result, error = finished.value, None
+        except Exception as raised:
+            pending.pop()
+            if not pending:
+                raise
+            error = raised
         else:
             pending.append(call)
-            result = None
+            result = error = None
     value: T = result
     return value

@@ -152,5 +152,5 @@ def _passes(expr: str, message: BaseMessage) -> bool:
         return bool(
             _compile(expr).matches(FilterInput(*fields), build_generous_budget(message.body))
         )
-    except Exception:  # A topic skips a subscription whose filter fails.
+    except Exception:  # A subscription delivers no message for which its filter fails.
         return False

@@ -18,6 +18,7 @@ if not TYPE_CHECKING:
         "dropped",
         "dependents",
         "fan_out",
+        "filter_errors",
         "job_results",
         "publishing",
         "receive",
