@@ -180,7 +180,7 @@ def test_the_programs_of_the_readme_run(tmp_path):
     received, message, result, resumed, listed = printed
     assert received == "hello\n"
     assert re.sub(r" (history_from|since)=\S+", "", message).splitlines() == [
-        "{'total': 500}",
+        "499.90",
         "review: completed=1",
         "ok: action=replay subscription=review replayed=1 until=now",
     ]

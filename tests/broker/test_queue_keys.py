@@ -505,3 +505,45 @@ def test_a_worker_runs_without_a_denied_request(
         assert (mq.stats("orders").dead_lettered, mq.stats("billing.eu").total) == (1, 0)
         assert [(each.succeeded, each.failed) for each in mq.task_stats("orders")] == [(1, 1)]
     assert statuses & {200, 403} == {200}
+
+
+def test_a_dead_letter_of_a_failed_filter_shows_no_content(shop: Shop) -> None:
+    shop.mq.subscribe("events", "native", expr="body_json.total > 100")
+    fields = dict.fromkeys(("message_id", "group_id", "subject", "correlation_id"), "hidden")
+    shop.mq.send("events", json={"total": "hidden"}, properties={"a": "hidden"}, **fields)
+    [letter] = shop.client.peek("native")
+    assert (letter.dead_letter_reason, letter.body) == ("FilterError", b"")
+    replies = [shop.api.request("GET", "/v1/topics/events/subscribers/native/dlq")]
+    for name, more in (
+        ("Peek", {"explain": True, "body_bytes": 12}),
+        ("Failures", {"seq_number": letter.seq_number}),
+        ("ListAttempts", {"seq_number": letter.seq_number}),
+    ):
+        [path] = (rpc.path for rpc in RPCS if rpc.path.endswith(f"/{name}"))
+        replies.append(shop.api.post_to(path, {"queue": "native"} | more))
+    for reply in replies:
+        assert reply.status == 200
+        assert not any(word in reply.raw for word in (b"hidden", b"body_size", b"string >"))
+    assert shop.client.peek("native", expr='body_text contains "hidden"') == []
+    by_id = shop.client.peek("native", message_id="hidden")
+    assert (by_id, by_id.examined) == ([], 0)
+
+    shop.mq.send("events", json={"total": 500})
+    shop.client.receive("native")[0].reject(reason="FilterError")
+    assert shop.client.peek("native")[-1].json() == {"total": 500}
+
+
+def test_a_v1_replay_says_what_the_filter_has_decided(shop: Shop) -> None:
+    shop.mq.subscribe("events", "native", expr="body_json.total > 100")
+    admin = Api(shop.url)
+    ids = []
+    for total in ("500", "5", "many"):
+        body = {"message": json.dumps({"total": total})}
+        reply = admin.post_to("/v1/topics/events/messages?wait_for=commit", body)
+        ids.append(json.loads(reply.raw)["data"]["message_id"])
+    shop.mq.subscribe("events", "native", expr="float(body_json.total) > 100")
+    reply = admin.post_to("/v1/topics/events/subscribers/native/dlq/replay", {"message_ids": ids})
+    match, mismatch, failure = json.loads(reply.raw)["data"]
+    assert match["status"] == "pending"
+    assert "deleted" in mismatch["error"]
+    assert "still fails" in failure["error"]

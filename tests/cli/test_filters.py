@@ -128,3 +128,16 @@ def test_trying_a_filter_at_a_broker(ok: Ok, mq: mqlite.Embedded) -> None:
         assert ok(
             "test-filter", "visible_at - enqueued_at == hours(1)", "--delay=1h", *endpoint
         ) == ("ok: valid, matched\n")
+
+
+def test_a_redrive_says_what_the_filter_has_decided(
+    cli: Run, ok: Ok, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("mqlite.cli.deadletters.MESSAGES_PER_CHUNK", 2)
+    ok("subscribe", "orders", "review", "--expr", "body_json.total > 100")
+    for total in ("many", "5", "6", "500", "600"):
+        ok("send", "orders", json.dumps({"total": total}))
+    ok("subscribe", "orders", "review", "--expr", "float(body_json.total) > 100")
+    status, output, note = cli("redrive", "review", "--max", "3")
+    assert (status, output) == (0, "ok: action=redrive moved=1 filtered_out=2 filter_errors=1\n")
+    assert "filter still fails" in note

@@ -152,3 +152,17 @@ def test_a_new_topic_is_refused_if_its_name_exists(tab: Tab, mq: Embedded) -> No
     tab.fill("Name", "events")
     tab.click("Create topic")
     tab.see("events exists already")
+
+
+def test_a_redrive_says_what_the_filter_has_decided(tab, mq):
+    mq.subscribe("sales", "review", expr="body_json.total > 100")
+    for total in ("500", "5", "many"):
+        mq.publish("sales", json={"total": total})
+    mq.subscribe("sales", "review", expr="float(body_json.total) > 100")
+    tab.go("#/queues/review?state=dead_lettered")
+    tab.click("Redrive all")
+    tab.click("Continue")
+    tab.see("a message that does not match is deleted")
+    tab.click("Redrive 3")
+    tab.see("1 deleted because the filter rejects them, 1 kept because the filter still fails")
+    assert [each.state for each in mq.peek("review")] == ["active", "dead_lettered"]

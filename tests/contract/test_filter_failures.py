@@ -53,7 +53,7 @@ def failed(world: World) -> Counter[int]:
     return seen
 
 
-def test_a_failing_filter_matches_nothing_and_affects_no_other_subscription(
+def test_a_missing_value_matches_nothing_and_affects_no_other_subscription(
     world: World, failed: Counter[int], logged: list[logging.LogRecord]
 ) -> None:
     mq = world.mq
@@ -118,7 +118,7 @@ def test_filter_failures_of_a_failed_publish_are_not_logged_or_counted(
     assert (failed, logged) == ({}, [])
 
 
-def test_a_stored_filter_that_no_longer_compiles_matches_nothing(
+def test_a_stored_filter_that_no_longer_compiles_makes_dead_letters(
     world: World, logged: list[logging.LogRecord]
 ) -> None:
     world.mq.subscribe("t", "s", expr="true")
@@ -127,14 +127,14 @@ def test_a_stored_filter_that_no_longer_compiles_matches_nothing(
     world.change("UPDATE mqlite_subscriptions SET expr = 'subjct' WHERE name = 's'")
     mq = world.open()
     assert mq.send("t", b"x") > 0
-    assert (counts(mq, "s"), counts(mq, "z")) == ({}, {"active": 1})
+    assert (counts(mq, "s"), counts(mq, "z")) == ({"dead_lettered": 1}, {"active": 1})
     assert [told(record) for record in logged] == [("s", "subjct", "unknown name subjct (1:1)")]
     mq.subscribe("t", "s", expr="true")
     mq.send("t", b"x")
-    assert counts(mq, "s") == {"active": 1}
+    assert counts(mq, "s") == {"active": 1, "dead_lettered": 1}
 
 
-def test_an_unexpected_exception_in_a_filter_matches_nothing(
+def test_an_unexpected_exception_in_a_filter_makes_a_dead_letter(
     mq: MQ, logged: list[logging.LogRecord], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def matches(self: Filter, sample: object, budget: object = None) -> bool:
@@ -143,6 +143,7 @@ def test_an_unexpected_exception_in_a_filter_matches_nothing(
     mq.subscribe("t", "s", expr="true")
     monkeypatch.setattr(Filter, "matches", matches)
     assert mq.send("t", b"x") == 0
+    assert counts(mq, "s") == {"dead_lettered": 1}
     assert [told(record) for record in logged] == [("s", "true", "unexpected ZeroDivisionError")]
 
 

@@ -29,7 +29,7 @@ def test_the_programs_run_where_only_the_wheel_is_installed(tmp_path, tmp_path_f
     ran = subprocess.run(
         [python, "-I", "-c", program], cwd=tmp_path, check=True, capture_output=True, text=True
     )
-    assert ran.stdout == "hello\n{'total': 500}\n"
+    assert ran.stdout == "hello\n499.90\n"
     console = "from mqlite.broker.console import responses_by_path as pages; assert '/ui/' in pages() and len(pages()) > 9"
     subprocess.run([python, "-I", "-c", console], check=True)
 

@@ -3,14 +3,16 @@
 import errno
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from uuid import uuid4
 
 import pytest
 
 import mqlite
+from mqlite.clock import ManualClock
 from mqlite.engine import filters
 from mqlite.expr import regex
+from mqlite.expr.gotime import zones
 
 PATTERNS = ['"^new"', "properties.pattern"]
 MESSAGE = {"subject": "new order", "properties": {"pattern": "^new"}}
@@ -32,7 +34,7 @@ def failing_import(error):
             if name == "re2":
                 raise error
 
-    for cache in (regex.load_re2, filters._compile_cached):
+    for cache in (regex.load_re2, filters._compile_cached, filters.filter_cache_of):
         cache.cache_clear()
     with pytest.MonkeyPatch.context() as patch:
         patch.delitem(sys.modules, "re2", raising=False)
@@ -88,13 +90,79 @@ def test_a_filter_that_was_refused_for_a_failed_load_is_accepted_later(mq, error
 
 
 @pytest.mark.parametrize("pattern", PATTERNS)
-def test_until_it_is_installed_only_the_subscription_with_matches_misses_messages(
-    mq, pattern, caplog
-):
+def test_until_it_is_installed_a_publish_to_that_topic_is_refused(mq, pattern):
     mq.subscribe("orders", "new", expr=f"subject matches {pattern}")
+    mq.subscribe("other", "large", expr="body_size > 0")
     with failing_import(NOT_INSTALLED):
-        for _ in range(100):
-            mq.publish("orders", "before", **MESSAGE)
-    assert "pip install google-re2" in caplog.text
+        for wait in (True, False):
+            with pytest.raises(mqlite.Unsupported, match="pip install google-re2") as refusal:
+                mq.publish("orders", "before", wait=wait, **MESSAGE)
+        mq.publish("other", "before")
+    assert pattern not in str(refusal.value)
     mq.publish("orders", "after", **MESSAGE)
-    assert (mq.stats("all").total, [each.text for each in mq.peek("new")]) == (101, ["after"])
+    assert (mq.stats("all").total, [each.text for each in mq.peek("new")]) == (1, ["after"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("way", ["publish", "transaction", "http"])
+def test_the_refusal_ends_when_another_process_replaces_the_filter(tmp_path, way):
+    with ExitStack() as stack:
+        mq = stack.enter_context(mqlite.open(tmp_path / "mq.db"))
+        mq.subscribe("orders", "new", expr='subject matches "^new"')
+        mq.publish("orders", "x")  # This fills the cache of names.
+        if way == "http":
+            url = stack.enter_context(mq.serving(tokens=["token"]))
+            mq = stack.enter_context(mqlite.connect(url, token="token"))
+
+        def publish():
+            with mq.transaction() if way == "transaction" else nullcontext(mq) as sender:
+                sender.publish("orders", "x", **MESSAGE)
+
+        stack.enter_context(failing_import(NOT_INSTALLED))
+        with pytest.raises(mqlite.Unsupported, match="google-re2"):
+            publish()
+        program = (
+            "import mqlite, sys; mqlite.open(sys.argv[1]).subscribe('orders', 'new', expr='true')"
+        )
+        subprocess.run([sys.executable, "-c", program, tmp_path / "mq.db"], check=True)
+        publish()
+        assert mq.stats("new").active == 1
+
+
+def test_a_replay_that_cannot_run_does_not_pause_its_subscription(mq):
+    mq.create_topic("orders", retain="1d")
+    mq.publish("orders", "first", **MESSAGE)
+    mq.subscribe("orders", "new", expr='subject matches "^new"')
+    with failing_import(NOT_INSTALLED), pytest.raises(mqlite.Unsupported):
+        mq.replay("new", since="1h")
+    mq.publish("orders", "second", **MESSAGE)
+    assert [each.text for each in mq.receive("new")] == ["second"]
+
+
+@pytest.mark.parametrize(("error", "is_retried"), [(LOAD_ERRORS[0], True), (NOT_INSTALLED, False)])
+def test_a_schedule_whose_filter_cannot_run_stops_no_other(error, is_retried):
+    clock = ManualClock()
+    with mqlite.open(":memory:", clock=clock) as mq:
+        mq.subscribe("orders", "new", expr='subject matches "^new"')
+        mq.create_queue("q")
+        mq.create_schedule("first", queue="orders", cron="@every 50s", subject="new")
+        mq.create_schedule("second", queue="q", cron="@every 60s")
+        clock.advance(60_000)
+        with failing_import(error):
+            mq.maintain()
+        assert (mq.stats("new").total, mq.stats("q").total) == (0, 1)
+        mq.maintain()
+        assert mq.stats("new").active == is_retried
+
+
+def test_a_time_zone_that_cannot_be_read_refuses_the_publish(mq, monkeypatch):
+    def open_zone(name):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    mq.subscribe("orders", "zoned", expr="enqueued_at.In(timezone(subject)).Year() > 2000")
+    mq.publish("orders", "x", subject="No/Such")
+    assert mq.stats("zoned").dead_lettered == 1
+    monkeypatch.setattr(zones, "ZoneInfo", open_zone)
+    with pytest.raises(mqlite.Unavailable, match="Too many open files"):
+        mq.publish("orders", "x", subject="Not/Loaded")
+    assert mq.stats("all").total == 1

@@ -100,3 +100,20 @@ def test_an_outbox_publishes_with_ids(mq, caller, topic):
     assert len(set(ids)) == 3
     assert [message.message_id for message in receiver.result()] == ids[:1]
     assert [message.message_id for message in mq.peek("b")] == ids
+
+
+def test_a_failing_filter_makes_a_dead_letter_with_the_commit(
+    mq: mqlite.Embedded, caller: Caller
+) -> None:
+    mq.subscribe("t", "s", expr="body_json.total > 100")
+    with suppress(Undo), joined(mq, caller) as tx:
+        tx.publish("t", json={"total": "never"})
+        raise Undo
+    receiver = waiting_receiver(mq, "s")
+    with caller.transaction():
+        caller.order(1)
+        caller.outbox().publish("t", json={"total": "500"}, group_id="g")
+        caller.outbox().publish("t", json={"total": 501}, group_id="g")
+    assert [each.json() for each in receiver.result()] == [{"total": 501}]
+    [letter] = mq.peek("s", state="dead_lettered")
+    assert (letter.json(), letter.dead_letter_reason) == ({"total": "500"}, "FilterError")
