@@ -70,6 +70,15 @@ def test_defer_and_receive_deferred(agent: Agent) -> None:
     assert message["lock_token"] != lease["lock_token"]
 
 
+def test_a_redrive_says_what_the_filter_has_decided(agent: Agent, mq: mqlite.Embedded) -> None:
+    mq.subscribe("orders", "review", expr="body_json.total > 100")
+    for total in ("500", "5", "many"):
+        mq.publish("orders", json={"total": total})
+    mq.subscribe("orders", "review", expr="float(body_json.total) > 100")
+    result = agent.ok("redrive", queue="review")
+    assert (result["moved"], result["filtered_out"], result["filter_errors"]) == (1, 1, 1)
+
+
 def test_reject_redrive_and_purge(agent: Agent) -> None:
     agent.ok("create_queue", name="q")
     for body in "abc":
