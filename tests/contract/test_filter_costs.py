@@ -39,7 +39,7 @@ def test_a_publish_does_not_wait_for_a_filter_that_takes_long(mq: MQ) -> None:
     mq.subscribe("t", "a", expr=EXPENSIVE)
     mq.subscribe("t", "b", expr="body_size > 0")
     assert mq.send("t", LARGE) > 0
-    assert (counts(mq, "a"), counts(mq, "b")) == ({}, {"active": 1})
+    assert (counts(mq, "a"), counts(mq, "b")) == ({"dead_lettered": 1}, {"active": 1})
 
 
 @pytest.mark.usefixtures("hurried")

@@ -202,12 +202,14 @@ def test_publishing_routes_as_the_reference_does(world: World, batch: bool) -> N
         for part in [messages] if batch else [[message] for message in messages]:
             mq.send_batch("t", part, at=at)
     got = {
-        expr: {message.priority for message in mq.peek(queue, max_messages=1000)}
+        expr: {message.priority: message.state for message in mq.peek(queue, max_messages=1000)}
         for expr, queue in queues.items()
     }
     for vector in recorded:
         mark = marks[json.dumps(vector["message"], sort_keys=True)]
-        assert (mark in got.get(vector["expr"], ())) == vector["matched"], vector
+        state = got.get(vector["expr"], {}).get(mark)
+        assert (state in ("active", "scheduled")) == vector["matched"], vector
+        assert state != "dead_lettered" or vector.get("error"), vector
 
 
 NOW = 1_700_000_000_000

@@ -70,7 +70,7 @@ def test_defer_and_receive_deferred(agent: Agent) -> None:
     assert message["lock_token"] != lease["lock_token"]
 
 
-def test_a_redrive_says_what_the_filter_has_decided(agent: Agent, mq: mqlite.Embedded) -> None:
+def test_a_redrive_says_what_the_filter_has_decided(agent: Agent, mq: Embedded) -> None:
     mq.subscribe("orders", "review", expr="body_json.total > 100")
     for total in ("500", "5", "many"):
         mq.publish("orders", json={"total": total})

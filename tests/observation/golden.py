@@ -25,7 +25,7 @@ def observed() -> dict[str, Any]:
     with mqlite.open(":memory:", clock=clock) as mq, serving(mq, tokens=[TOKEN]) as url:
         api = Api(url, TOKEN)
         mq.create_queue("orders")
-        mq.subscribe("events", "audit", expr="int(subject) > 1")
+        mq.subscribe("events", "audit", expr="int(properties.unset) > 1")
         mq.send_batch("orders", [b"a", b"b"])
         mq.receive("orders")
         mq.send("events", b"", subject="a")
