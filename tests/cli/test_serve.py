@@ -184,6 +184,11 @@ def bounds() -> tuple[object, ...]:
 def test_retention_of_dead_letters(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    assert bounds() == (None, None, None)
+    monkeypatch.setenv("MQLITE_DLQ_RETENTION", "always")
+    assert bounds() == (None, None, None)
+    assert "must be on or off, got 'always'" in capsys.readouterr().err
+    monkeypatch.setenv("MQLITE_DLQ_RETENTION", "on")
     assert bounds() == ("14d", 1_000_000, None)
     monkeypatch.setenv("MQLITE_DLQ_MAX_AGE", "36h")
     monkeypatch.setenv("MQLITE_DLQ_MAX_COUNT", "0")
@@ -357,8 +362,9 @@ def test_an_invalid_address_is_a_one_line_error(cli: Run) -> None:
     ("variable", "value", "is_kept"),
     [("", "", True), ("MQLITE_DLQ_MAX_AGE", "19d", False), ("MQLITE_DLQ_RETENTION", "on", False)],
 )
-def test_a_read_only_broker_deletes_dead_letters_only_on_request(
-    variable, value, is_kept, tmp_path, monkeypatch
+@pytest.mark.parametrize("words", ["", "--read-only", "--config {}"])
+def test_a_broker_deletes_dead_letters_only_on_request(
+    variable, value, is_kept, words, tmp_path, monkeypatch
 ):
     def maintain_and_stop(mq, *_):
         mq.maintain()
@@ -373,20 +379,6 @@ def test_a_read_only_broker_deletes_dead_letters_only_on_request(
     if variable:
         monkeypatch.setenv(variable, value)
     monkeypatch.setattr(serve, "_run_broker", maintain_and_stop)
-    assert main(["serve", "--db", path, "--read-only"]) == 0
+    (config := tmp_path / "config.yaml").write_text("sqlite: {db_name: unused.db}")
+    assert main(["serve", "--db", path, *(word.format(config) for word in words.split())]) == 0
     assert remaining == [is_kept]
-
-
-@pytest.mark.parametrize("choice", ["", "no jobs", "queue", "--read-only", "MQLITE_DLQ_MAX_AGE"])
-def test_a_broker_says_that_it_deletes_failed_jobs_by_default(choice, cli, tmp_path, monkeypatch):
-    path = str(tmp_path / "jobs.db")
-    then = mqlite.ManualClock(time.time_ns() // 1_000_000 - 20 * 86_400_000)
-    with mqlite.open(path, clock=then) as mq:
-        mq.create_queue("q", **{"dlq_max_age": "30d"} if choice == "queue" else {})
-        (mq.send if choice == "no jobs" else mq.enqueue)("q", "x")
-        mq.receive("q")[0].reject()
-    if choice.isupper():
-        monkeypatch.setenv(choice, "14d")
-    monkeypatch.setattr(serve, "_run_broker", lambda *_: None)
-    printed = cli("serve", "--db", path, *[choice] * choice.startswith("--")).err
-    assert ("deletes failed jobs after 14 days" in printed) == (not choice)

@@ -31,6 +31,23 @@ def test_status_estimates_each_kind_of_space_on_request(
     assert mq.status().space == []
     found = [
         (name, *(round(size / len(BODY)) for size in sizes))
-        for name, *sizes in map(msgspec.structs.astuple, mq.status(space=True).space)
+        for name, *sizes, _count in map(msgspec.structs.astuple, mq.status(space=True).space)
     ]
     assert found == [("b", 9, 1, 3, 0), ("a", 0, 0, 0, 1)]
+
+
+def test_the_dead_letters_are_counted_and_measured(mq: MQ) -> None:
+    for name in ("failing", "healthy"):
+        mq.create_queue(name)
+        mq.send_batch(name, [BODY] * 5)
+    for message in mq.receive("failing", max_messages=3):
+        message.reject()
+    from_status = {
+        each.queue: (each.dead_letters, round(each.dead_letter_bytes / len(BODY)))
+        for each in mq.status(space=True).space
+    }
+    from_list = {
+        each.queue: (each.dead_lettered, round(each.dead_letter_bytes / len(BODY)))
+        for each in mq.list_stats()
+    }
+    assert from_status == from_list == {"failing": (3, 3), "healthy": (0, 0)}

@@ -24,6 +24,7 @@ FAMILIES = {
     "mqlite_limit_overrides": {"kind"},
     "mqlite_queue_backlog": {"queue"},
     "mqlite_queue_paused": {"queue"},
+    "mqlite_queue_dead_letter_bytes": {"queue"},
     "mqlite_queue_blocked_groups": {"queue"},
     "mqlite_queue_blocked_messages": {"queue"},
     "mqlite_blocked_group_messages": {"queue", "group", "dead_letter"},
@@ -146,3 +147,16 @@ def test_what_waits_for_a_dead_letter_is_no_backlog(reopen):
     assert found["mqlite_queue_backlog", "q"] == found["mqlite_queue_blocked_groups", "q"] == 1
     assert found["mqlite_queue_blocked_messages", "q"] == 2
     assert found["mqlite_blocked_group_messages", "q", group, str(dead)] == 2
+
+
+@pytest.mark.costly
+def test_the_size_of_dead_letters_is_scraped(reopen):
+    mq = reopen()
+    for name in ("failing", "healthy"):
+        mq.create_queue(name)
+        mq.send_batch(name, [bytes(10_000)] * 300)
+    for message in mq.receive("failing", max_messages=200):
+        message.reject()
+    found = scrape(mq)
+    assert found["mqlite_queue_dead_letter_bytes", "failing"] == pytest.approx(2e6, rel=0.05)
+    assert ("mqlite_queue_dead_letter_bytes", "healthy") not in found

@@ -59,6 +59,7 @@ def series() -> dict[str, dict[str, set[str]]]:
         paused_tasks=[],
         overrides=OverrideCounts(changed_keys=0, paused_keys=0, paused_jobs_by_queue={}),
         blocked_by_queue={"q": BlockedCounts(1, 1, 1, (BlockedGroup("g", 1, 1),))},
+        dead_letter_bytes={"q": 1},
     )
     with mqlite.open(":memory:") as mq:
         text = render_metrics(

@@ -84,7 +84,7 @@ class Meter:
     def scrape(self, mq, name):
         self.clock.advance(15_000)
         with self.measuring("scrape"):
-            mq.core.run_plan(read_task_metrics(mq.core))
+            mq.core.run_plan(read_task_metrics(mq.core, {name: 1}))
 
     def maintenance(self, mq, name):
         calls.leave_work_for_maintenance(mq, name)

@@ -21,6 +21,7 @@ from mqlite.engine.activity import (
 )
 from mqlite.engine.activity.task_history import TaskKey
 from mqlite.engine.admin.blocked_groups import BlockedCounts, count_blocked
+from mqlite.engine.admin.space import estimate_dead_letters
 from mqlite.engine.schedules import run_counts
 from mqlite.engine.steps import TransactionPlan
 from mqlite.observation.schema import Bucket, Histogram
@@ -70,9 +71,12 @@ class TaskReadings(NamedTuple):
     events_per_second: Mapping[tuple[str, str], float] | None = {}
     blocked_by_queue: Mapping[str, BlockedCounts] = {}
     paused_properties: Sequence[tuple[str, str]] = ()
+    dead_letter_bytes: Mapping[str, int] = {}
 
 
-def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
+def read_task_metrics(
+    core: OpenDatabase, dead_letters_by_queue: Mapping[str, int]
+) -> TransactionPlan[TaskReadings]:
     # `recent_counts` caches large counts, so they may be somewhat out of date.
     state_counts, _counted_at = yield from core.recent_counts.count_by_task()
     attempt_totals = yield from task_history.totals().run()
@@ -85,6 +89,9 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
     overrides = yield from limit_overrides.count_overrides().run()
     has_blocking = any(queue.config.block_on_dead_letter for queue in queues)
     blocked_by_queue = (yield from count_blocked().run()) if has_blocking else {}
+    dead_counts = {queue.id: dead_letters_by_queue.get(queue.name, 0) for queue in queues}
+    has_dead = any(dead_counts.values())
+    dead_bytes = (yield from estimate_dead_letters(dead_counts).run()) if has_dead else {}
     return TaskReadings(
         attempt_totals,
         state_counts,
@@ -96,6 +103,7 @@ def read_task_metrics(core: OpenDatabase) -> TransactionPlan[TaskReadings]:
         core.observer.events_per_second,
         blocked_by_queue,
         paused_properties,
+        {queue.name: dead_bytes[queue.id] for queue in queues if queue.id in dead_bytes},
     )
 
 
@@ -143,6 +151,12 @@ def _group_by_label(
 def format_metric_families(readings: TaskReadings) -> Iterator[list[str]]:
     """Yields the lines of each metric in Prometheus's text format."""
     states_by_label, attempts_by_label = _group_by_label(readings)
+    yield gauge(
+        "mqlite_queue_dead_letter_bytes",
+        "Estimated size of a queue's dead letters, if it has any.",
+        ("queue",),
+        [((queue,), size) for queue, size in readings.dead_letter_bytes.items()],
+    )
     yield gauge(
         "mqlite_task_jobs",
         "Jobs and messages of a task, by state.",
