@@ -245,6 +245,12 @@ def test_an_earlier_file_is_backed_up_and_restored_unchanged(earlier, tmp_path, 
     assert contents(earlier) == contents(backup) == before
     recordings.migrate(earlier)
     assert main(["restore", backup, "--db", earlier]) == 0
+    # The restore has advanced the sequence numbers, and changed nothing else.
+    where = "WHERE name = 'mqlite_messages'"
+    [(last,)] = rows(backup, f"SELECT seq FROM sqlite_sequence {where}")
+    assert rows(
+        earlier, f"UPDATE sqlite_sequence SET seq = {last} {where} AND seq > 1e15 RETURNING 1"
+    )
     assert contents(earlier) == before
 
 

@@ -10,6 +10,7 @@ from mqlite.clock import ManualClock, SystemClock
 from mqlite.engine.state.jobs import waits
 from mqlite.engine.statements import Sql
 from mqlite.stores.factory import copy_database, examine_database
+from mqlite.stores.urls import is_server_url
 from support import databases
 from support.databases import fill, outbox, rows
 
@@ -178,7 +179,9 @@ def test_doctor_advances_a_sequence_that_a_move_left_behind(url, capsys):
     assert "a sequence is behind" in capsys.readouterr().err
     assert main(["doctor", "--repair", "--db", url]) == 0
     with mqlite.open(url) as mq:
-        assert mq.enqueue("q", "new").seq_number == 4
+        seq_number = mq.enqueue("q", "new").seq_number
+    # On a server, the repair is also the last step of a restore.
+    assert seq_number > 10**15 if is_server_url(url) else seq_number == 4
 
 
 @pytest.mark.parametrize("waits_for", ["child", "signal"])

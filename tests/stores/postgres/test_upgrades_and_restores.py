@@ -176,8 +176,22 @@ def test_the_manuals_dump_and_restore(create, target, tmp_path):
     assert main(["doctor", "--repair", "--db", queue]) == 0
     with mqlite.open(f"{old}&schema=mqlite") as original, mqlite.open(queue) as restored:
         assert restored.list_jobs() == original.list_jobs()
-        assert restored.enqueue("q", "x", unique="key").seq_number == 4
+        assert 10**15 < restored.enqueue("q", "x", unique="key").seq_number < 2**53
         assert restored.receive("q")[0].job_id == "waiting"
+
+
+def test_only_the_owner_can_advance_the_numbers(url, create, capsys):
+    role = create("ROLE")
+    sql(url, f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    assert main(["doctor", "--repair", "--db", as_role(url, role)]) == 1
+    assert "as the tables' owner" in capsys.readouterr().err
+    assert main(["doctor", "--db", url]) == 0
+    with mqlite.open(url) as mq:
+        assert mq.send("q", "x") == 4
+        sql(url, f"ALTER TABLE mqlite_messages ALTER seq RESTART {2**52}")
+        assert mq.send("q", "x") == 2**52
+        assert main(["doctor", "--repair", "--db", url]) == 0
+        assert mq.send("q", "x") == 2**52 + 1
 
 
 def test_a_missing_catalog_row_is_named_and_repaired(url):

@@ -15,7 +15,6 @@ The process may be killed at any point, so the steps have this order, and each i
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 from contextlib import suppress
@@ -24,7 +23,6 @@ from typing import BinaryIO, Final
 
 from mqlite.errors import Unavailable
 from mqlite.stores.sqlite.admin import kept_folders
-from mqlite.stores.sqlite.admin.backup import Snapshot
 from mqlite.stores.sqlite.admin.kept_folders import CHUNK_BYTES, HEADER_BYTES
 
 _CHANGE_COUNTER: Final = slice(24, 28)
@@ -37,16 +35,16 @@ class CannotOverwriteError(Exception):
     """The file is unchanged, and must be replaced by a rename. Any text is the reason to report."""
 
 
-def overwrite(database: Path, snapshot: Snapshot, staging: Path, now: int) -> Path:
+def overwrite(database: Path, snapshot: Path, staging: Path, now: int) -> Path:
     """Returns the kept folder. The caller must keep SQLite's connections out. Raises
     CannotOverwriteError, InvalidArgument, Unavailable, OSError."""
     # Open the file only once: without OFD locks, closing any descriptor of it releases the lock.
-    with database.open("rb+", buffering=0) as file, snapshot.path.open("rb") as source:
-        folder = _keep_and_reserve(file, database, snapshot.size_bytes, staging, now)
+    with database.open("rb+", buffering=0) as file, snapshot.open("rb") as source:
+        folder = _keep_and_reserve(file, database, snapshot.stat().st_size, staging, now)
         try:
             _write_header(file, kept_folders.placeholder_for(folder))
             kept_folders.delete_logs(database)
-            header = _write_body(file, source, snapshot)
+            header = _write_body(file, source)
             _write_header(file, _with_new_version(header))
         except OSError as error:
             raise Unavailable(
@@ -89,16 +87,12 @@ def _keep_and_reserve(file: BinaryIO, database: Path, size: int, staging: Path, 
     return folder
 
 
-def _write_body(file: BinaryIO, source: BinaryIO, snapshot: Snapshot) -> bytes:
+def _write_body(file: BinaryIO, source: BinaryIO) -> bytes:
     """Writes all of the snapshot but its header, and returns that header."""
     header = source.read(HEADER_BYTES)
-    digest = hashlib.sha256(header)
     file.seek(HEADER_BYTES)
     while chunk := source.read(CHUNK_BYTES):
-        digest.update(chunk)
         _write(file, chunk)
-    if digest.hexdigest() != snapshot.sha256:
-        raise OSError(f"{snapshot.path} changed while it was being read")
     file.truncate()
     os.fsync(file.fileno())
     return header
