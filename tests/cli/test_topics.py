@@ -29,7 +29,9 @@ def test_the_life_of_a_topic(cli: Run, ok: Ok) -> None:
     assert ok("receive", "s") == "(no messages)\n"
     ok("topics", "resume", "t")
     assert 'body="hello world"' in ok("receive", "s")
-    ok("topics", "delete", "t")
+    ok("publish", "t", "waiting")
+    assert "--discard-messages" in cli("topics", "delete", "t").err
+    ok("topics", "delete", "t", "--discard-messages")
     assert ok("topics", "list") == "(no topics)\n"
     assert cli("topics", "pause", "t").code == 1
 

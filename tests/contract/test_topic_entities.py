@@ -101,7 +101,7 @@ def test_a_topic_is_deleted_with_all_its_messages_and_its_names_are_free(world: 
     [before] = mq.list_topics()
     old = mq.publish("t", b"old", idempotency_key="k")
     locked = one(mq, "a")
-    mq.delete_topic("t")
+    mq.delete_topic("t", discard_messages=True)
     assert (mq.list_topics(), mq.list_queues()) == ([], [])
     with pytest.raises(mqlite.LockLost):
         locked.complete()
@@ -121,3 +121,28 @@ def test_a_topic_that_is_not_there_is_not_found(mq: MQ) -> None:
         for name in ("nowhere", "q"):
             with pytest.raises(mqlite.NotFound):
                 ask(name)
+
+
+@pytest.mark.parametrize("state", ["active", "scheduled", "locked", "deferred", "dead_lettered"])
+def test_a_topic_that_holds_a_message_is_not_deleted(world: World, state: str) -> None:
+    mq = world.mq
+    mq.subscribe("t", "a", expr="false")
+    mq.subscribe("t", "b")
+    mq.publish("t", b"x", delay="1h" if state == "scheduled" else None)
+    if state not in ("active", "scheduled"):
+        message = one(mq, "b")
+        if state != "locked":
+            (message.defer if state == "deferred" else message.reject)()
+    with pytest.raises(mqlite.QueueNotEmpty, match=f"'b' still holds messages: 1 {state}"):
+        mq.delete_topic("t")
+    assert {each.queue: each.total for each in mq.list_stats()} == {"a": 0, "b": 1}
+
+
+def test_a_drained_topic_is_deleted_with_its_history(world: World) -> None:
+    mq = world.mq
+    mq.create_topic("t", retain="1d")
+    mq.subscribe("t", "a")
+    mq.publish("t", b"x", idempotency_key="k")
+    one(mq, "a").complete()
+    mq.delete_topic("t")
+    assert (mq.list_topics(), mq.list_queues()) == ([], [])

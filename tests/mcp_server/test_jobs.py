@@ -111,10 +111,12 @@ def test_jobs_are_listed_and_deleted_by_property(agent: Agent, mq: Embedded) -> 
         [found] = agent.ok(tool, properties={"tenant": "a"})["jobs"]
         assert found["properties"] == {"tenant": "a"}
     assert agent.ok("bulk_step", action="delete", properties={"tenant": "a"})["count"] == 1
-    for action, name in product(["delete", "cancel"], ["job", "workflow", "group"]):
+    for action, name in product(
+        ["delete", "cancel"], ["job", "workflow", "group", "queue", "task", "error"]
+    ):
         refusal = agent.call("bulk_step", action=action, jobs_only=True, **{name: ""})
         assert f"{name} must not be empty; without this filter" in refusal.text
-    assert agent.ok("bulk_step", action="delete", job="b", task="", workflow=None)["count"] == 1
+    assert agent.ok("bulk_step", action="delete", job="b", workflow=None)["count"] == 1
     assert [job.id for job in mq.list_jobs()] == ["c"]
 
 

@@ -38,7 +38,10 @@ class Fanout(Acting):
                 topics.discard_subscription(topic, name),
                 (naming.discard_subscription, topic, name),
             ),
-            "delete": (topics.delete_topic(topic), (naming.delete_topic, topic)),
+            "delete": (
+                topics.delete_topic(topic, discard_messages=True),
+                (naming.delete_topic, topic),
+            ),
         }[action]
         self._run(real, model, lambda _: None)
 

@@ -123,8 +123,9 @@ def measure(site, options, size, subscriptions):
     )
     if site.announce:
         found["outbox"] = trips(site.announce, topic, [*batch()])
-    for call in mq.pause_topic, mq.resume_topic, mq.delete_topic:
+    for call in mq.pause_topic, mq.resume_topic:
         found[call.__name__] = trips(call, topic)
+    found["delete_topic"] = trips(lambda: mq.delete_topic(topic, discard_messages=True))
     return found
 
 

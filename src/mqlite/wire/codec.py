@@ -18,7 +18,6 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from mqlite.errors import InvalidArgument, MessageTooLarge
-from mqlite.requests.base import Request
 from mqlite.runtime.lazy_regex import lazy_regex
 from mqlite.runtime.text_input import decode_text
 from mqlite.serialization.unknown_fields import field_types, struct_in
@@ -27,7 +26,7 @@ from mqlite.types.job_steps import ChildPage, HistoryPage, StepPage
 from mqlite.types.messages import OutMessage, PeekedMessage
 
 MAX_REQUEST_BYTES: Final = 32 * 1024 * 1024
-R = TypeVar("R", bound=Request[Any])
+R = TypeVar("R")
 
 # A large request is scanned before it is decoded, to bound memory: an empty object or array takes
 # three bytes of JSON, but hundreds once it is decoded.
