@@ -155,6 +155,28 @@ def test_status_and_doctor_warn_of_tables_that_are_open_to_the_web(url, create, 
         assert mq.status().warnings == []
 
 
+@pytest.mark.parametrize("is_upgrade", [False, True])
+def test_a_web_role_loses_its_grants_once_and_other_roles_keep_theirs(create, is_upgrade, caplog):
+    url, web, app = url_of(create("DATABASE")), create("ROLE", "web_anon"), create("ROLE")
+    for kind in ("TABLES", "SEQUENCES", "FUNCTIONS"):
+        sql(url, f"ALTER DEFAULT PRIVILEGES GRANT ALL ON {kind} TO {web}, {app} WITH GRANT OPTION")
+    sql(url, recordings.postgres_script("0.11.0") if is_upgrade else "CREATE SCHEMA mqlite")
+    sql(url, "CREATE TABLE mqlite.orders (id int)")
+
+    def granted(role, catalog="pg_class", prefix="rel"):
+        assert main(["migrate", "--db", f"{url}&schema=mqlite"]) == 0
+        query = f"""SELECT {prefix}name::text FROM {catalog}, aclexplode({prefix}acl)
+                     WHERE grantee = '{role}'::regrole"""
+        return {name for (name,) in sql(url, query)}
+
+    assert granted(web) == {"orders"}
+    assert ("revoked the privileges of web_anon" in caplog.text) == is_upgrade
+    assert {"mqlite_messages", "mqlite_messages_seq_seq"} <= granted(app)
+    assert "mqlite_send" in granted(web, "pg_proc", "pro")
+    sql(url, f"GRANT SELECT ON mqlite.mqlite_queues TO {web}")
+    assert granted(web) == {"orders", "mqlite_queues"}
+
+
 @pytest.mark.parametrize("target", ["empty", "migrated"])
 def test_the_manuals_dump_and_restore(create, target, tmp_path):
     old, new = (url_of(create("DATABASE")) for _ in range(2))
