@@ -582,10 +582,10 @@ CASES = {
     ),
     "delete a topic that was recreated": Case(
         "#/topics/news", ["Delete", typed("news")],
-        lambda mq, _: (mq.delete_topic("news"), mq.create_topic("news")), {}, refuses=DELETED,
+        lambda mq, _: (mq.delete_topic("news", discard_messages=True), mq.create_topic("news")), {}, refuses=DELETED,
     ),
     "subscribe to a deleted topic": Case(
-        "#/topics/news", ["Subscribe", ("Name", "new")], lambda mq, _: mq.delete_topic("news"), {}, refuses=DELETED
+        "#/topics/news", ["Subscribe", ("Name", "new")], lambda mq, _: mq.delete_topic("news", discard_messages=True), {}, refuses=DELETED
     ),
     "save a filter that was changed": Case(
         "#/topics/news", ["everything", ("Filter", "subject == 'a'")],
@@ -606,7 +606,7 @@ CASES = {
         "#/topics/events", ["Retain"], lambda mq, _: mq.create_topic("events", retain="30d"), {}
     ),
     "retain of a deleted topic": Case(
-        "#/topics/news", ["Retain", ("Keep messages for", "2d")], lambda mq, _: mq.delete_topic("news"), {}, refuses=DELETED
+        "#/topics/news", ["Retain", ("Keep messages for", "2d")], lambda mq, _: mq.delete_topic("news", discard_messages=True), {}, refuses=DELETED
     ),
     "replay until now": Case(
         "#/queues/billing", ["Replay", "Preview", shows("1 message will be delivered")],

@@ -352,7 +352,7 @@ def test_deleting_a_topic_drops_its_buffered_messages(
     mq.publish("t", b"x", wait=False)
     eventually(lambda: counts(mq, "a"))
     mq.publish("t", b"old", idempotency_key="k", wait=False)
-    mq.delete_topic("t")
+    mq.delete_topic("t", discard_messages=True)
     mq.subscribe("t", "a")
     pause.set()
     eventually(lambda: "topic 't' does not exist" in caplog.text)

@@ -134,7 +134,10 @@ def test_the_history_shares_the_body_and_frees_it(world, mq, orders):
     assert (texts(mq.peek("orders")), payloads()) == (["new"], 1)
     world.later(2 * HOUR)
     assert payloads() == 0
-    for end in (lambda: mq.create_topic("orders", retain=0), lambda: mq.delete_topic("orders")):
+    for end in (
+        lambda: mq.create_topic("orders", retain=0),
+        lambda: mq.delete_topic("orders", discard_messages=True),
+    ):
         mq.create_topic("orders", retain="1h")
         mq.send("orders", "again")
         drain(mq, "billing")
@@ -264,7 +267,7 @@ def test_maintenance_finishes_an_abandoned_replay(world, mq, orders, small_steps
     with pytest.raises(InvalidArgument, match="being replayed"):
         mq.create_topic("orders", retain=0)
     if change == "delete":
-        mq.delete_topic("orders")
+        mq.delete_topic("orders", discard_messages=True)
         world.maintain()
         assert world.rows("SELECT * FROM mqlite_replays") == []
         return

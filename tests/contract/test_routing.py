@@ -160,7 +160,7 @@ def test_a_changed_topic_delivers_what_it_can_and_status_reports_the_rest(
         mq.publish_batch("t", ["900"] * 6, wait=False)
         mq.publish("gone", "1", wait=False)
         mq.publish("t", "5", group_id="g", wait=False)
-        mq.delete_topic("gone")
+        mq.delete_topic("gone", discard_messages=True)
         mq.subscribe("t", "costly", expr=COSTLY)
         mq.subscribe("t", "fifo")
         mq.create_queue("fifo", kind="subscription", ordering_mode="group_fifo")

@@ -424,7 +424,7 @@ def replaying(mq, name):
     with suppress(mqlite.NotFound):
         mq.cancel_replay("late")
     mq.unsubscribe(name, "late", discard_messages=True)
-    mq.delete_topic(name)
+    mq.delete_topic(name, discard_messages=True)
 
 
 def monitoring(mq, name):

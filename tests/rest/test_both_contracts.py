@@ -135,7 +135,7 @@ def test_deletions_apply_to_both_contracts(rest: Rest, client: MQ) -> None:
     client.unsubscribe("orders", "orders/shipping")
     assert rest.get("/topics/orders/subscribers") == {"subscribers": []}
     assert rest.ask("POST", "/topics/orders/messages", {}).json["reason"] == "no_subscription"
-    client.delete_topic("orders")
+    client.delete_topic("orders", discard_messages=True)
     assert rest.ask("GET", "/topics/orders/subscribers").json["code"] == "topic_not_found"
 
 

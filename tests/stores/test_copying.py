@@ -117,7 +117,7 @@ def fill(database: str | Path, clock: ManualClock) -> list[mqlite.Message]:
         mq.publish("events", "published", idempotency_key="once", subject="eu.x")
         mq.subscribe("deleted", "with what it holds")
         mq.send("deleted", "x")
-        mq.delete_topic("deleted")
+        mq.delete_topic("deleted", discard_messages=True)
         mq.create_topic("retaining", retain="1d")
         mq.send("retaining", "early")
         mq.subscribe("retaining", "replayed", since="1h")

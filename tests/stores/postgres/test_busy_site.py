@@ -149,7 +149,7 @@ def use_replays(mq):
     assert mq.do(replays.Replay(queue="copy", since_ms=0)).cursor
     mq.cancel_replay("copy")
     mq.unsubscribe("large", "copy")
-    mq.delete_topic("large")
+    mq.delete_topic("large", discard_messages=True)
 
 
 @pytest.mark.filterwarnings("ignore:.*has an id of its own")

@@ -173,7 +173,7 @@ def test_a_stale_cached_name_causes_no_refusal_in_another_process() -> None:
         assert there.send("q", "x")
         here.create_topic("t")
         assert there.send("t", "x") == 0
-        here.delete_topic("t")
+        here.delete_topic("t", discard_messages=True)
         here.create_queue("t")
         assert there.stats("t").total == 0
 
@@ -191,7 +191,7 @@ def test_brokers_agree_on_topics() -> None:
         assert not ask("")["data"]["paused"]
         here.pause_topic("t")
         assert ask("")["data"]["paused"]
-        here.delete_topic("t")
+        here.delete_topic("t", discard_messages=True)
         assert ask("/subscribers/s/claim", "POST")["code"] == "topic_not_found"
 
 
