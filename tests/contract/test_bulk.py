@@ -241,7 +241,7 @@ def test_a_delete_includes_the_matching_jobs_that_it_cancels(mq: MQ, small_steps
     ("options", "problem"),
     [
         ({}, "delete needs a filter"),
-        ({"expr": " "}, "delete needs a filter"),
+        ({"queue": "mail", "expr": " "}, "expr must not be empty"),
         ({"queue": "mail", "task": ""}, "task must not be empty"),
         ({"state": "broken"}, "state must be one of"),
         ({"tsak": "a"}, "tsak"),
